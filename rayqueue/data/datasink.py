@@ -24,6 +24,7 @@ from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
+from rayqueue.data.ray_options import check_retries, check_write
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import STRIPE_ROWS, RowWriter, TopicWrite, WriteTarget, find_written, task_producer_id
 from rayqueue.errors import CommitOutcomeUnknown, ConfigError, RayQueueError, SchemaMismatch, WriteFailed
@@ -35,7 +36,7 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.transactions import AddWriterRequest
-from rayqueue.ray_api.private import uses_ray_client
+from rayqueue.ray_api.private import operators_with_retry_lists, uses_ray_client
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 
 if TYPE_CHECKING:
@@ -94,7 +95,8 @@ def write_topic(
         The id of the write, and the number and the offsets of the records.
 
     Raises:
-        ConfigError: The write is atomic, and the dataset's context has a `checkpoint_config`.
+        ConfigError: An option of Ray Data could lose rows, such as `max_errored_blocks`, a list in `retry_exceptions`,
+            or a `checkpoint_config` for an atomic write.
         UnknownTopicOrPartition: The topic does not exist.
         SchemaMismatch: The dataset's schema does not match the topic. If the schema is not known in advance, the tasks
             detect the mismatch and the call raises `WriteFailed`.
@@ -130,7 +132,8 @@ def write_dataset(
             "tables and lists."
         )
     check_no_address(topic)
-    _check_context(dataset, is_atomic=plan is not None)
+    check_write(dataset.context, is_atomic=plan is not None)
+    check_retries(dataset.context, operators_with_retry_lists(dataset))
     schema = _known_schema(dataset)
     if keep_partitions is None:
         keep_partitions = key_column is None and schema is not None and _is_from_kafka(schema)
@@ -173,24 +176,6 @@ def write_dataset(
                 f"{_describe_cause(error)}. Do not write the rows again. To get their offsets, call {lookup}."
             ) from error
         return TopicWrite(write_id, sum(result.rows for result in results), written)
-
-
-def _check_context(dataset: Dataset, is_atomic: bool) -> None:
-    """Raises `ConfigError` if the options of Ray Data would make the write lose or repeat rows.
-
-    A dataset executes with the copy of the `DataContext` that it received at its creation, not with the current one.
-    """
-    if getattr(dataset.context, "enable_ray_data_reconstruction", False):
-        raise ConfigError(
-            "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
-            "lineage reconstruction for this job."
-        )
-    if is_atomic and dataset.context.checkpoint_config is not None:
-        raise ConfigError(
-            "An atomic write cannot use Ray Data's checkpoints. They record rows as done before the write commits, so "
-            "a second run would skip the rows of a failed one. Set dataset.context.checkpoint_config = None. A failed "
-            "atomic write leaves no rows, so you can repeat it from the start."
-        )
 
 
 def _execute(dataset: Dataset, sink: TopicDatasink, options: Mapping[str, Any]) -> list[TaskResult]:

@@ -43,6 +43,7 @@ from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.ray_options import check_checkpoint_column, check_errors_are_not_skipped
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
     IsolationLevel,
@@ -148,7 +149,8 @@ def read_topic(
             topic.
         SchemaMismatch: The topic does not have one of the requested columns.
         OffsetOutOfRange: Part of the range was deleted or has not been written yet.
-        ConfigError: A position or a setting is invalid.
+        ConfigError: A position or a setting is invalid. The dataset's execution raises it if an option of Ray Data
+            could lose records, such as `max_errored_blocks`.
         UndecodableValue: Raised by the dataset's execution if a value cannot be decoded in the `value_format`.
         SchemaRegistryUnavailable: The schema registry does not respond. The execution can also raise this error.
         RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
@@ -167,7 +169,6 @@ def read_topic(
         config = ConsumerConfig.parse(connection)
         info, offsets = resolve_range(client, connection, topic, start_offset, end_offset, group_id, on_missing)
         layout, connection = resolve_layout(connection, info, offsets, on_missing)
-        _check_checkpoint_column(layout.metadata_columns, offsets)
         is_decoded = layout.decoding is not None
         selection = layout.project(KAFKA_COLUMNS if names is None and not layout.typed else names)
         schema = selection.schema
@@ -204,16 +205,6 @@ def read_topic(
     if private.uses_ray_client():
         private.check_before_execution(dataset, _reject_ray_client)
     return dataset
-
-
-def _check_checkpoint_column(names: MetadataColumns, offsets: TopicRange) -> None:
-    """Raises `ConfigError` if Ray Data's checkpoints would take the records of several partitions for the same rows."""
-    checkpoints = ray.data.DataContext.get_current().checkpoint_config
-    if checkpoints is not None and checkpoints.id_column == names.offset and len(offsets.intervals) > 1:
-        raise ConfigError(
-            f"The id_column of Ray Data's checkpoint_config is {names.offset!r}, but the partitions of topic "
-            f"{offsets.topic!r} share offsets, so a resumed job would skip records. Use a column with unique values."
-        )
 
 
 def _reject_ray_client() -> None:
@@ -476,6 +467,10 @@ class TopicDatasource(Datasource):  # type: ignore[misc]
     def get_read_tasks(
         self, parallelism: int, per_task_row_limit: int | None = None, data_context: Any = None
     ) -> list[ReadTask]:
+        if data_context is not None:  # Ray Data passes the context only when it starts an execution.
+            check_errors_are_not_skipped(data_context)
+            if len(self._offsets.intervals) > 1:
+                check_checkpoint_column(data_context, self._options.metadata_columns.offset, self._offsets.topic)
         columns = self._columns()
         schema = pa.schema([self._schema.field(name).with_name(alias) for name, alias in columns.items()])
         table_rows = _TABLE_BYTES // self._size_of(1)

@@ -37,6 +37,7 @@ from rayqueue.config.names import check_no_address
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
 from rayqueue.data.connection import connect
+from rayqueue.data.ray_options import check_retries
 from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import (
     Interval,
@@ -156,7 +157,8 @@ def stream_topic(
             `rayqueue status` reports a dataset that takes longer than `max_poll_interval_ms`, by default one hour.
 
     Raises:
-        ConfigError: The trigger or a setting is invalid.
+        ConfigError: The trigger or a setting is invalid. The execution of a dataset raises it if an option of Ray Data
+            could lose records, such as `max_errored_blocks` or a list in `retry_exceptions`.
         UnknownTopicOrPartition: The topic does not exist. The loop raises this error if the topic is deleted.
         SchemaMismatch: The topic does not have one of the requested columns. The loop raises it if one is dropped.
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
@@ -196,7 +198,10 @@ def stream_topic(
 
 
 def _read_dataset(read: Callable[[TopicRange], Any], offsets: TopicRange) -> Any:
+    from rayqueue.ray_api.private import check_retries_of_executions  # Ray is slow to import.
+
     dataset = read(offsets)
+    check_retries_of_executions(dataset, check_retries)
     # Ray Data would skip the rows that a failed attempt has written, even if that attempt was aborted or is replaced.
     dataset.context.checkpoint_config = None
     return dataset

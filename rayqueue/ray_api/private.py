@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -249,3 +249,52 @@ def check_before_execution(dataset: Any, check: Callable[[], None]) -> None:
 
     context = dataset.context
     context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, Check]
+
+
+@_if_missing((), "A write does not reject a list in retry_exceptions, with which Ray can lose rows.")
+def operators_with_retry_lists(dataset: Any) -> Sequence[str]:
+    """Returns the names of a dataset's transformations whose `retry_exceptions` is a list of the user's exceptions."""
+    return _with_retry_lists(dataset._logical_plan.dag.post_order_iter())
+
+
+@_if_missing(None, "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.")
+def check_retries_of_executions(dataset: Any, check: Callable[[Any, Sequence[str]], None]) -> None:
+    """Makes Ray Data call a function when it starts to execute a dataset, or one that is derived from it.
+
+    The function receives the `DataContext` and the result of `operators_with_retry_lists`. An exception ends the
+    execution.
+    """
+    from ray.data._internal.execution.execution_callback import ExecutionCallback
+
+    class Check(ExecutionCallback):
+        has_run = False
+
+        # After an exception in `before_execution_starts`, Ray Data would not release the resources of the execution.
+        def on_execution_step(self, executor: Any) -> None:
+            if not self.has_run:
+                self.has_run = True
+                _check_execution(executor, check)
+
+    context = dataset.context
+    context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, Check]
+
+
+@_if_missing(None, "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.")
+def _check_execution(executor: Any, check: Callable[[Any, Sequence[str]], None]) -> None:
+    operators = []
+    for fused in executor._topology:
+        operators += fused._logical_operators
+    check(executor._data_context, _with_retry_lists(operators))
+
+
+def _with_retry_lists(operators: Iterable[Any]) -> list[str]:
+    from ray.data._internal.logical.operators.map_operator import AbstractUDFMap, Project
+
+    names = []
+    for operator in operators:
+        if isinstance(operator, (AbstractUDFMap, Project)):
+            retried = operator.ray_remote_args.get("retry_exceptions")
+            # Ray Data adds `RaySystemError` to the option of every task.
+            if isinstance(retried, (list, tuple)) and set(retried) - {ray.exceptions.RaySystemError}:
+                names.append(operator.name)
+    return names

@@ -9,6 +9,7 @@ import sys
 import time
 import uuid
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
@@ -296,10 +297,114 @@ def test_datasets_of_a_stream_use_no_checkpoints(env: Env, checkpoints) -> None:
     assert ray.data.DataContext.get_current().checkpoint_config is checkpoints
 
 
-def test_offsets_of_several_partitions_cannot_identify_checkpointed_rows(env: Env, checkpoints) -> None:
+def test_offsets_of_several_partitions_cannot_identify_checkpointed_rows(env: Env, checkpoints, tmp_path: Path) -> None:
     topic = env.topic(partitions=2)
     fill_partitions(env, topic, 2, 1)
     checkpoints.id_column = "offset"
     with pytest.raises(errors.ConfigError):
-        rayqueue.read_topic(topic, bootstrap_servers=env.servers)
-    assert rayqueue.read_topic(topic, {0: "earliest"}, bootstrap_servers=env.servers).count() == 1
+        rayqueue.read_topic(topic, bootstrap_servers=env.servers).write_parquet(str(tmp_path / "output"))
+    one_partition = rayqueue.read_topic(topic, {0: "earliest"}, columns=["offset"], bootstrap_servers=env.servers)
+    one_partition.write_parquet(str(tmp_path / "output"))
+    assert [len(dataset.take_all()) for dataset in open_stream(env, topic, unique_name("group"))] == [2]
+
+
+# Options of Ray Data that skip or retry work
+
+
+# Ray 2.61 warns about `retry_exceptions` in a transformation, but still applies it.
+ignores_deprecated_remote_args = pytest.mark.filterwarnings("ignore:`ray_remote_args` is deprecated")
+
+
+def numbered_topic(env: Env) -> str:
+    topic = env.topic(schema=pa.schema({"id": pa.int64()}))
+    env.write_table(topic, pa.table({"id": range(4)}))
+    return topic
+
+
+def skip_errors(dataset: ray.data.Dataset) -> ray.data.Dataset:
+    dataset.context.max_errored_blocks = 1
+    return dataset
+
+
+def skip_errors_in_a_union(dataset: ray.data.Dataset) -> ray.data.Dataset:
+    return skip_errors(ray.data.range(1)).union(dataset)
+
+
+def retry_some_errors_of_actors(dataset: ray.data.Dataset) -> ray.data.Dataset:
+    dataset.context.actor_task_retry_on_errors = [ConnectionError]
+    return dataset
+
+
+def retry_some_errors_of_a_function(dataset: ray.data.Dataset) -> ray.data.Dataset:
+    return dataset.map(dict, retry_exceptions=[ConnectionError]).select_columns(["id"])
+
+
+@ignores_deprecated_remote_args
+@pytest.mark.parametrize(
+    "configure", [skip_errors, skip_errors_in_a_union, retry_some_errors_of_actors, retry_some_errors_of_a_function]
+)
+def test_writes_and_streams_reject_an_option_that_hides_errors(env: Env, configure) -> None:
+    source = numbered_topic(env)
+    target = env.topic(schema=pa.schema({"id": pa.int64()}))
+    for atomic in (False, True):
+        with pytest.raises(errors.ConfigError):
+            rayqueue.write_topic(configure(ray.data.range(4)), target, atomic=atomic, bootstrap_servers=env.servers)
+
+    group = unique_name("group")
+    stream = open_stream(env, source, group, columns=["id"])
+    with pytest.raises(errors.ConfigError):
+        for dataset in stream:
+            stream.write(configure(dataset), target)
+    with pytest.raises(errors.ConfigError):
+        for dataset in stream:
+            configure(dataset).take_all()
+    assert not all_offsets(target, env.servers)
+    assert env.admin.describe_group(group).lag == 4
+
+
+def test_advice_for_max_errored_blocks_works(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ray.data.DataContext.get_current(), "max_errored_blocks", -1)
+    topic = numbered_topic(env)
+    dataset = rayqueue.read_topic(topic, bootstrap_servers=env.servers)
+    with pytest.raises(errors.ConfigError):
+        dataset.take_all()
+    dataset.context.max_errored_blocks = 0
+    assert len(dataset.take_all()) == 4
+
+    inverses = ray.data.range(2, override_num_blocks=2).map(lambda row: {"id": 1 // int(row["id"])}).materialize()
+    inverses.context.max_errored_blocks = 0
+    assert rayqueue.write_topic(inverses, topic, bootstrap_servers=env.servers).records == 1
+
+
+@ignores_deprecated_remote_args
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("option", ["retried_map_errors", "retry_exceptions"])
+def test_write_task_that_is_retried_after_an_error_writes_each_row_once(
+    env: Env, tmp_path: Path, option: str, atomic: bool
+) -> None:
+    topic = env.topic(schema=pa.schema({"id": pa.int64()}))
+    servers = env.servers
+    settings = {"isolation_level": "read_uncommitted", "bootstrap_servers": servers}
+    marker = tmp_path / "failed"
+
+    def fail_once_after_the_first_rows(_):
+        yield pa.table({"id": range(1000)})
+        yield pa.table({"id": range(1000, 2000)})
+        if not marker.exists():
+            marker.touch()
+            wait_until(partial(rayqueue.topic_range, topic, **settings), TIMEOUT)
+            raise ConnectionError("transient")
+        yield pa.table({"id": range(2000, 3000)})
+
+    dataset = ray.data.range(1, override_num_blocks=1)
+    dataset.context.target_max_block_size = 8000
+    remote_args = {}
+    if option == "retry_exceptions":
+        remote_args = {"retry_exceptions": True}
+    else:
+        dataset.context.retried_map_errors = ["transient"]
+        dataset.context.max_map_retries = 1
+    dataset = dataset.map_batches(fail_once_after_the_first_rows, batch_size=None, **remote_args)
+    rayqueue.write_topic(dataset, topic, atomic=atomic, ray_remote_args=remote_args, bootstrap_servers=servers)
+    assert marker.exists()
+    assert sorted(message.value["id"] for message in env.read(topic)) == list(range(3000))

@@ -58,6 +58,8 @@ def test_installed_ray_has_every_private_function(ray_connection, warnings):
     private.declare_size(dataset, 7, 100)
     assert dataset.count() == 7
     private.check_before_execution(dataset, print)
+    private.check_retries_of_executions(dataset, print)
+    assert private.operators_with_retry_lists(dataset.map(dict)) == []
     assert [record.getMessage() for record in warnings] == []
 
 

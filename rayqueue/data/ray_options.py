@@ -1,0 +1,75 @@
+"""Rejects the options of Ray Data with which an execution would lose rows without an error.
+
+An option may repeat or reorder work, because read tasks and write tasks can run any number of times. It must not hide a
+failure, and it must not record rows as done before they are committed.
+
+A dataset executes with the copy of the `DataContext` that it received at its creation, not with the current one. The
+caller can still change that copy, and a union replaces it. The checks therefore run when an execution starts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from rayqueue.errors import ConfigError
+
+
+def check_errors_are_not_skipped(context: Any) -> None:
+    """Raises `ConfigError` if Ray Data would continue without the rows of a failed task."""
+    if context.max_errored_blocks != 0:
+        raise ConfigError(
+            f"With max_errored_blocks={context.max_errored_blocks}, Ray Data would discard the errors of reading or "
+            "writing a topic, and records would be lost. Set dataset.context.max_errored_blocks = 0. To skip bad rows, "
+            "catch the error in your function. To skip bad input files, call materialize() before you change the "
+            "option."
+        )
+
+
+def check_retries(context: Any, operators: Sequence[str]) -> None:
+    """Raises `ConfigError` if Ray Core retries a function after some exceptions, but not after all of them.
+
+    If the retry raises another exception, Ray stores it as the task's next output. It discards that output if the first
+    attempt has already delivered it, and the task then ends early without an error.
+
+    Args:
+        context: The `DataContext` of the execution.
+        operators: The names of the operators whose `retry_exceptions` is a list.
+    """
+    if operators:
+        option = f"retry_exceptions of {operators[0]}"
+    elif context.actor_task_retry_on_errors and context.actor_task_retry_on_errors is not True:
+        option = "dataset.context.actor_task_retry_on_errors"
+    else:
+        return
+    raise ConfigError(
+        f"The option {option} is a list of exceptions. If a retry raises another exception, Ray can drop the task's "
+        "remaining rows without an error. Set the option to True or False. To retry only some errors, set "
+        "retried_map_errors and max_map_retries in dataset.context."
+    )
+
+
+def check_write(context: Any, is_atomic: bool) -> None:
+    """Raises `ConfigError` if a `DataContext` would make a write lose or repeat rows."""
+    check_errors_are_not_skipped(context)
+    if getattr(context, "enable_ray_data_reconstruction", False):
+        raise ConfigError(
+            "write_topic cannot prevent duplicates when enable_ray_data_reconstruction is set. Use Ray Core's "
+            "lineage reconstruction for this job."
+        )
+    if is_atomic and context.checkpoint_config is not None:
+        raise ConfigError(
+            "An atomic write cannot use Ray Data's checkpoints. They record rows as done before the write commits, so "
+            "a second run would skip the rows of a failed one. Set dataset.context.checkpoint_config = None. A failed "
+            "atomic write leaves no rows, so you can repeat it from the start."
+        )
+
+
+def check_checkpoint_column(context: Any, offset_column: str, topic: str) -> None:
+    """Raises `ConfigError` if checkpoints would take the records of several partitions for the same rows."""
+    checkpoints = context.checkpoint_config
+    if checkpoints is not None and checkpoints.id_column == offset_column:
+        raise ConfigError(
+            f"The id_column of Ray Data's checkpoint_config is {offset_column!r}, but the partitions of topic "
+            f"{topic!r} share offsets, so a resumed job would skip records. Use a column with unique values."
+        )
