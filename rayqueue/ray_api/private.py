@@ -290,9 +290,10 @@ def _check_execution(executor: Any, check: Callable[[Any, Sequence[str]], None])
 def _with_retry_lists(operators: Iterable[Any]) -> list[str]:
     from ray.data._internal.logical.operators.map_operator import AbstractUDFMap, Project
 
+    transformations: tuple[type[Any], ...] = (AbstractUDFMap, Project)
     names = []
     for operator in operators:
-        if isinstance(operator, (AbstractUDFMap, Project)):
+        if isinstance(operator, transformations):
             retried = operator.ray_remote_args.get("retry_exceptions")
             # Ray Data adds `RaySystemError` to the option of every task.
             if isinstance(retried, (list, tuple)) and set(retried) - {ray.exceptions.RaySystemError}:
