@@ -6,20 +6,15 @@ A format rejects an item that would not arrive as an equal value. JSON has lists
 from __future__ import annotations
 
 import io
-import math
 import pickle
 from collections.abc import Callable
-from enum import Enum
 from typing import Any, NamedTuple
 
 import msgspec
-import numpy as np
 
+from rayqueue.client.conversion.json_encoding import encode_json
 from rayqueue.client.queue.optional_ray import Pickler, is_object_ref, unpickle
 from rayqueue.errors import ConfigError, SerializationError
-
-# A reader's Python can limit the integers that it parses, but not to fewer than 640 digits.
-_MAX_INTEGER_BITS = 2048
 
 
 class ItemFormat(NamedTuple):
@@ -67,58 +62,12 @@ def _to_json(item: Any) -> bytes | None:
     if item is None:
         return None
     try:
-        return msgspec.json.encode(_json_value(item))
-    except SerializationError:
-        raise
+        return encode_json(item, converts_objects=False)
     except (ValueError, RecursionError) as error:  # The item can contain invalid Unicode, or contain itself.
-        raise SerializationError(f"Failed to convert an item of type {type(item).__name__} to JSON: {error}") from error
-
-
-def _json_value(value: Any) -> Any:
-    """Returns a value in the built-in types that JSON has. msgspec would convert many other types to text."""
-    if value is None or type(value) in (str, bool):
-        return value
-    if type(value) is int:
-        if value.bit_length() > _MAX_INTEGER_BITS:
-            raise _not_json(f"an integer with more than {_MAX_INTEGER_BITS} bits")
-        return value
-    if isinstance(value, Enum):
-        raise _not_json(f"the enum {type(value).__name__}")
-    if isinstance(value, (np.ndarray, np.generic)):
-        return _numpy_json_value(value)
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            raise _not_json(f"the number {value}")
-        return float(value)
-    if isinstance(value, dict):
-        return {_json_key(key): _json_value(member) for key, member in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_json_value(member) for member in value]
-    raise _not_json(f"a value of type {type(value).__name__}")
-
-
-def _json_key(key: Any) -> str:
-    if type(key) not in (str, np.str_):
-        raise _not_json(f"a key of type {type(key).__name__}")
-    return str(key)
-
-
-def _numpy_json_value(value: Any) -> Any:
-    kind = value.dtype.kind
-    if isinstance(value, np.ma.MaskedArray):
-        raise _not_json("a masked array")
-    if kind not in "biufUTO" or value.dtype.type is np.longdouble:
-        raise _not_json(f"a NumPy value of type {value.dtype}")
-    if kind == "f" and not np.isfinite(value).all():
-        raise _not_json("NaN or infinity")
-    return _json_value(value.tolist()) if kind in "TO" else value.tolist()  # These arrays can contain any object.
-
-
-def _not_json(description: str) -> SerializationError:
-    return SerializationError(
-        f"JSON cannot represent {description}. Convert it to a str, a finite number, a list, or a dict with str keys, "
-        "or use the format 'pickle'."
-    )
+        raise SerializationError(
+            f"Failed to convert an item of type {type(item).__name__} to JSON: {str(error).rstrip('.')}. The format "
+            "'pickle' can store other values."
+        ) from error
 
 
 def _from_json(data: bytes | None) -> Any:
