@@ -208,7 +208,7 @@ test-slow: $(DEV)
 # clients. The other acceptance files test the command line, Ray, or the asyncio clients directly.
 ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults group_admin group_faults group_offsets \
   groups network_faults pandas producer producer_reports topic_changes
-ASYNCIO_TESTS += schema_evolution transactions typed_records
+ASYNCIO_TESTS += large_inputs schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 test-asyncio: $(DEV)
 	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)

@@ -16,7 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
@@ -85,14 +85,16 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.conversion.large_inputs import open_stream
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.kafka_names import methods_reject_kafka_names, rejects_kafka_names
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.client.producer.accumulator import Calls, OnDelivery
+from rayqueue.client.producer.accumulator import Calls, OnDelivery, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
+from rayqueue.client.producer.table_stream import TableStream
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
 from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerConfig
@@ -959,15 +961,22 @@ class _LoopCallbacks:
                 raise
 
 
+def _is_small(data: Any) -> bool:
+    """Returns whether the data of `produce_batch` can be converted without blocking the loop."""
+    if isinstance(data, (pa.Table, pa.RecordBatch)):
+        return bool(data.get_total_buffer_size() <= _MAX_INLINE_TABLE_BYTES)
+    return isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
+
+
 class Producer(BaseProducer[AsyncioDriver]):
     """Writes records to topics, like `rayqueue.Producer`.
 
     Use the producer in an `async with` block or await `close`. It can deliver records only while its event loop runs.
     If it is never closed, it warns with the number of its undelivered records.
 
-    If you cancel `produce` or `produce_batch`, the producer has not accepted the records. The exception is a table
-    that exceeds `buffer.memory`, of which the first rows may have been accepted. Calls for one topic are accepted in
-    the order in which they start.
+    If you cancel `produce` or `produce_batch`, the producer has not accepted the records. The exceptions are a stream
+    and a table that is accepted in parts, of which the first rows may have been accepted. Calls for one topic are
+    accepted in the order in which they start.
 
     Args:
         config: Producer settings by their dotted Kafka names, such as `{"linger.ms": 5}`.
@@ -1048,36 +1057,53 @@ class Producer(BaseProducer[AsyncioDriver]):
     ) -> AsyncBatchFuture:
         """Queues a table, and returns a future that you can await for the acknowledgements of all rows.
 
-        Large tables are converted on the loop's executor, where serializers and the partitioner then also run. Do not
-        modify the data before the call returns. See `rayqueue.Producer.produce_batch`.
+        Streams are read, and large tables are converted, on the loop's executor, where serializers and the partitioner
+        then also run. Do not modify the data before the call returns. See `rayqueue.Producer.produce_batch`.
         """
         self._bind()
         core = self._core
         self._calls_until_yield -= _CALLS_PER_YIELD // 10
-        if isinstance(data, (pa.Table, pa.RecordBatch)):
-            inline = data.get_total_buffer_size() <= _MAX_INLINE_TABLE_BYTES
-        else:
-            inline = isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
         async with self._in_order(topic) as deadline:
             state, partition = await self._resume(partial(core.find_topic, topic, partition), deadline)
-            prepare = partial(core.prepare_table, state, data, key_column, partition)
-            batches = None
-            while batches is None:
-                try:
-                    batches = prepare() if inline else await asyncio.to_thread(prepare)
-                except WouldBlock as blocked:
-                    await self._driver.run(blocked.wait(max(0.0, deadline - time.monotonic())))
-            for batch in batches:
+            # Opening a stream can execute a query.
+            reader = None if _is_small(data) else await asyncio.to_thread(open_stream, data)
+            if reader is not None:
+                return await self._append_stream(TableStream(core, state, reader, key_column, partition))
+            prepare = partial(core.prepare_table, state, key_column=key_column, partition=partition)
+            return AsyncBatchFuture(topic, await self._append_table(prepare, data, deadline))
+
+    async def _append_stream(self, stream: TableStream) -> AsyncBatchFuture:
+        """Queues all batches of a stream. After an error, it waits until the number of written rows is known."""
+        try:
+            while (table := await asyncio.to_thread(stream.read)) is not None:
+                deadline = time.monotonic() + self._config.max_block_ms / 1000
+                stream.add(await self._append_table(stream.prepare, table, deadline, stream.accepted_rows > 0))
+        except RayQueueError as error:
+            await stream.future(AsyncBatchFuture)
+            raise stream.fail(error) from error.__cause__
+        return stream.future(AsyncBatchFuture)
+
+    async def _append_table(
+        self, prepare: Callable[[Any], list[TopicBatch]], data: Any, deadline: float, has_accepted_rows: bool = False
+    ) -> list[TopicBatch]:
+        """Converts a table with `prepare`, and queues its parts. The call may have accepted other rows before."""
+        core = self._core
+        inline = _is_small(data)
+        batches = None
+        while batches is None:
+            try:
+                batches = prepare(data) if inline else await asyncio.to_thread(prepare, data)
+            except WouldBlock as blocked:
+                await self._driver.run(blocked.wait(max(0.0, deadline - time.monotonic())))
+        for batch in batches:
+            is_first = batch is batches[0] and not has_accepted_rows
+            with nullcontext() if is_first else core.failing_in_future(batch):
                 if inline:
                     batch.partition()
                 else:
                     await asyncio.to_thread(batch.partition)
-                if batch is batches[0]:
-                    await self._resume(partial(core.append, batch), deadline)
-                else:
-                    with core.failing_in_future(batch):
-                        await self._resume(partial(core.append, batch), None)
-        return AsyncBatchFuture(topic, batches)
+                await self._resume(partial(core.append, batch), deadline if is_first else None)
+        return batches
 
     @asynccontextmanager
     async def _in_order(self, topic: str) -> AsyncIterator[float]:

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
+from rayqueue.client.conversion.large_inputs import open_stream
 from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
@@ -22,6 +23,7 @@ from rayqueue.client.producer.accumulator import OnDelivery, ProducerTopic, Topi
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.table_stream import TableStream
 from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.environment import with_environment
@@ -327,8 +329,14 @@ class Producer(BaseProducer[BlockingDriver]):
         You can modify a list, a dict of NumPy arrays, or a DataFrame that is not backed by Arrow, as soon as the call
         returns.
 
-        A table that fits into `buffer.memory` is accepted as a whole or not at all. A larger one is accepted in parts,
+        A table can have any size, and all of its rows are validated before the first one is sent. If it fits into
+        `buffer.memory` and into 256 MiB, it is accepted as a whole or not at all. A larger one is accepted in parts,
         and the call waits for the earlier parts without the limit of `max.block.ms`.
+
+        A stream, such as a `pyarrow.RecordBatchReader`, is sent like one large table, but the call reads and validates
+        one batch at a time. It returns when the stream has ended. If the source or a row fails before that, the call
+        waits for the earlier rows, and raises an error that states how many were written. The open transaction can
+        then only be aborted.
 
         Args:
             topic: The name of the topic.
@@ -349,25 +357,43 @@ class Producer(BaseProducer[BlockingDriver]):
         Raises:
             SchemaMismatch: A column is missing, is unknown, or cannot be cast without loss.
             SerializationError: A key, value or timestamp cannot be converted.
-            RecordTooLarge: A row exceeds the topic's `max.message.bytes`. No row was sent.
+            RecordTooLarge: A row exceeds the topic's `max.message.bytes`.
             UnknownTopicOrPartition: The topic or the partition does not exist.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
+            RayQueueError: The source of a stream has raised an error, which is the cause of this one, or rows of the
+                stream were not delivered.
         """
         self._reopen_after_fork()
         state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        reader = open_stream(data)
+        if reader is not None:
+            return self._append_stream(topic, TableStream(self._core, state, reader, key_column, partition))
         return self._append_table(
             topic, self._call(partial(self._core.prepare_table, state, data, key_column, partition))
         )
 
-    def _append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
-        """Queues the parts of a table that the core has prepared."""
+    def _append_stream(self, topic: str, stream: TableStream) -> BatchFuture:
+        """Queues all batches of a stream. After an error, it waits until the number of written rows is known."""
+        try:
+            while (table := stream.read()) is not None:
+                batches = self._call(partial(stream.prepare, table))
+                self._append_table(topic, batches, has_accepted_rows=stream.accepted_rows > 0)
+                stream.add(batches)
+        except RayQueueError as error:
+            stream.future(BatchFuture).result()
+            raise stream.fail(error) from error.__cause__
+        return stream.future(BatchFuture)
+
+    def _append_table(self, topic: str, batches: list[TopicBatch], has_accepted_rows: bool = False) -> BatchFuture:
+        """Queues the parts of a table that the core has prepared. The call may have accepted other rows before."""
         for batch in batches:
-            batch.partition()
-            if batch is batches[0]:
+            if batch is batches[0] and not has_accepted_rows:
+                batch.partition()
                 self._call(partial(self._core.append, batch))
             else:
                 # Once a part has been accepted, `BufferFull` would be misleading. The delivery timeout bounds the wait.
                 with self._core.failing_in_future(batch):
+                    batch.partition()
                     self._call(partial(self._core.append, batch), bounded=False)
         return BatchFuture(topic, batches)
 

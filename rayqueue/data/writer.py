@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.accumulator import ProducerTopic
@@ -399,7 +400,8 @@ class _Attempt(InternalProducer):
         router = RowRouter(topic, target.partitions, self._fixed_identity)
         for table in rows():
             try:
-                count += self._send(topic, router, table)
+                for part in divide(table):
+                    count += self._send(topic, router, part)
             except RayQueueError as error:
                 return error
         return next(filter(None, (future.exception() for future in self._futures)), count)

@@ -259,3 +259,15 @@ def test_keep_partitions_needs_its_column_and_one_task_at_a_time(env: Env) -> No
         (1, 0, b"a"),
         (1, 1, b"c"),
     ]
+
+
+@pytest.mark.soak
+def test_block_above_two_gigabytes_is_written(env: Env) -> None:
+    topic = env.topic(schema={"data": bytes}, replication_factor=1)
+
+    def expand(_):
+        return pa.table({"data": pa.DictionaryArray.from_arrays([0] * 22_000, [bytes(100_000)])})
+
+    dataset = ray.data.range(1).map_batches(expand, batch_size=None)
+    config = {"compression.type": "lz4"}
+    assert rayqueue.write_topic(dataset, topic, producer_config=config, bootstrap_servers=env.servers).records == 22_000

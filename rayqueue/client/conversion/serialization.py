@@ -10,12 +10,13 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import epoch_ms
+from rayqueue.client.conversion.json_encoding import encode_json
+from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.codec.types import USUAL_TIMESTAMPS
 from rayqueue.format.ipc import wire_crc
@@ -30,6 +31,8 @@ HeaderPairs = list[tuple[str, bytes | None]]
 
 # As seconds, these timestamps lie between 2001 and 2286. As milliseconds, they lie in the first months of 1970.
 _LIKELY_SECONDS = range(10**9, USUAL_TIMESTAMPS.start)
+# A batch of one record exceeds the record by its padding and its other columns. This much covers a wide schema.
+_RECORD_MARGIN_BYTES = 64 * 1024
 
 # Keys and values
 
@@ -94,20 +97,7 @@ def _serialize(function: Callable[[Any], Any], role: str, value: Any) -> bytes |
 
 
 def _to_json(value: Any) -> bytes:
-    encoded = msgspec.json.encode(value)
-    # msgspec encodes NaN and infinity as null, so a consumer could not distinguish them from a missing value.
-    # `find` is several times faster than `in`, which first tries to convert its operand to an integer.
-    if encoded.find(b"null") >= 0 and _contains_non_finite(msgspec.to_builtins(value)):
-        raise ValueError("JSON cannot represent NaN or infinity. Use None instead.")
-    return encoded
-
-
-def _contains_non_finite(value: Any) -> bool:
-    if isinstance(value, float):
-        return not math.isfinite(value)
-    if isinstance(value, dict):
-        return any(map(_contains_non_finite, value.values()))
-    return isinstance(value, (list, tuple, set, frozenset)) and any(map(_contains_non_finite, value))
+    return encode_json(value, converts_objects=True)
 
 
 def _to_utf8(value: Any) -> bytes:
@@ -205,11 +195,27 @@ def header_pairs(headers: Headers) -> HeaderPairs:
 # Sizes
 
 
-def record_too_large(record: str, size: int, limit: int, topic: str) -> RecordTooLarge:
-    """Returns the error for a record that exceeds `max.message.bytes`. `record` describes it for the message."""
+def record_too_large(record: str, size: int, limit: str, topic: str) -> RecordTooLarge:
+    """Returns the error for a large record. It names all limits, so that the user can raise them in one step.
+
+    Args:
+        record: Describes the record for the message.
+        size: The record's size, in bytes.
+        limit: The name and the value of a limit that the record exceeds.
+        topic: The topic's name.
+    """
+    problem = f"The size of {record} for topic {topic!r} is {size} bytes, which exceeds {limit}."
+    if size > MAX_RECORD_BYTES:
+        return RecordTooLarge(
+            f"{problem} No value of max.message.bytes, buffer.memory or socket.request.max.bytes allows more than "
+            f"{MAX_RECORD_BYTES >> 20} MiB. Store the data elsewhere, and send a reference to it."
+        )
+    needed_mib = math.ceil(min(size + _RECORD_MARGIN_BYTES, MAX_RECORD_BYTES) / 2**20)
     return RecordTooLarge(
-        f"The size of {record} is {size} bytes, which exceeds max.message.bytes={limit} of topic {topic!r}. Send "
-        f"smaller records, or run `rayqueue topic alter-config {topic} max.message.bytes=SIZE`."
+        f"{problem} Send smaller records, or raise each of three limits that is below {needed_mib}MiB, in this order. "
+        "For the cluster, run `rayqueue config set socket.request.max.bytes=SIZE` (the default is 100MiB). For the "
+        f"topic, run `rayqueue topic alter-config {topic} max.message.bytes=SIZE`. For the producer, set "
+        "buffer.memory (the default is 64MiB)."
     )
 
 
@@ -219,7 +225,7 @@ def check_row_sizes(batch: pa.RecordBatch, limit: int, topic: str) -> None:
         return
     if oversized := find_oversized_row(batch.columns, limit):
         row, size = oversized
-        raise record_too_large(f"row {row} of the table", size, limit, topic)
+        raise record_too_large(f"row {row} of the table", size, f"max.message.bytes={limit}", topic)
 
 
 def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]:

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.conversion.serialization import (
     Headers,
     header_pairs,
@@ -247,11 +248,10 @@ class ProducerCore:
 
     def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
         if size > topic.max_message_bytes:
-            return record_too_large("the record", size, topic.max_message_bytes, topic.name)
-        return RecordTooLarge(
-            f"The record has {size} bytes and does not fit into buffer.memory={self._config.buffer_memory}. Raise that "
-            "setting."
-        )
+            limit = f"max.message.bytes={topic.max_message_bytes}"
+        else:
+            limit = f"buffer.memory={self._config.buffer_memory}"
+        return record_too_large("the record", size, limit, topic.name)
 
     def append(self, batch: TopicBatch, result: Any = None) -> Any:
         """Adds a new topic batch to the accumulator, and returns `result`.
@@ -289,8 +289,12 @@ class ProducerCore:
             yield
         except RayQueueError as error:
             self.context.failures.add(batch, batch.reject(error))
-            if self._transactions is not None:
-                self._scheduler.call_soon(partial(self._transactions.fail, error))
+            self.fail_transaction_soon(error)
+
+    def fail_transaction_soon(self, error: RayQueueError) -> None:
+        """Prevents the commit of the open transaction, if there is one. This method is safe in any thread."""
+        if self._transactions is not None:
+            self._scheduler.call_soon(partial(self._transactions.fail, error))
 
     async def _wait_for_memory(self, size: int, timeout: float | None) -> None:
         accumulator = self.accumulator
@@ -312,19 +316,37 @@ class ProducerCore:
     # Tables. These methods do not take the lock, so they can run on any thread.
 
     def prepare_table(
-        self, topic: ProducerTopic, data: Any, key_column: str | None, partition: int | None
+        self,
+        topic: ProducerTopic,
+        data: Any,
+        key_column: str | None,
+        partition: int | None,
+        default_partition: int | None = None,
     ) -> list[TopicBatch]:
-        """Converts the data of `Producer.produce_batch` to topic batches, which the caller partitions and appends.
+        """Converts data in memory to topic batches, which the caller partitions and appends.
+
+        Large data is converted in parts. The parts without keys go to one partition, so that they keep their order.
 
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
         """
-        return self.route_table(topic, self.convert_table(topic, data, key_column), partition)
+        version = topic.schema.version
+        try:
+            tables = _convert_parts(topic, data, key_column)
+        except _REJECTIONS as error:
+            self._check_for_newer_metadata(topic, version, data, error)
+            raise
+        batches: list[TopicBatch] = []
+        for table in tables:
+            if default_partition is None:
+                default_partition = partition_without_keys(batches)
+            batches += self.route_table(topic, table, partition, default_partition)
+        return batches
 
     def convert_table(
         self, topic: ProducerTopic, data: Any, key_column: str | None, inherited: pa.Table | None = None
     ) -> pa.RecordBatch:
-        """Runs the first half of `prepare_table`. See `TableConverter.convert`."""
+        """Converts data to one record batch for `route_table`. See `TableConverter.convert`."""
         version = topic.schema.version
         try:
             return topic.convert_table(data, key_column, inherited)
@@ -335,7 +357,7 @@ class ProducerCore:
     def route_table(
         self, topic: ProducerTopic, table: pa.RecordBatch, partition: int | None, default_partition: int | None = None
     ) -> list[TopicBatch]:
-        """Runs the second half. If no row has a key, a `default_partition` replaces the partitioner's choice."""
+        """Returns the topic batches of a table. If no row has a key, a `default_partition` replaces the partitioner."""
         if partition is not None or not table.num_rows:
             return self.split_table(topic, table, partition)
         if topic.typed and topic.layout_of(table).attributes & HAS_TOMBSTONES:
@@ -523,6 +545,34 @@ class ProducerCore:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
         task = self._scheduler.start(self._scheduler.wait(Future(), None))
         task.add_done_callback(self._abort)
+
+
+def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> list[pa.RecordBatch]:
+    """Converts all parts of the data, so that an invalid row is rejected before any row is sent."""
+    tables: list[pa.RecordBatch] = []
+    try:
+        for part in divide(data):
+            tables.append(topic.convert_table(part, key_column))
+    except _REJECTIONS as error:
+        if tables:
+            first_row = sum(table.num_rows for table in tables)
+            error.args = (f"{error} (The error is in the part of the data that starts at row {first_row}.)",)
+        raise
+    except pa.ArrowException as error:
+        raise SchemaMismatch(
+            f"Arrow cannot convert the data for topic {topic.name!r}: {error}. If a column has more than 2 GiB, pass "
+            "fewer rows in each call."
+        ) from error
+    return tables
+
+
+def partition_without_keys(batches: list[TopicBatch]) -> int | None:
+    """Returns the partition that the partitioner has chosen for a table without keys, or None if there is none."""
+    for batch in batches:
+        if batch.any_partition:
+            assert isinstance(batch.destination, int)
+            return batch.destination
+    return None
 
 
 def _can_be_read_again(data: Any) -> bool:

@@ -27,6 +27,9 @@ from rayqueue.client.producer.sender import explain_delay
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
 from rayqueue.types import Duration, RecordMetadata
 
+# The partition, the base offset and the number of records with consecutive offsets.
+Run = tuple[int, int, int]
+
 
 @dataclass(frozen=True, slots=True)
 class FutureContext:
@@ -237,11 +240,23 @@ class RecordFuture(_DeliveryFuture, frozen=True):
         return f"<{type(self).__name__} for {self._batch.topic.name}: {state}>"
 
 
+def add_run(runs: list[Run], run: Run) -> None:
+    """Appends a run to a list, or extends the last one if the run continues it. All offsets are -1 with `acks=0`."""
+    partition, offset, count = run
+    if runs:
+        last_partition, last_offset, last_count = runs[-1]
+        if partition == last_partition and (last_offset < 0 or offset == last_offset + last_count):
+            runs[-1] = (partition, last_offset, last_count + count)
+            return
+    runs.append(run)
+
+
 class BatchFuture(_DeliveryFuture, frozen=True):
     """The result of `Producer.produce_batch`. It is thread-safe, and cannot be pickled."""
 
     _topic: str
     _batches: list[TopicBatch]
+    _acknowledged: tuple[Run, ...] = ()  # The earlier rows of a stream, whose batches have been released.
 
     def result(self, timeout: Duration | None = None) -> list[tuple[int, int, int]]:
         """Waits for the acknowledgements of all rows and returns their positions.
@@ -261,13 +276,10 @@ class BatchFuture(_DeliveryFuture, frozen=True):
         error = self.exception(timeout)
         if error is not None:
             raise error
-        runs: list[tuple[int, int, int]] = []
-        for piece in sorted(self._slices(), key=lambda piece: (piece.partition, piece.base_offset)):
-            partition, offset, count = runs[-1] if runs else (-1, -1, 0)
-            if partition == piece.partition and (offset < 0 or piece.base_offset == offset + count):
-                runs[-1] = partition, offset, count + len(piece.rows)
-            else:
-                runs.append((piece.partition, piece.base_offset, len(piece.rows)))
+        delivered = [(piece.partition, piece.base_offset, len(piece.rows)) for piece in self._slices()]
+        runs: list[Run] = []
+        for run in sorted([*self._acknowledged, *delivered]):
+            add_run(runs, run)
         return runs
 
     def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
@@ -281,8 +293,9 @@ class BatchFuture(_DeliveryFuture, frozen=True):
             return None
         self._mark_inspected()
         cause = next((error for error in errors if isinstance(error, DeliveryTimeout)), errors[0])
-        written = sum(len(piece.rows) for piece in slices if piece.error is None)
-        total = sum(batch.count for batch in self._batches)
+        acknowledged = sum(count for _, _, count in self._acknowledged)
+        written = acknowledged + sum(len(piece.rows) for piece in slices if piece.error is None)
+        total = acknowledged + sum(batch.count for batch in self._batches)
         error = type(cause)(f"{cause} ({written} of the {total} records of this call were written)")
         error.__cause__ = cause
         return error

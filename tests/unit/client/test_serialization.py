@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
+from datetime import date
 from typing import Any
 
+import msgspec
+import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -36,11 +40,19 @@ def test_other_values_need_a_serializer(value: object) -> None:
         to_bytes(value, "value")
 
 
+@dataclass
+class Box:
+    content: Any
+
+
 @pytest.mark.parametrize(
     ("setting", "value", "expected"),
     [
         ("json", {"a": [1, None]}, b'{"a":[1,null]}'),
         ("json", None, None),
+        ("json", {np.str_("a"): np.float32(0.5), np.int8(1): np.eye(1, dtype=int)}, b'{"a":0.5,"1":[[1]]}'),
+        ("json", Box([np.bool_(True), {2}]), b'{"content":[true,[2]]}'),
+        ("json", {1: date(2026, 1, 2), "raw": msgspec.Raw(b"[1]")}, b'{"1":"2026-01-02","raw":[1]}'),
         ("utf-8", "k", b"k"),
         (str, 12, b"12"),
         (lambda number: number.to_bytes(2, "big"), 258, b"\x01\x02"),
@@ -54,6 +66,15 @@ def test_serializers(setting: Any, value: Any, expected: bytes | None) -> None:
     ("setting", "value"),
     [
         ("json", math.nan),
+        ("json", b"bytes"),
+        ("json", {"a": [bytearray(1)]}),
+        ("json", {b"key": 1}),
+        ("json", Box({b"bytes"})),
+        ("json", Box(math.nan)),
+        ("json", Box(np.array([math.nan]))),
+        ("json", np.array([b"a"])),
+        ("json", np.datetime64(1, "ns")),
+        ("json", object()),
         ("json", [(1.5, {"b": -math.inf})]),
         ("utf-8", 5),
         (lambda value: 1 / 0, 1),

@@ -1,0 +1,189 @@
+"""Divides the data of `produce_batch` into parts that can be converted one at a time.
+
+A conversion returns one record batch, and a column of that batch cannot exceed 2 GiB. The size that matters is the one
+after the conversion. It can be far above the size of the input, whose rows can share a dictionary or a Python object.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sized
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from rayqueue.format.schema.column_types import is_text_or_bytes
+
+# The estimated size above which data is divided. An estimate can be eight times too low before a column overflows.
+MAX_PART_BYTES = 256 << 20
+# The largest offset of a string, binary or list column.
+_MAX_OFFSET = 2**31 - 1
+
+# The size of Python objects is estimated from at most this many rows, and from at most every 31st row.
+_SAMPLE_ROWS = 256
+_MIN_SAMPLE_STEP = 31
+# The estimate ignores deeper levels, because an object can contain itself.
+_MAX_SAMPLE_DEPTH = 6
+# The estimated size of a number or an offset.
+_WORD_BYTES = 8
+
+
+def open_stream(data: Any) -> pa.RecordBatchReader | None:
+    """Returns a reader if the data is a stream of rows, and None if it is in memory or is no table."""
+    if isinstance(data, pa.RecordBatchReader):
+        return data
+    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__") or _is_frame(data):
+        return None
+    try:
+        return pa.RecordBatchReader.from_stream(data)
+    except (pa.ArrowException, TypeError, ValueError):  # The conversion raises the error that explains the input.
+        return None
+
+
+def _is_frame(data: Any) -> bool:
+    """Returns whether the data is a DataFrame in memory. A length is no proof, because a DuckDB query also has one."""
+    return isinstance(data, Sized) and any(kind.__name__ == "DataFrame" for kind in type(data).__mro__)
+
+
+def _is_pandas(data: Any) -> bool:
+    return hasattr(data, "iloc") and _is_frame(data)
+
+
+def _is_backed_by_arrow(dtype: Any) -> bool:
+    return getattr(dtype, "storage", None) == "pyarrow"
+
+
+def divide(data: Any) -> Iterator[Any]:
+    """Yields consecutive parts of about `MAX_PART_BYTES` at most. Small or invalid data is the only part."""
+    if _is_frame(data) and hasattr(data, "__arrow_c_stream__") and not _is_pandas(data):
+        data = pa.table(data)  # For example, Polars exports its columns without a copy.
+    rows, size = _measure(data)
+    if rows <= 1 or size <= MAX_PART_BYTES:
+        yield _detach(data)
+        return
+    step = math.ceil(rows / math.ceil(size / MAX_PART_BYTES))
+    for start in range(0, rows, step):
+        yield from divide(_select(data, slice(start, start + step)))  # The rows can differ in size.
+
+
+def _select(data: Any, rows: slice) -> Any:
+    if isinstance(data, Mapping):
+        return {name: column[rows] for name, column in data.items()}
+    return getattr(data, "iloc", data)[rows]
+
+
+def _detach(data: Any) -> Any:
+    """Copies the columns that are slices of an array above 2 GiB. Arrow cannot cast their offsets to 32 bits."""
+    if isinstance(data, (pa.Table, pa.RecordBatch)) and data.get_total_buffer_size() > _MAX_OFFSET:
+        return type(data).from_arrays(list(map(_detach_column, data.columns)), schema=data.schema)
+    if _is_pandas(data):
+        for position, dtype in enumerate(data.dtypes):
+            if not _is_backed_by_arrow(dtype):
+                continue
+            column = pa.array(data.iloc[:, position].array)
+            if column.get_total_buffer_size() > _MAX_OFFSET:
+                data = data.copy(deep=False)
+                data.isetitem(position, dtype.__from_arrow__(_detach_column(column)))
+    return data
+
+
+def _detach_column(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+    if isinstance(column, pa.ChunkedArray):
+        return pa.chunked_array(map(_detach_column, column.chunks), column.type)
+    return pa.concat_arrays([column]) if column.get_total_buffer_size() > _MAX_OFFSET else column
+
+
+def _measure(data: Any) -> tuple[int, float]:
+    """Returns the number of rows and their estimated size after the conversion. Both are 0 for invalid data."""
+    if isinstance(data, (pa.Table, pa.RecordBatch)):
+        bound = data.num_rows * data.get_total_buffer_size()  # It takes much less time than the estimate.
+        if bound <= MAX_PART_BYTES:
+            return data.num_rows, bound
+        return data.num_rows, sum(map(_arrow_size, data.columns))
+    if isinstance(data, (list, tuple)):
+        return len(data), _sampled_size(data)
+    if _is_pandas(data):
+        return len(data), sum(_series_size(series) for _, series in data.items())
+    if isinstance(data, Mapping) and all(isinstance(column, np.ndarray) and column.ndim for column in data.values()):
+        lengths = set(map(len, data.values()))
+        if len(lengths) == 1:
+            return lengths.pop(), sum(map(_numpy_size, data.values()))
+    return 0, 0
+
+
+def _arrow_size(array: pa.Array | pa.ChunkedArray) -> float:
+    """Returns the size of a column in the plain layout. Unlike `nbytes`, it counts only what the rows refer to."""
+    types = pa.types
+    kind = array.type
+    if not len(array) or types.is_null(kind):
+        return 0
+    if types.is_primitive(kind):
+        return float(len(array) * kind.bit_width / 8)
+    if isinstance(array, pa.ChunkedArray):
+        return sum(map(_arrow_size, array.chunks))
+    if isinstance(array, pa.ExtensionArray):
+        return _arrow_size(array.storage)
+    if _is_view(kind):  # A view has 16 bytes, and starts with the length of its value.
+        return int(np.frombuffer(array.buffers()[1], np.uint32, 4 * len(array), 16 * array.offset)[::4].sum())
+    if types.is_dictionary(kind):
+        values = array.dictionary
+        if is_text_or_bytes(values.type) and not _is_view(values.type):
+            lengths = pc.binary_length(values).take(array.indices)
+            return int(pc.sum(lengths, min_count=0).as_py()) + len(array) * _WORD_BYTES
+        return len(array) * _arrow_size(values) / max(1, len(values))
+    if types.is_run_end_encoded(kind):
+        return len(array) * _arrow_size(array.values) / len(array.values)
+    if types.is_struct(kind):
+        return sum(_arrow_size(array.field(index)) for index in range(kind.num_fields))
+    if kind.num_fields == 1 and not types.is_union(kind):
+        return _arrow_size(_list_values(array))
+    return int(array.nbytes)
+
+
+def _list_values(array: pa.Array) -> pa.Array:
+    """Returns the values of all lists or maps. `flatten` would copy them if the array has nulls."""
+    if isinstance(array, pa.FixedSizeListArray):
+        return array.values.slice(array.offset * array.type.list_size, len(array) * array.type.list_size)
+    if isinstance(array, (pa.ListArray, pa.LargeListArray)):
+        offsets = array.offsets
+        return array.values[offsets[0].as_py() : offsets[-1].as_py()]
+    return array.flatten()
+
+
+def _is_view(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_binary_view(kind) or pa.types.is_string_view(kind))
+
+
+def _series_size(series: Any) -> float:
+    if _is_backed_by_arrow(series.dtype):
+        return _arrow_size(pa.array(series.array))
+    if series.dtype.kind == "O":  # This includes strings and categories.
+        return _sampled_size(series.array)
+    return int(series.array.nbytes)
+
+
+def _numpy_size(array: npt.NDArray[Any], depth: int = _MAX_SAMPLE_DEPTH) -> float:
+    return _sampled_size(array.ravel(), depth) if array.dtype.kind in "OT" else array.nbytes
+
+
+def _sampled_size(rows: Any, depth: int = _MAX_SAMPLE_DEPTH) -> float:
+    """Estimates the size of a sequence of Python objects. Measuring all of them would double the conversion's time."""
+    step = max(_MIN_SAMPLE_STEP, len(rows) // _SAMPLE_ROWS) | 1  # An even step would miss one of two alternating rows.
+    positions = range(0, len(rows), step)
+    size = sum(_object_size(rows[position], depth) for position in positions)
+    return size * len(rows) / max(1, len(positions))
+
+
+def _object_size(value: Any, depth: int) -> float:
+    if isinstance(value, (bytes, str, bytearray)):
+        return len(value) + _WORD_BYTES
+    if depth and isinstance(value, Mapping):
+        return sum(_object_size(member, depth - 1) for member in value.values())
+    if depth and isinstance(value, (list, tuple)):
+        return _sampled_size(value, depth - 1)
+    if depth and isinstance(value, np.ndarray):
+        return _numpy_size(value, depth - 1)
+    return value.nbytes if isinstance(value, memoryview) else _WORD_BYTES

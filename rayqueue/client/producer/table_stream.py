@@ -1,0 +1,121 @@
+"""The progress of a `produce_batch` call whose data is a stream of Arrow batches.
+
+The call reads a batch only after the buffer has accepted the previous one, so `buffer.memory` bounds its memory. Of the
+rows that have been acknowledged, it keeps only the runs of their offsets.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import TypeVar
+
+import pyarrow as pa
+
+from rayqueue.client.network.client import copy_error
+from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, TopicBatch
+from rayqueue.client.producer.core import ProducerCore, partition_without_keys
+from rayqueue.client.producer.futures import BatchFuture, Run, add_run
+from rayqueue.errors import RayQueueError
+
+FutureT = TypeVar("FutureT", bound=BatchFuture)
+
+
+class TableStream:
+    """Reads and converts the batches of a stream, and follows their outcomes. The caller appends them and waits.
+
+    The methods do not take the client's lock, so they can run on any thread, one at a time.
+
+    Attributes:
+        accepted_rows: The number of rows that were passed to `add`.
+    """
+
+    def __init__(
+        self,
+        core: ProducerCore,
+        topic: ProducerTopic,
+        reader: pa.RecordBatchReader,
+        key_column: str | None,
+        partition: int | None,
+    ) -> None:
+        self.accepted_rows = 0
+        self._core = core
+        self._topic = topic
+        self._reader = reader
+        self._key_column = key_column
+        self._partition = partition
+        self._default_partition: int | None = None
+        self._has_read = False
+        self._pending: deque[TopicBatch] = deque()
+        self._acknowledged: dict[int, list[Run]] = {}
+        self._failed_records = core.accumulator.failed_records
+
+    def read(self) -> pa.RecordBatch | pa.Table | None:
+        """Returns the next batch, or None at the end. An empty stream has one empty table, whose columns are checked.
+
+        Raises:
+            RayQueueError: The source has failed, or earlier rows were not delivered.
+        """
+        self._check_outcomes()
+        is_first = not self._has_read
+        self._has_read = True
+        try:
+            return self._reader.read_next_batch()
+        except StopIteration:
+            return pa.Table.from_batches([], self._reader.schema) if is_first else None
+        except Exception as error:
+            raise RayQueueError(
+                f"Failed to read the stream for topic {self._topic.name!r}: {type(error).__name__}: {error}"
+            ) from error
+
+    def prepare(self, table: pa.RecordBatch | pa.Table) -> list[TopicBatch]:
+        """Converts a result of `read`. See `ProducerCore.prepare_table`."""
+        return self._core.prepare_table(self._topic, table, self._key_column, self._partition, self._default_partition)
+
+    def add(self, batches: list[TopicBatch]) -> None:
+        """Records that the caller has appended a result of `prepare`."""
+        if self._default_partition is None:
+            self._default_partition = partition_without_keys(batches)
+        self._pending += batches
+        self.accepted_rows += sum(batch.count for batch in batches)
+
+    def _check_outcomes(self) -> None:
+        """Replaces the acknowledged batches with their offsets, and raises the error of a failed one."""
+        pending = self._pending
+        failed_records = self._core.accumulator.failed_records
+        if failed_records != self._failed_records:
+            self._failed_records = failed_records
+            _raise_first_error(pending)
+        elif pending:
+            _raise_first_error([pending[-1]])  # The accumulator does not count a batch that it has not accepted.
+        while pending and pending[0].is_done(ALL_ROWS):
+            _raise_first_error([pending[0]])
+            for piece in pending.popleft().slices or ():
+                runs = self._acknowledged.setdefault(piece.partition, [])
+                add_run(runs, (piece.partition, piece.base_offset, len(piece.rows)))
+
+    def future(self, future_type: type[FutureT]) -> FutureT:
+        """Returns the future for all rows that were passed to `add`."""
+        acknowledged: list[Run] = []
+        for runs in self._acknowledged.values():
+            acknowledged += runs
+        return future_type(self._topic.name, list(self._pending), tuple(acknowledged))
+
+    def fail(self, error: RayQueueError) -> RayQueueError:
+        """Fails a transaction that has a part of the stream, and returns the error with the number of written rows.
+
+        All accepted rows must have been acknowledged.
+        """
+        message = f"{error} ({self.accepted_rows} rows of the stream were written before this error)"
+        failure = copy_error(error)
+        failure.args = (message,)
+        if self.accepted_rows:
+            self._core.fail_transaction_soon(failure)
+        return failure
+
+
+def _raise_first_error(batches: Iterable[TopicBatch]) -> None:
+    for batch in batches:
+        for piece in batch.slices or ():
+            if piece.error is not None:
+                raise copy_error(piece.error)
