@@ -23,6 +23,7 @@ from benchmarks.workloads import (
     start,
     tiering,
     transactions,
+    typed_rows,
 )
 from benchmarks.workloads.base import Workload
 
@@ -41,6 +42,8 @@ WORKLOADS: list[Workload] = [
     kafka_services.IDLE_CONSUMER,
     records.PRODUCE,
     records.CONSUME,
+    typed_rows.TYPES,
+    typed_rows.AGAINST_JSON,
     batches.BURST_RF1,
     batches.SUSTAINED_RF1,
     batches.PRODUCE_FSYNC,

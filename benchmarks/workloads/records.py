@@ -87,7 +87,7 @@ def _producer(clients: Clients, topic: str, settings: Settings) -> Iterator[Call
         yield functools.partial(produce_records, writer, value_pool(VALUE_SIZE))
 
 
-def _open_producer(clients: Any, topic: str, settings: Settings, stack: contextlib.ExitStack) -> Any:
+def open_producer(clients: Any, topic: str, settings: Settings, stack: contextlib.ExitStack) -> Any:
     """Returns the system's own idempotent producer. Both have the same `produce`, `poll` and `flush`."""
     if not isinstance(clients, KafkaClients):
         return stack.enter_context(rayqueue.Producer({**clients.connection, **settings}))
@@ -131,7 +131,7 @@ def _keyed_producer(
     if isinstance(clients, KafkaClients) and not uses_callback:
         settings = {**settings, "delivery.report.only.error": True}  # This is the cheapest mode of the client.
     with contextlib.ExitStack() as stack:
-        producer = _open_producer(clients, topic, settings, stack)
+        producer = open_producer(clients, topic, settings, stack)
         send(1, _TIMEOUT_S)  # This record opens the connection.
         yield send
 

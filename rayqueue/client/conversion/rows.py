@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
+from collections.abc import Iterator, Mapping, MappingView, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import is_dataclass
@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.fast_checks import fast_check
 from rayqueue.client.conversion.python_values import (
     BOOL8,
     CONVERSION_ERRORS,
@@ -60,7 +61,7 @@ class RowValidator:
         self._types = schema.declared
         self._names = frozenset(self._types)
         self._former_names = schema.former_names
-        self._checks = [(name, column.field.nullable, _simple_size(column)) for name, column in self._types.items()]
+        self._checks = [(name, column.field.nullable, fast_check(column)) for name, column in self._types.items()]
 
     def validate(self, row: Any, is_partial: bool = False) -> tuple[dict[str, Any], int]:
         """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
@@ -87,14 +88,12 @@ class RowValidator:
             )
         copy = {**row}
         size = 0
-        for name, nullable, simple_size in self._checks:
+        for name, nullable, check in self._checks:
             value = copy.get(name)
             try:
                 if value is not None:
-                    value_size = simple_size(value)
-                    if value_size is None:
-                        value, value_size = _prepare(value, self._types[name])
-                        copy[name] = value
+                    value, value_size = check(value) or _prepare(value, self._types[name])
+                    copy[name] = value
                     size += value_size
             except (*CONVERSION_ERRORS, RecursionError) as error:
                 raise SchemaMismatch(
@@ -145,23 +144,6 @@ def explaining_conflicts(topic: str) -> Iterator[None]:
         yield
     except ConflictingNames as error:
         raise SchemaMismatch(f"Cannot write field {error.path!r} of topic {topic!r}, because {error}.") from None
-
-
-def _simple_size(column: ColumnType) -> Callable[[Any], int | None]:
-    """Returns a function that returns the size of a common, valid and immutable value, and None for any other."""
-    types = pa.types
-    kind = column.storage
-    if types.is_integer(kind):
-        bits = kind.bit_width
-        low, high = (-(1 << bits - 1), 1 << bits - 1) if types.is_signed_integer(kind) else (0, 1 << bits)
-        return lambda value: 8 if type(value) is int and low <= value < high else None
-    if types.is_float64(kind):
-        return lambda value: 8 if type(value) is float else None
-    if (types.is_string(kind) or types.is_large_string(kind)) and not column.is_json:
-        return lambda value: len(value) if type(value) is str and value.isascii() else None
-    if (types.is_binary(kind) or types.is_large_binary(kind)) and not column.is_pickled:
-        return lambda value: len(value) if type(value) is bytes else None
-    return lambda value: None
 
 
 def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:

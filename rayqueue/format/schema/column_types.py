@@ -301,7 +301,7 @@ def _check_dictionary(column: ColumnType, is_nested: bool) -> None:
     try:
         categories = column.categories
         if types.is_integer(storage):
-            np.array(categories, _numpy_dtype(storage))
+            np.array(categories, numpy_dtype(storage))
     except (ValueError, OverflowError) as error:
         raise SchemaMismatch(f"The categories of a column of type {kind} are invalid: {error}") from error
     if None in categories or len(set(categories)) < len(categories):
@@ -362,7 +362,7 @@ def _parse_tensor(column: ColumnType) -> Tensor | None:
     if shape is None and axes != in_order:
         raise ValueError("ragged tensors with a permutation are not supported")
     item_type = data.value_type
-    dtype = _numpy_dtype(item_type)
+    dtype = numpy_dtype(item_type)
     if is_ray and pa.types.is_fixed_size_binary(item_type) and item_type.byte_width % 4 == 0 < item_type.byte_width:
         dtype = np.dtype(f"U{item_type.byte_width // 4}")  # Ray stores NumPy's strings as they are in memory.
     if is_ray and dtype.kind == "O":
@@ -377,7 +377,7 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _numpy_dtype(kind: pa.DataType) -> np.dtype[Any]:
+def numpy_dtype(kind: pa.DataType) -> np.dtype[Any]:
     """Returns the dtype that represents all values of a type exactly. `to_pandas_dtype` would import pandas."""
     types = pa.types
     if types.is_integer(kind) or types.is_floating(kind):
