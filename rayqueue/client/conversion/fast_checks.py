@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.arguments import aware_datetime
-from rayqueue.client.conversion.python_values import BOOL8, CONVERSION_ERRORS, OVERFLOW_THRESHOLDS, convert_value, converter_for
+from rayqueue.client.conversion.python_values import BOOL8, OVERFLOW_THRESHOLDS, converter_for
 from rayqueue.format.schema.column_types import UUID, ColumnType, is_list, numpy_dtype, offset_width
 from rayqueue.format.schema.row_sizes import null_size, stored_size
 
@@ -166,15 +166,15 @@ def _text_check(kind: pa.DataType) -> FastCheck:
 
 
 def _json_check(column: ColumnType) -> FastCheck:
-    to_text = converter_for(column)
+    to_text: Any = converter_for(column)
     check_text = _text_check(column.storage)
 
     def check(value: Any) -> Checked:
         if type(value) not in (dict, list, str):
             return None
         try:
-            return check_text(convert_value(to_text, value))
-        except CONVERSION_ERRORS:  # The general conversion raises the error again, and adds the path of the field.
+            return check_text(to_text(value))
+        except (TypeError, ValueError):  # The general conversion raises the error again.
             return None
 
     return check

@@ -49,7 +49,19 @@ NUMBERS = [
     *(np.float16(1.5), np.float32(0.1), np.float64(1e300), np.longdouble(0.1), *LIMITS, *FLOATS),
     *map(Decimal, ["0", "-0", "1.5", "999.99", "1000", "1.005", "1e2", "5e-45", "1e-30", "NaN", "sNaN", "Infinity"]),
 ]
-TEXTS = ["", "ab", "Zürich", "\ud800", "[1]", np.str_("é"), Color.RED, b"ab", b"\xff" * 16, bytearray(2), {"a": "\ud800"}]
+TEXTS = [
+    "",
+    "ab",
+    "Zürich",
+    "\ud800",
+    "[1]",
+    np.str_("é"),
+    Color.RED,
+    b"ab",
+    b"\xff" * 16,
+    bytearray(2),
+    {"a": "\ud800"},
+]
 TIMES = [
     *(NOW.replace(tzinfo=zone) for zone in (None, UTC, ZURICH, UnknownOffset(), timezone(timedelta(seconds=-1)))),
     *(datetime(year, 1, 1, tzinfo=zone) for year in (1, 1677, 1678, 2262, 2263, 9999) for zone in (None, ZURICH)),
@@ -122,7 +134,9 @@ def test_vectors_are_stored_as_by_the_general_conversion(kind: pa.DataType) -> N
 
 def containers_of(kinds: st.SearchStrategy[pa.DataType]) -> st.SearchStrategy[pa.DataType]:
     def fields(name: str) -> st.SearchStrategy[pa.Field]:
-        return st.builds(lambda kind, nullable: pa.field(name, kind, nullable or kind == pa.null()), kinds, st.booleans())
+        return st.builds(
+            lambda kind, nullable: pa.field(name, kind, nullable or kind == pa.null()), kinds, st.booleans()
+        )
 
     return st.one_of(
         st.builds(pa.list_, fields("item"), st.sampled_from([-1, 2])),
