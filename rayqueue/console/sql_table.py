@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.record_layout import KEY
 from rayqueue.console.records import OFFSET, PARTITION, TIMESTAMP, StorageLayout
-from rayqueue.format.json.json_columns import JsonRows
+from rayqueue.format.json.json_columns import json_values
 from rayqueue.format.schema.column_types import UUID, ColumnType, children_of, with_children, with_fields
 
 _METADATA_COLUMNS = {PARTITION: "partition", OFFSET: "offset", TIMESTAMP: "timestamp"}
@@ -113,6 +113,11 @@ class SqlTable:
         if pa.types.is_decimal256(kind):
             self.notes.append(f"{path!r} is text, because DuckDB has no 256-bit decimals.")
             return field.with_type(pa.large_string())
+        if pa.types.is_decimal(kind) and not 0 <= kind.scale <= kind.precision:
+            self.notes.append(f"{path!r} is text, because DuckDB has no decimals with the scale {kind.scale}.")
+            return field.with_type(pa.large_string())
+        if kind == pa.month_day_nano_interval():
+            self.notes.append(f"{path!r} is cut off after the microseconds, because DuckDB's intervals end there.")
         if kind == pa.duration("ns"):
             self.notes.append(f"{path!r} is a number of nanoseconds, because DuckDB's intervals have microseconds.")
             return field.with_type(pa.int64())
@@ -137,8 +142,7 @@ def _convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
         children = [_convert(child, kind.field(index).type) for index, child in enumerate(children_of(array))]
         return with_children(array, kind, children)
     if pa.types.is_decimal(array.type):  # Arrow's own text has an exponent for small numbers.
-        rows = JsonRows([ColumnType(pa.field("number", array.type))]).write([array])
-        return pa.array([row["number"] for row in rows], kind)
+        return pa.array(json_values(array), kind)
     return array.cast(kind)
 
 

@@ -10,7 +10,7 @@ rounding is that of a number to the nearest value of a float column.
 | Decimal | A string | A number |
 | Binary | A string if it is valid UTF-8, and otherwise `{"base64": "..."}` | |
 | Date, time, timestamp, duration | An ISO 8601 string, or the stored integer beyond the years 1 to 9999 | The integer |
-| Interval | `[months, days, nanoseconds]` | |
+| Interval | `[months, days, nanoseconds]`. Arrow's older types have `[months]` or `[days, milliseconds]`. | |
 | List, struct | An array, an object | |
 | Map | An object if its keys are distinct strings, and otherwise an array of `[key, value]` | Either form |
 | UUID | A string | |
@@ -90,6 +90,12 @@ _SECONDS_PER_DAY = 86_400
 _EPOCH = datetime(1970, 1, 1)
 _EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
 _FIRST_DAY, _LAST_DAY = (date.min - _EPOCH.date()).days, (date.max - _EPOCH.date()).days
+# The memory layout and the parts of each interval type, by its size in bytes.
+_INTERVAL_LAYOUTS = {
+    4: (struct.Struct("<i"), ["months"]),
+    8: (struct.Struct("<ii"), ["days", "milliseconds"]),
+    16: (struct.Struct("<iiq"), ["months", "days", "nanoseconds"]),
+}
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 _NOT_AN_OBJECT = "The value must be a JSON object with the topic's columns"
@@ -279,6 +285,23 @@ def is_json(text: str) -> bool:
     except (ValueError, RecursionError):
         return False
     return True
+
+
+def parse_object(text: bytes) -> dict[str, Any]:
+    """Parses one JSON object as `JsonRows.read` does. A number with a fraction or an exponent becomes a `Decimal`.
+
+    Raises:
+        InvalidJson: No schema accepts the text.
+    """
+    (value,) = _parse([text], _parse_with_decimals)
+    if type(value) is not dict:
+        raise InvalidJson("The value is not a JSON object")
+    return value
+
+
+def json_values(array: pa.Array) -> list[Any]:
+    """Returns the JSON form of each value in an array of a storage type, for `encode_json`."""
+    return _form(ColumnType(pa.field("", array.type))).write(array)
 
 
 def bytes_to_json(value: bytes) -> str | dict[str, bytes]:
@@ -993,23 +1016,22 @@ class _Duration(_WithUnit):
 
 
 class _Interval(_Form):
-    _LAYOUT = struct.Struct("<iiq")
-
     def __init__(self, column: ColumnType) -> None:
         super().__init__(column)
-        self.null_size = self._LAYOUT.size
+        self._layout, self._parts = _INTERVAL_LAYOUTS[self.type.byte_width]
+        self.null_size = self._layout.size
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         return self.from_data(len(values), b"".join(self.each(self._to_bytes, values)))
 
     def write_present(self, array: pa.Array) -> list[Any]:
-        return list(self._LAYOUT.iter_unpack(fixed_width_values(array, np.dtype("V16")).tobytes()))
+        return list(self._layout.iter_unpack(fixed_width_values(array, np.dtype(f"V{self._layout.size}")).tobytes()))
 
     def _to_bytes(self, value: Any) -> bytes:
-        if type(value) is not list or list(map(type, value)) != [int, int, int]:
-            raise ValueError("expected [months, days, nanoseconds]")
+        if type(value) is not list or list(map(type, value)) != [int] * len(self._parts):
+            raise ValueError(f"expected [{', '.join(self._parts)}]")
         try:
-            return self._LAYOUT.pack(*value)
+            return self._layout.pack(*value)
         except struct.error:
             raise OverflowError from None
 
