@@ -550,7 +550,7 @@ class ParquetFile:
     """One Parquet file or stream. A file is written under a temporary name and renamed when it is complete."""
 
     def __init__(self, path: Path | None, overwrite: bool, schema: pa.Schema) -> None:
-        import pyarrow.parquet as pq
+        from rayqueue.record_text.exported_records import ParquetExport
 
         self.path = path
         self.schema = schema
@@ -560,11 +560,11 @@ class ParquetFile:
         if path is not None and not _is_stream(path):
             self._temporary = path.with_name(f"{path.name}.{os.getpid()}.partial")
         target: IO[bytes] | Path = self._temporary or path or output.binary_stdout()
-        self._writer = pq.ParquetWriter(target, schema)
+        self._writer = ParquetExport(target, schema)
 
     def write(self, table: pa.Table) -> None:
         """Write the records of a table."""
-        self._writer.write_table(table)
+        self._writer.write(table)
 
     def close(self, interrupted: bool) -> None:
         """Complete the file and move it to its final name. An interrupted export does not replace earlier data."""

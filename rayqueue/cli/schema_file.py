@@ -13,6 +13,7 @@ from rayqueue.errors import ConfigError
 from rayqueue.format.schema.log_schema import MetadataColumns
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.format.schema.type_text import parse_type
+from rayqueue.record_text.exported_records import declared_field
 
 
 def read_schema_file(path: str) -> pa.Schema | None:
@@ -53,7 +54,7 @@ def _user_columns(schema: pa.Schema) -> pa.Schema | None:
     In a file from another source, a column such as `offset` or `timestamp` is user data, so it is kept.
     """
     if (columns := topic_columns(schema)) is not None:
-        return columns
+        return pa.schema(map(declared_field, columns))
     names = schema.names
     if set(names) - set(MetadataColumns.for_columns(()).computed) == set(DEFAULT_SCHEMA.names):
         return None

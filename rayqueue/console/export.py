@@ -12,13 +12,14 @@ from typing import Any, Literal
 import pyarrow as pa
 from aiohttp import web
 
+from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.errors import SchemaMismatch
 from rayqueue.format.json.json_columns import encode_json
+from rayqueue.record_text.exported_records import ParquetExport
 from rayqueue.record_text.printed_records import Record, format_json, json_fields
 from rayqueue.security.acls import Operation
 
@@ -81,21 +82,14 @@ class _Sink(io.RawIOBase):
 
 
 def _write_parquet(layout: StorageLayout, batches: Batches) -> Generator[bytes]:
-    """Writes the columns of a Parquet file from `rayqueue topic consume`, with their storage types."""
-    import pyarrow.parquet  # The import takes time, and most consoles never need it.
-
+    """Writes the columns of a Parquet file from `rayqueue topic consume`. All extension types are opaque."""
     sink = _Sink()
-    try:
-        writer = pyarrow.parquet.ParquetWriter(sink, layout.table_schema, compression="zstd")
-    except pa.ArrowNotImplementedError as error:
-        raise SchemaMismatch(
-            f"Parquet cannot store a column of {layout.topic!r} ({error}). Export it as JSON."
-        ) from error
-    with writer:
+    schema = with_declared_types(pa.Table.from_batches([], layout.table_schema), layout.declared).schema
+    with closing(ParquetExport(sink, schema, "zstd")) as export:
         yield sink.take()
         for batch in batches:
             if batch.num_rows:
-                writer.write_batch(batch)
+                export.write(with_declared_types(pa.Table.from_batches([batch]), layout.declared))
             yield sink.take()
     yield sink.take()
 

@@ -1,1 +1,1 @@
-"""Prints records as text and parses them again, for the command line, the console and the dead letters of a stage."""
+"""Prints, exports and parses records, for the command line, the console and the dead letters of a stage."""
