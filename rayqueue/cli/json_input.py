@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from decimal import Decimal
 from typing import IO, Any
 
 import msgspec
 
 from rayqueue.cli import output
+from rayqueue.cli.input_lines import read_json_lines, split_lines
 from rayqueue.errors import SerializationError
 from rayqueue.record_text.input_records import InputRecord
 
-# Only this much input is used to infer a schema.
+# A pipe may never end, so only this much of it is used to infer a schema.
 MAX_SAMPLES = 100_000
 MAX_SAMPLE_BYTES = 32 << 20
 
@@ -42,12 +43,12 @@ _decode_record = msgspec.json.Decoder(_PrintedRecord, float_hook=Decimal).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def parse_record(line: bytes, number: int, typed: bool) -> InputRecord:
+def parse_record(line: bytes, place: str, typed: bool) -> InputRecord:
     """Parse a record in the form that `topic consume --json` prints.
 
     Args:
         line: The JSON object.
-        number: The number of the line, for error messages.
+        place: The place of the line in the input for error messages, such as "Line 7".
         typed: Whether the record is for a typed topic. An untyped topic gets the original bytes of a rescued record.
 
     Raises:
@@ -69,7 +70,7 @@ def parse_record(line: bytes, number: int, typed: bool) -> InputRecord:
         key = _to_bytes(printed.key)
     except (msgspec.DecodeError, TypeError, ValueError, ArithmeticError, RecursionError) as error:
         raise SerializationError(
-            f"Line {number} is not a valid record: {error}. "
+            f"{place} is not a valid record: {error}. "
             'Expected an object such as {"key": "k", "value": "v", "headers": {"name": "value"}}.'
         ) from None
     return InputRecord(value, key, headers, printed.partition, printed.timestamp, rescued_value, printed.rescued_error)
@@ -104,7 +105,7 @@ def is_record(line: bytes, columns: Collection[str]) -> bool:
         return False
     other_fields = fields.keys() - columns
     has_object = _is_object(fields["value"])
-    if other_fields - {"value", "timestamp"}:
+    if other_fields - {"value", "timestamp"} or (other_fields and fields.keys() >= _ALWAYS_PRINTED):
         return True
     if has_object and fields.keys() >= _ALWAYS_PRINTED and _decode_fields(fields["value"]).keys() >= _ALWAYS_PRINTED:
         return True  # The topic's columns have the names of a record's fields.
@@ -122,38 +123,31 @@ def _record_fields(line: bytes) -> dict[str, msgspec.Raw] | None:
     return fields if "value" in fields and fields.keys() <= _RECORD_FIELDS else None
 
 
-def read_samples(stream: IO[bytes]) -> dict[int, bytes]:
-    """Return sample values by their number, from JSON lines or from one JSON array or object.
+def read_samples(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
+    """Yield each sample value with the number of its line or object. A file is read to its end, unlike a pipe.
 
     If a line is a record from `topic consume --json`, its value is the sample. Tombstones are left out.
 
     Raises:
-        SerializationError: The input is not JSON, or is an array that is too large.
+        SerializationError: The input is not JSON.
     """
-    data = stream.read(MAX_SAMPLE_BYTES + 1).removeprefix(b"\xef\xbb\xbf")
-    is_cut = bool(stream.read(1))
-    try:
-        document = msgspec.json.decode(data, type=list[msgspec.Raw] | dict[str, msgspec.Raw])
-        texts = list(map(bytes, document)) if isinstance(document, list) else [data]
-    except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        if data.lstrip().startswith(b"["):
-            limit = output.size_text(MAX_SAMPLE_BYTES)
-            reason = f"it is larger than {limit}. Pass one object on each line" if is_cut else error
-            raise SerializationError(f"Cannot read the array of samples: {reason}.") from None
-        texts = (data.rpartition(b"\n")[0] if is_cut else data).split(b"\n")
-
-    samples: dict[int, bytes] = {}
-    for number, text in enumerate(texts, start=1):
-        if not text.strip():
-            continue
-        if len(samples) == MAX_SAMPLES:
-            is_cut = True
-            break
-        fields = _record_fields(text)
-        if fields is None or not fields.keys() >= _ALWAYS_PRINTED:
-            samples[number] = text
-        elif (record := parse_record(text, number, typed=True)).value is not None:
-            samples[number] = record.value if record.rescued_value is None else record.rescued_value
-    if is_cut:
-        output.info(f"Note: The input is long. Only its first {output.count_text(len(samples), 'sample')} were read.")
-    return samples
+    count = 0
+    size = 0
+    is_pipe = not stream.seekable()
+    for chunk in read_json_lines(stream):
+        for number, text in split_lines(chunk.first, chunk.data):
+            if not text.strip():
+                continue
+            if is_pipe and (count == MAX_SAMPLES or size > MAX_SAMPLE_BYTES):
+                output.info(
+                    f"Note: The input is long. Only its first {output.count_text(count, 'record')} were read. Pass a "
+                    "file to read all of them."
+                )
+                return
+            count += 1
+            size += len(text)
+            fields = _record_fields(text)
+            if fields is None or not fields.keys() >= _ALWAYS_PRINTED:
+                yield number, text
+            elif (value := parse_record(text, f"{chunk.unit} {number}", typed=True).original().value) is not None:
+                yield number, value

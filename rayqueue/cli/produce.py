@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import shlex
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
-from typing import IO, TYPE_CHECKING
+from typing import TYPE_CHECKING
 
 import click
 
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
+from rayqueue.cli.input_lines import Chunk, read_json_lines, read_lines, read_text_lines, split_lines
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by, unescape
-from rayqueue.config.topic import MAX_RECORD_BYTES
-from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
+from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
 
 if TYPE_CHECKING:
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
@@ -29,8 +28,6 @@ if TYPE_CHECKING:
 CLOSE_TIMEOUT_S = 5.0
 # The maximum number of unchecked futures. The producer's buffer limits the number of bytes.
 MAX_PENDING = 100_000
-MAX_LINE_BYTES = MAX_RECORD_BYTES
-READ_BYTES = 1 << 20
 
 Headers = list[tuple[str, bytes | None]]
 
@@ -118,6 +115,7 @@ def produce(
 
     For a typed topic, a value is a JSON object with the topic's columns. It can use the former names of fields. A line
     can also be a record as printed by 'topic consume --json', whose partition applies only with --input-format json.
+    JSON objects can also be indented or be the items of an array, and their text can start with a byte order mark.
     The command stops at the first invalid line and reports how many records it has written.
 
     Examples:
@@ -164,9 +162,12 @@ def produce(
     futures: Iterator[RecordFuture | BatchFuture]
     parser = LineParser(schema, input_format == "json", key, key_separator, headers, partition)
     if schema.typed:
-        futures = _send_tables(producer, topic, stdin, parser, latest_schema)
+        chunks = read_text_lines(stdin) if key_separator else read_json_lines(stdin)
+        is_lenient = metadata.configs.get("schema.validation") == "lenient"
+        futures = _send_tables(producer, topic, chunks, parser, latest_schema, is_lenient)
     else:
-        futures = _send_records(producer, topic, stdin, parser)
+        chunks = read_json_lines(stdin) if input_format == "json" else read_lines(stdin)
+        futures = _send_records(producer, topic, chunks, parser)
 
     with progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
         deliveries = DeliveryTracker(advance)
@@ -241,29 +242,6 @@ class DeliveryTracker:
             output.info(f"Wrote {output.count_text(total, 'record')} to {topic}.{failed}")
 
 
-def _read_chunks(stream: IO[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Yield complete lines as soon as they are available, in chunks, each with the number of its first line."""
-    number = 1
-    buffer = bytearray()
-    while data := stream.read1(READ_BYTES):  # type: ignore[attr-defined]
-        end = data.rfind(b"\n") + 1
-        if end:
-            chunk = bytes(buffer) + data[:end]
-            buffer = bytearray()
-            yield number, chunk
-            number += chunk.count(b"\n")
-        buffer += data[end:]
-        if len(buffer) > MAX_LINE_BYTES:
-            raise RecordTooLarge(f"Line {number} is longer than the limit of {output.size_text(MAX_LINE_BYTES)}.")
-    if buffer:
-        yield number, bytes(buffer)
-
-
-def _split_lines(first: int, chunk: bytes) -> Iterator[tuple[int, bytes]]:
-    """Return each line of a chunk without its newline, together with its number."""
-    return enumerate(chunk.removesuffix(b"\n").split(b"\n"), first)
-
-
 class LineParser:
     """Converts lines of input to records, and applies the command's options to them.
 
@@ -287,8 +265,8 @@ class LineParser:
         self._headers = headers or None
         self._partition = partition
 
-    def parse(self, first: int, chunk: bytes) -> Iterator[tuple[int, InputRecord]]:
-        """Yield the number and the record of each line. Empty lines are skipped if the values are JSON.
+    def parse(self, first: int, data: bytes, unit: str = "Line") -> Iterator[tuple[int, InputRecord]]:
+        """Yield the number and the record of each line of a `Chunk`. Empty lines are skipped if the values are JSON.
 
         Raises:
             SerializationError: A line lacks the key separator, or is not a valid record.
@@ -299,11 +277,11 @@ class LineParser:
         schema = self.schema
         separator = self._separator
         columns = {*schema.declared, *schema.root.former_names}
-        for number, line in _split_lines(first, chunk):
+        for number, line in split_lines(first, data):
             if (schema.typed or self._is_json) and not line.strip():
                 continue
             if self._is_json or (schema.typed and not separator and is_record(line, columns)):
-                record = parse_record(line, number, schema.typed)
+                record = parse_record(line, f"{unit} {number}", schema.typed)
                 record.key = self._key if record.key is None else record.key
                 record.headers = [*(record.headers or ()), *(self._headers or ())] or None
                 if self._partition is not None or not self._is_json:
@@ -321,28 +299,36 @@ class LineParser:
             yield number, record
 
 
-def _send_records(producer: Producer, topic: str, stream: IO[bytes], parser: LineParser) -> Iterator[RecordFuture]:
-    for _, record in itertools.chain.from_iterable(itertools.starmap(parser.parse, _read_chunks(stream))):
-        yield producer.produce(topic, record.value, record.key, record.partition, record.headers, record.timestamp)
+def _send_records(
+    producer: Producer, topic: str, chunks: Iterable[Chunk], parser: LineParser
+) -> Iterator[RecordFuture]:
+    for chunk in chunks:
+        for _, record in parser.parse(*chunk):
+            yield producer.produce(topic, record.value, record.key, record.partition, record.headers, record.timestamp)
 
 
 def _send_tables(
-    producer: Producer, topic: str, stream: IO[bytes], parser: LineParser, latest_schema: Callable[[], LogSchema]
+    producer: Producer,
+    topic: str,
+    chunks: Iterable[Chunk],
+    parser: LineParser,
+    latest_schema: Callable[[], LogSchema],
+    is_lenient: bool,
 ) -> Iterator[BatchFuture]:
     """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it."""
     from rayqueue.format.json.json_columns import InvalidJson
     from rayqueue.record_text.input_records import RecordConverter
 
     converter = RecordConverter(parser.schema)
-    for first, chunk in _read_chunks(stream):
-        while lines := dict(parser.parse(first, chunk)):
-            records = list(lines.values())
+    for chunk in chunks:
+        while lines := dict(parser.parse(*chunk)):
+            records = [record if is_lenient else record.original() for record in lines.values()]
             try:
                 table = converter.to_table(records)
             except InvalidJson as error:
                 parser.schema = latest_schema()
                 if parser.schema.version <= converter.schema.version:
-                    raise SchemaMismatch(f"Line {list(lines)[error.index]}: {error}") from None
+                    raise SchemaMismatch(f"{chunk.unit} {list(lines)[error.index]}: {error}") from None
                 converter = RecordConverter(parser.schema)
                 continue
             rows: defaultdict[int | None, list[int]] = defaultdict(list)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from array import array
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import IO, TYPE_CHECKING, Any
 
@@ -35,14 +37,22 @@ def propose_schema(stream: IO[bytes]) -> pa.Schema:
     from rayqueue.client.conversion.schema_inference import infer_schema
     from rayqueue.format.json.json_columns import InvalidJson
 
-    samples = read_samples(stream)
-    if not samples:
-        raise SchemaMismatch("The input has no sample records. Pass one JSON object on each line, or an array of them.")
+    numbers = array("q")
+
+    def samples() -> Iterator[bytes]:
+        for number, text in read_samples(stream):
+            numbers.append(number)
+            yield text
+        if not numbers:
+            raise SchemaMismatch(
+                "The input has no sample records. Pass one JSON object on each line, or an array of them."
+            )
+
     try:
-        proposal = infer_schema(list(samples.values()))
+        proposal = infer_schema(samples())
     except InvalidJson as error:
-        raise SchemaMismatch(f"Sample {list(samples)[error.index]}: {error}") from None
-    output.info(f"Inferred the schema from {output.count_text(len(samples), 'sample')}. All fields are optional.")
+        raise SchemaMismatch(f"Sample {numbers[error.index]}: {error}") from None
+    output.info(f"Inferred the schema from {output.count_text(len(numbers), 'sample')}. All fields are optional.")
     for note in proposal.notes:
         output.info(f"Note: {note}")
     return proposal.schema

@@ -126,7 +126,8 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     type=click.File("rb"),
     metavar="FILE",
     help="Create a typed topic with columns that accept the sample records in this file, or in standard input if FILE "
-    "is -. The samples are JSON objects, one on each line or in an array, or the output of 'topic consume'.",
+    "is -. The samples are JSON objects, one on each line or in an array, or the output of 'topic consume'. A file "
+    "is read to its end, and a pipe up to 100,000 samples or 32 MiB.",
 )
 @click.option(
     "--dry-run",

@@ -53,6 +53,12 @@ class InputRecord(msgspec.Struct, gc=False):
     rescued_value: bytes | None = None
     rescued_error: str | None = None
 
+    def original(self) -> InputRecord:
+        """Returns the record as its producer sent it, before it may have been rescued."""
+        if self.rescued_error is None:
+            return self
+        return InputRecord(self.rescued_value, self.key, self.headers, self.partition, self.timestamp)
+
 
 class RecordConverter:
     """Converts records to the columns of one version of a typed topic. It accepts the former names of fields."""

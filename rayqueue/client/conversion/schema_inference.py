@@ -4,21 +4,20 @@ A proposal accepts every sample and changes no value. All fields are optional. A
 time, and a string stays a string. A field whose samples do not determine one type becomes a JSON column. Each such
 decision has a note, and each type has a text form, so that the user can edit the proposal.
 
-The work is proportional to the size of the samples, which callers limit. The number of fields is limited here.
+The work is proportional to the size of the samples. The number of fields is limited here.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-import msgspec
 import pyarrow as pa
 
-from rayqueue.format.json.json_columns import InvalidJson, JsonRows
-from rayqueue.format.schema.column_types import MAX_DEPTH, ColumnType
+from rayqueue.format.json.json_columns import InvalidJson, parse_object
+from rayqueue.format.schema.column_types import MAX_DEPTH
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.format.schema.type_text import is_writable_name
@@ -33,8 +32,6 @@ _ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d\S{0,20})?", re.ASCII)
 _EPOCH_RANGES = {unit: range(10**9 * 1000**n, 4 * 10**9 * 1000**n) for n, unit in enumerate(("s", "ms", "us", "ns"))}
 _INT64 = range(-(2**63), 2**63)
 _KINDS = {bool: "booleans", int: "numbers", Decimal: "numbers", str: "strings", list: "arrays", dict: "objects"}
-
-_parse = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 class Proposal(NamedTuple):
@@ -58,7 +55,7 @@ class ProposedField(NamedTuple):
     notes: list[str]
 
 
-def infer_schema(samples: Sequence[bytes]) -> Proposal:
+def infer_schema(samples: Iterable[bytes]) -> Proposal:
     """Returns a schema that accepts all samples, each of which is the text of a JSON object.
 
     Raises:
@@ -67,7 +64,7 @@ def infer_schema(samples: Sequence[bytes]) -> Proposal:
     survey = _Survey()
     for index, text in enumerate(samples):
         try:
-            survey.add(_parse_object(text))
+            survey.add(parse_object(text))
             if survey.root.has_too_many_keys:
                 raise InvalidJson(f"The samples have more than {MAX_COLUMNS} fields, which is the limit for a topic")
         except InvalidJson as error:
@@ -77,7 +74,6 @@ def infer_schema(samples: Sequence[bytes]) -> Proposal:
         raise InvalidJson("The samples have no fields")
     notes: list[str] = []
     schema = pa.schema([(name, values.choose_type(name, notes)) for name, values in survey.root.fields.items()])
-    JsonRows(list(map(ColumnType, schema))).read(samples)  # This rejects what no type accepts, such as a repeated name.
     return Proposal(schema, notes)
 
 
@@ -104,7 +100,7 @@ def _survey_objects(samples: Sequence[bytes]) -> _Survey:
     survey = _Survey()
     for text in samples:
         try:
-            survey.add(_parse_object(text))
+            survey.add(parse_object(text))
         except InvalidJson:
             continue
     return survey
@@ -123,16 +119,6 @@ def _missing_fields(existing: SchemaField, values: _Values, path: tuple[str, ...
             yield ProposedField((*path, name), kind, nested.samples, notes)
         elif not known[name].dropped:
             yield from _missing_fields(known[name], nested, (*path, known[name].name))
-
-
-def _parse_object(text: bytes) -> dict[str, Any]:
-    try:
-        value = _parse(text)
-    except (msgspec.DecodeError, ValueError, ArithmeticError, RecursionError) as error:
-        raise InvalidJson(f"The sample is not valid JSON ({error})") from None
-    if type(value) is not dict:
-        raise InvalidJson("The sample is not a JSON object")
-    return value
 
 
 class _Values:
