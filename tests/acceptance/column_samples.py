@@ -112,6 +112,37 @@ EXTENSIONS = {
 }
 SUPPORTED = STANDARD | EXTENSIONS
 
+
+def _scaled(precision: int, scale: int) -> pa.Array:
+    return pa.array([1, None, -3], pa.decimal128(precision, 0)).view(pa.decimal128(precision, scale))
+
+
+def _older_intervals() -> list[pa.Array]:
+    """Returns Arrow's two older interval types, which only a recent pyarrow can create."""
+    if not hasattr(pa, "month_interval"):
+        return []
+    return [
+        pa.array([(14,), None, (-1,)], pa.month_interval()),
+        pa.array([(1, -2), None, (0, 3)], pa.day_time_interval()),
+    ]
+
+
+# Further types that a topic accepts. Parquet or DuckDB lacks each of them, or changes it.
+UNUSUAL = {
+    str(column.type): column
+    for column in [
+        pa.array([{}, None, {}], pa.struct([])),
+        pa.array([b"", None, b""], pa.binary(0)),
+        pa.array([[], None, []], pa.list_(pa.int8(), 0)),
+        pa.array([[(1, "a")], None, []], pa.map_(pa.int8(), pa.string())),
+        *(_scaled(5, -2), _scaled(5, 7), _scaled(38, -60)),
+        *map(_numbers, [pa.timestamp("s"), pa.time64("ns"), pa.duration("ns")]),
+        *(_numbers(kind).dictionary_encode() for kind in (pa.float64(), pa.duration("s"), pa.decimal128(3, 1))),
+        *(pa.array(["b", None, "a"], kind).dictionary_encode() for kind in (pa.large_string(), pa.string_view())),
+        *_older_intervals(),
+    ]
+}
+
 UNSUPPORTED = [
     pa.sparse_union([pa.field("a", pa.int8())]),
     pa.dense_union([pa.field("a", pa.int8())]),

@@ -73,11 +73,9 @@ def test_type_round_trips_as_tables_rows_and_json(env: Env, name):
     rows = [message.value for message in env.read(topic, allow_pickle=True)]
     write_rows(env, topic, rows)
     env.write_table(topic, rows)
-    copies = 3
-    if "interval" not in name or name in EXTENSIONS:  # JSON has no form for Arrow's calendar intervals.
-        cli = Cli(env.servers)
-        cli("topic", "produce", topic, input=cli("topic", "consume", topic, "-n", len(rows)).stdout)
-        copies += 1
+    cli = Cli(env.servers)
+    cli("topic", "produce", topic, input=cli("topic", "consume", topic, "-n", len(rows)).stdout)
+    copies = 4
     actual = read_table(env, topic, table.column_names, allow_pickle=True)
     if name == "Python object":  # Equal objects can have different pickles.
         assert actual.to_pylist() == expected.to_pylist() * copies

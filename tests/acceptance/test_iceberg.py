@@ -19,7 +19,7 @@ from pyiceberg.table import Table
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
-from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.acceptance.column_samples import SUPPORTED, UNUSUAL, nested
 from tests.acceptance.iceberg_support import (
     WITH_TABLE,
     IncrementalReader,
@@ -91,7 +91,7 @@ def test_table_follows_schema_changes(env: Env):
 
 def test_every_column_type_is_shown_or_rejected(env: Env):
     accepted, rejected = {}, []
-    for name, column in SUPPORTED.items():
+    for name, column in (SUPPORTED | UNUSUAL).items():
         try:
             env.admin.delete_topic(env.topic(schema=pa.schema({"a": column.type}), config=WITH_TABLE))
         except errors.ConfigError:

@@ -13,7 +13,7 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
-from tests.acceptance.column_samples import SUPPORTED, nested
+from tests.acceptance.column_samples import SUPPORTED, UNUSUAL, nested
 from tests.acceptance.support import TIMEOUT, Env, numbers, take
 from tests.acceptance.tiering_support import (
     SETTINGS,
@@ -98,12 +98,10 @@ def read_table(env: Env, topic: str, columns: list[str]) -> pa.Table:
 def test_every_column_type_comes_back(env: Env):
     extremes = {
         "largest second": pa.array([2**63 - 1, None, -(2**63)], pa.timestamp("s")),
-        "negative scale": pa.array([None, None, None], pa.decimal128(5, -2)),
-        "empty struct": pa.array([{}, None, {}], pa.struct([])),
         "required field": pa.array([{"a": 1}, None, {"a": 2}], pa.struct([pa.field("a", pa.int8(), False)])),
     }
     expected = {}
-    for name, column in (SUPPORTED | extremes).items():
+    for name, column in (SUPPORTED | UNUSUAL | extremes).items():
         table = pa.table(nested(column))
         topic = env.topic(schema=table.schema)
         env.write_table(topic, table)
