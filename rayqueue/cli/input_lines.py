@@ -84,8 +84,13 @@ def _blocks(stream: IO[bytes]) -> Iterator[bytes]:
 
 def _utf8_blocks(stream: IO[bytes]) -> Iterator[bytes]:
     """Yield the input without its byte order mark. Windows PowerShell writes UTF-16, which is converted."""
-    start = stream.read(len(codecs.BOM_UTF8))
-    blocks = itertools.chain([start.removeprefix(codecs.BOM_UTF8)], _blocks(stream))
+    rest = _blocks(stream)
+    start = b""
+    for block in rest:
+        start += block
+        if len(start) >= len(codecs.BOM_UTF8):
+            break
+    blocks = itertools.chain([start.removeprefix(codecs.BOM_UTF8)], rest)
     if not start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         yield from blocks
         return
