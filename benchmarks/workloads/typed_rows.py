@@ -1,7 +1,7 @@
 """The cost of `produce()` for the rows of a typed topic, by the types of their values.
 
 The workload `row-types` measures the CPU time of the producer's whole process, so it includes the later encoding of the
-batches. Each kind of row alternates with a row of numbers and ASCII text that has the same number of values.
+batches. Each kind of row alternates with a row of four columns that has only numbers and ASCII text.
 """
 
 from __future__ import annotations
