@@ -24,6 +24,7 @@ import pytest
 
 import rayqueue
 from rayqueue.errors import SchemaMismatch
+from tests.acceptance.column_samples import SUPPORTED, UNUSUAL, nested
 from tests.acceptance.generated_values import LARGE_ID, assert_same_values, generate_table, table_of_all_types
 from tests.acceptance.support import TIMEOUT, Env, unique_name
 from tests.seeds import seeded_random
@@ -129,6 +130,25 @@ def test_value_that_python_cannot_represent_passes_through_a_batch(env: Env, bat
     assert read_table(env, copy).select(table.column_names).equals(table)
 
 
+@pytest.mark.slow
+def test_unusual_types_can_be_written_back(env: Env) -> None:
+    """The columns include tensors, and Python objects that the readers leave pickled."""
+    columns = {}
+    for name, column in (SUPPORTED | UNUSUAL).items():
+        if "dictionary" not in str(column.type):  # Equal values can have different dictionaries.
+            columns |= {f"{name} {place}": array for place, array in nested(column).items()}
+    table = pa.table(columns)
+    source = env.topic(schema=table.schema)
+    env.write_table(source, table)
+    expected = read_table(env, source)
+    for batch_format in ("pandas", "numpy"):
+        copy = env.topic(schema=table.schema)
+        for batch in read_batches(env, source, batch_format):
+            env.write_table(copy, batch)
+        found = read_table(env, copy)
+        assert [name for name in columns if not found[name].equals(expected[name])] == []
+
+
 def test_numpy_batch_keeps_integers_with_nulls_exact(env: Env) -> None:
     table = pa.table({"small": [1, None], "large": [LARGE_ID, None], "flag": [True, None], "full": [1, 2]})
     topic = env.topic(schema=table.schema)
@@ -179,6 +199,7 @@ TAGS = pa.map_(pa.string(), pa.int8())
         (pa.array([NOON.date()]), pa.string(), ["2026-01-31"]),
         (pa.array([datetime(2026, 1, 31)]), pa.date32(), [date(2026, 1, 31)]),
         (pa.array([NOON], pa.timestamp("ns")), pa.timestamp("s", "UTC"), [NOON.replace(tzinfo=UTC)]),
+        (pa.array([[1, 2, 3]]), pa.month_day_nano_interval(), [(1, 2, 3)]),
         (pa.array([1000]), pa.timestamp("ms"), [datetime(1970, 1, 1, 0, 0, 1)]),
     ],
     ids=lambda value: str(value) if isinstance(value, pa.DataType) else "",

@@ -153,6 +153,12 @@ def to_storage(array: pa.Array, column: ColumnType) -> pa.Array:
 # Python values
 
 
+class PickledBytes(bytes):
+    """The pickle of a Python object that the reader has not unpickled. A writer does not pickle it a second time."""
+
+    __slots__ = ()
+
+
 def to_objects(values: pa.ChunkedArray, column: ColumnType) -> npt.NDArray[np.object_]:
     """Returns the results of `to_python_or_scalars` for a column of the declared type, with the shape (rows,)."""
     rows = (row for chunk in column_to_storage(values, column).chunks for row in to_python_or_scalars(chunk, column))
@@ -167,7 +173,7 @@ def to_python_or_scalars(stored: pa.Array, column: ColumnType) -> list[Any]:
     """
     try:
         return to_python(stored, column)
-    except (pa.ArrowException, OverflowError, ValueError, KeyError):  # An unknown time zone raises `KeyError`.
+    except (pa.ArrowException, ArithmeticError, ValueError, KeyError):  # An unknown time zone raises `KeyError`.
         if column.has_pickles:
             raise
     if len(stored) == 1:
@@ -187,8 +193,9 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
     _check_nanoseconds(stored)
     if not column.has_extension:
         return stored.to_pylist()
-    if column.is_pickled and not column.is_opaque:
-        return [None if data is None else _unpickle(data) for data in stored.to_pylist()]
+    if column.is_pickled:
+        convert = PickledBytes if column.is_opaque else _unpickle
+        return [None if data is None else convert(data) for data in stored.to_pylist()]
     values: list[Any]
     if column.tensor is not None:
         values = [tensor.copy() for tensor in _tensors(stored, column.tensor)]

@@ -27,6 +27,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.arguments import aware_datetime
+from rayqueue.client.conversion.decoding import PickledBytes
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, RejectedValue, UnfitValue, inside_field
 from rayqueue.client.conversion.tensors import (
     copy_items,
@@ -245,11 +246,17 @@ def _converter_of_present_values(column: ColumnType) -> _Converter:
         return partial(_to_struct, kind, {child.field.name: converter_for(child) for child in column.children})
     if types.is_map(kind):
         return partial(_to_map, kind, *map(converter_for, column.children[0].children))
-    return lambda value: value  # Arrow checks an interval, and rejects any value for the null type.
+    if types.is_interval(kind):
+        return _to_interval
+    return _reject_for_null_type
 
 
 def _wrong_class(expected: str) -> UnfitValue:
     return UnfitValue(f"the type needs {expected}", f"Convert the value to {expected} before you write it.")
+
+
+def _reject_for_null_type(value: Any) -> None:
+    raise _wrong_class("None")
 
 
 # Numbers
@@ -382,6 +389,13 @@ def _to_time_or_duration(kind: Any, value: Any) -> Any:
     return value
 
 
+def _to_interval(value: Any) -> Any:
+    """Arrow checks the parts. A list is accepted, because a Parquet export has an interval in that form."""
+    if not isinstance(value, (list, tuple)):
+        return value
+    return tuple(_to_integer(_integer_range(pa.int64()), part) for part in value)
+
+
 def _check_no_time_zone(value: datetime | time) -> None:
     if value.tzinfo is not None:
         raise UnfitValue("it has a time zone", "Remove the time zone, or write the value to a column that has one.")
@@ -461,6 +475,8 @@ def _to_json_value(value: Any) -> Any:
 def _to_pickle(value: Any) -> bytes | None:
     if value is None:
         return None
+    if isinstance(value, PickledBytes):
+        return bytes(value)
     try:
         return pickle.dumps(value)
     except Exception as error:  # The `__reduce__` method of an object can raise anything.

@@ -32,7 +32,7 @@ DEFAULT_TABLE_SCHEMA = pa.schema(
 )
 
 # The errors that Arrow raises for a value that Python cannot represent, such as a date after the year 9999.
-CONVERSION_ERRORS = (pa.ArrowException, OverflowError, ValueError, KeyError, TypeError)
+CONVERSION_ERRORS = (pa.ArrowException, ArithmeticError, ValueError, KeyError, TypeError)
 
 _MIN_CACHED_ROWS = 1024
 _MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
