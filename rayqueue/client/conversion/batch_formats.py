@@ -72,7 +72,7 @@ def _has_exact_dtype(column: pa.ChunkedArray) -> bool:
     if types.is_integer(kind) and 0 < column.null_count < len(column):
         limit = exact_integer_limit(np.dtype(np.float64))
         return all(abs(bound.as_py()) < limit for bound in pc.min_max(column).values())
-    return not (types.is_time(kind) or types.is_interval(kind))
+    return not (types.is_time(kind) or types.is_interval(kind) or types.is_decimal(kind))
 
 
 def _has_only_plain_lists(array: pa.Array) -> bool:

@@ -180,6 +180,8 @@ def _sampled_size(rows: Any, depth: int = _MAX_SAMPLE_DEPTH) -> float:
 def _object_size(value: Any, depth: int) -> float:
     if isinstance(value, (bytes, str, bytearray)):
         return len(value) + _WORD_BYTES
+    if isinstance(value, pa.Scalar):  # The scalar of a map is a `Mapping` whose `values` is no method.
+        return _WORD_BYTES
     if depth and isinstance(value, Mapping):
         return sum(_object_size(member, depth - 1) for member in value.values())
     if depth and isinstance(value, (list, tuple)):

@@ -581,7 +581,7 @@ def _can_be_read_again(data: Any) -> bool:
     seen = set()
     while remaining:
         value = remaining.pop()
-        if isinstance(value, (Mapping, list, tuple)):
+        if isinstance(value, (Mapping, list, tuple)) and not isinstance(value, pa.Scalar):
             if id(value) not in seen:
                 seen.add(id(value))
                 remaining += value.values() if isinstance(value, Mapping) else value
