@@ -68,7 +68,8 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     Attributes:
         delivery_count: The delivery that is meant, or 0 for any. It protects a lock that the member has acquired again.
         error: The reason for a release or a rejection, or "". See `dead_letters.error_report`.
-        delay_ms: The time after which a released item of a queue is delivered again, or `RETRY_DELAY`.
+        delay_ms: The time after which a released or returned item of a queue is delivered again, or `RETRY_DELAY`. A
+            returned item has no retry delay. Release 0.3 ignores this field for it.
     """
 
     first_offset: Offset

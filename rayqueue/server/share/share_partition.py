@@ -639,12 +639,21 @@ class SharePartition:
         for batch in reversed(self._take(first, end)):  # In this order, `_return` can lower `next_offset` repeatedly.
             if kind is AcknowledgeType.ACCEPT:
                 self._supersede(batch, batch.abandoned_locks)
+            elif kind is AcknowledgeType.RETURN and acknowledgement.delay_ms > 0:
+                self._postpone(batch, acknowledgement.delay_ms, now)
             elif kind is AcknowledgeType.RETURN:
                 self._return(batch)
             elif kind is AcknowledgeType.REJECT:
                 self._give_up(batch, acknowledgement.error or REJECTED)
             else:
                 self._fail(batch, acknowledgement.error or RELEASED, now, delay_ms=acknowledgement.delay_ms)
+
+    def _postpone(self, batch: InFlightBatch, delay_ms: int, now: Now) -> None:
+        """Works like `_return`, and delays the next delivery. The member is alive, so the records are not suspected."""
+        postponed = InFlightBatch(batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count - 1)
+        postponed.abandoned_locks = batch.abandoned_locks
+        postponed.set_delay(delay_ms, now)
+        self._add(postponed)
 
     def _fail(
         self, batch: InFlightBatch, error: str, now: Now, *, abandoned: bool = False, delay_ms: int = RETRY_DELAY

@@ -132,7 +132,7 @@ class Worker:
         sent = []
         for lock, kind in outcomes.items():
             self._checker.acknowledging(lock, kind)
-            chooses_delay = self._cluster.is_queue and kind is RELEASE and self._random.random() < 0.3
+            chooses_delay = self._cluster.is_queue and kind in (RELEASE, RETURN) and self._random.random() < 0.3
             delay_ms = self._random.randint(0, 500) if chooses_delay else RETRY_DELAY
             offset, key = lock.task.offset, GroupPartition(TOPIC_ID, lock.task.partition)
             call = [Acknowledgement(offset, offset + 1, kind, lock.delivery_count, "", delay_ms)]
