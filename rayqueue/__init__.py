@@ -22,7 +22,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors
-from rayqueue._internal import fork_detection, stable_names  # noqa: F401
+from rayqueue._internal import forks, stable_names  # noqa: F401
 from rayqueue._internal.version import __version__
 from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.types import (

@@ -66,13 +66,16 @@ def attach_or_start(stay: bool) -> bool:
         if stay:
             _start_head()
             return True
-        ray.init(
-            address="local",
-            include_dashboard=False,
-            logging_level=logging.ERROR,
-            object_store_memory=OBJECT_STORE_BYTES,
-            _system_config=SYSTEM_CONFIG,
-        )
+        # If the application does not handle SIGTERM, Ray's handler stops the instance in an orderly way.
+        has_handler = signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+        with ray_session.keeping_signal_handlers() if has_handler else contextlib.nullcontext():
+            ray.init(
+                address="local",
+                include_dashboard=False,
+                logging_level=logging.ERROR,
+                object_store_memory=OBJECT_STORE_BYTES,
+                _system_config=SYSTEM_CONFIG,
+            )
         _owns_instance = True
         return True
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
+from rayqueue._internal.forks import delays_forks
 from rayqueue.errors import ProtocolError
 from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION, ApiMessage, in_version
 
@@ -48,10 +49,15 @@ def decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
     """Returns the cached decoder of a message type."""
     found = _decoders.get(message_type)
     if found is None:
-        # msgspec 0.22 can crash if two threads build a decoder for the same struct concurrently.
-        with _decoders_lock:
-            found = _decoders[message_type] = msgspec.msgpack.Decoder(message_type)
+        found = _decoders[message_type] = _build_decoder(message_type)
     return found
+
+
+@delays_forks
+def _build_decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
+    # msgspec 0.22 can crash if two threads build a decoder for the same struct concurrently.
+    with _decoders_lock:
+        return msgspec.msgpack.Decoder(message_type)
 
 
 def decode(data: bytes | memoryview, message_type: type[T]) -> T:

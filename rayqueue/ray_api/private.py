@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import logging
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -155,6 +156,27 @@ def default_address() -> str | None:
     return canonicalize_bootstrap_address("auto")
 
 
+@_if_missing("", "A client in a forked child finds only a cluster that its parent has found before the fork.")
+def connected_address() -> str:
+    """Returns the address of the connected Ray cluster, or "" with Ray Client. It also works in a forked child."""
+    from ray._private.worker import _global_node
+
+    return "" if _global_node is None else _global_node.gcs_address
+
+
+@_if_missing(None, "A connection to Ray replaces the application's handler of SIGTERM.")
+def disable_signal_handlers(restore: ExitStack) -> None:
+    """Keeps `ray.init` from installing its handlers in Python and in C++, until the stack is closed."""
+    from ray._private import ray_constants, utils
+
+    for module, name, replacement in (
+        (ray_constants, "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", True),
+        (utils, "set_sigterm_handler", lambda _: None),
+    ):
+        restore.callback(setattr, module, name, getattr(module, name))
+        setattr(module, name, replacement)
+
+
 @_if_missing(None, "'rayqueue start' cannot create Ray's authentication token. Run 'ray get-auth-token --generate'.")
 def ensure_auth_token() -> None:
     """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
@@ -217,6 +239,23 @@ def delete_value(key: bytes) -> None:
     from ray.experimental.internal_kv import _internal_kv_del
 
     _internal_kv_del(key)
+
+
+# Ray Serve
+
+
+@_if_missing(False, "A replica of Serve takes tasks before `reconfigure` has applied its user_config.")
+def has_user_config(replica_context: Any) -> bool:
+    """Returns whether the deployment of a replica has a `user_config`."""
+    return replica_context._deployment_config.user_config is not None
+
+
+@_if_missing(False, "A replica of Serve takes tasks before it is ready.")
+def is_adapter_of(owner: Any, adapter: Any) -> bool:
+    """Returns whether `@task_consumer` has created an adapter for a deployment's object."""
+    from ray.serve._private.task_consumer import TaskConsumerWrapper
+
+    return isinstance(owner, TaskConsumerWrapper) and vars(owner)["_adapter"] is adapter
 
 
 # Ray Data

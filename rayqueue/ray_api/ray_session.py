@@ -6,6 +6,7 @@ The order of preference is the existing connection, `RAY_ADDRESS`, and a Ray ins
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import logging
 import os
 import socket
@@ -14,6 +15,7 @@ from collections.abc import Iterator
 
 import ray
 
+from rayqueue._internal.forks import delays_forks
 from rayqueue.errors import ClusterNotRunning
 from rayqueue.ray_api import private
 
@@ -93,6 +95,7 @@ def _attach(shows_output: bool) -> bool:
     return True
 
 
+@delays_forks  # A child would inherit half a connection.
 def connect(address: str, shows_output: bool) -> None:
     """Connects to Ray as `attach` does, or raises `ConnectionError`."""
     # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
@@ -104,4 +107,15 @@ def connect(address: str, shows_output: bool) -> None:
         except (OSError, ValueError) as error:
             raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
     # With None, Ray follows the variable RAY_LOG_TO_DRIVER.
-    ray.init(address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)
+    with keeping_signal_handlers():
+        ray.init(address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)
+
+
+@contextlib.contextmanager
+def keeping_signal_handlers() -> Iterator[None]:
+    """Surrounds a call of `ray.init`, so that the process keeps its signal handlers. It works on any thread."""
+    with contextlib.ExitStack() as restore:
+        if not faulthandler.is_enabled():
+            restore.callback(faulthandler.disable)
+        private.disable_signal_handlers(restore)
+        yield

@@ -104,15 +104,14 @@ def test_command_line_needs_only_the_name(name, topic, run):
 @pytest.mark.parametrize("first_use", ["rayqueue.connect(name)", "rayqueue.AdminClient(cluster=name).list_topics()"])
 def test_forked_child_finds_the_cluster_without_ray(name, topic, run, first_use):
     script = f"""
-        import multiprocessing, sys
+        import multiprocessing, subprocess, sys
         import rayqueue
 
         name, topic = sys.argv[1:]
         {first_use}
 
         def child():
-            ray = sys.modules["ray"]
-            ray.init = ray.get = ray.get_actor = None
+            sys.modules["ray"] = subprocess.Popen = None
             with rayqueue.Producer(cluster=name) as producer:
                 producer.produce(topic, b"a").result()
 
@@ -125,26 +124,114 @@ def test_forked_child_finds_the_cluster_without_ray(name, topic, run, first_use)
     assert rayqueue.topic_range(topic, cluster=name).offsets == 1
 
 
-def test_forked_child_fails_if_the_parent_never_found_the_cluster(name, run):
+def test_forked_child_finds_the_cluster_in_the_ray_cluster_of_its_parent(name, run):
     script = """
-        import multiprocessing, sys
+        import multiprocessing, os, sys
         import ray, rayqueue
 
         ray.init()
+        os.environ["RAY_ADDRESS"] = "127.0.0.1:1"
 
         def child():
-            try:
-                rayqueue.AdminClient(cluster=sys.argv[1]).list_topics()
-            except rayqueue.errors.ClusterNotRunning:
-                return
-            sys.exit(1)
+            rayqueue.AdminClient(cluster=sys.argv[1]).list_topics()
 
         process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
         process.start()
-        process.join(60)
+        process.join(100)
         sys.exit(process.exitcode != 0)
     """
     run(sys.executable, "-c", textwrap.dedent(script), name)
+
+
+def test_fork_during_the_lookup_works_on_both_sides(name, topic, run):
+    script = """
+        import multiprocessing, sys, threading
+        import rayqueue
+
+        name, topic = sys.argv[1:]
+        looking_up = threading.Event()
+        parent_is_done = multiprocessing.Event()
+        sys.addaudithook(lambda event, _: event == "subprocess.Popen" and looking_up.set())
+        producer = rayqueue.Producer(cluster=name)
+
+        def send():
+            producer.produce(topic, b"a").result()
+
+        def parent():
+            send()
+            parent_is_done.set()
+
+        def child():
+            send()
+            assert parent_is_done.wait(100)
+
+        threading.Thread(target=parent).start()
+        assert looking_up.wait(100)
+        process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
+        process.start()
+        process.join(100)
+        sys.exit(process.exitcode != 0)
+    """
+    run(sys.executable, "-c", textwrap.dedent(script), name, topic)
+    assert rayqueue.topic_range(topic, cluster=name).offsets == 2
+
+
+def test_finding_the_cluster_leaves_the_process_alone(name, run):
+    script = """
+        import asyncio, ctypes, faulthandler, os, resource, signal, sys
+        import rayqueue
+
+        def handlers():
+            native = []
+            for number in range(1, signal.SIGSYS + 1):
+                action = (ctypes.c_void_p * 32)()  # The first field of `struct sigaction` is the handler.
+                ctypes.CDLL(None).sigaction(number, None, action)
+                native.append(action[0])
+            return native, signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT), faulthandler.is_enabled()
+
+        def other_state():
+            return sys.excepthook, resource.getrlimit(resource.RLIMIT_NOFILE), os.environ.get("PYTHONBREAKPOINT")
+
+        async def main():
+            stopping = asyncio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (512, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+            own_handlers = handlers()
+            own_state = other_state()
+            await asyncio.to_thread(lambda: rayqueue.Queue(cluster=sys.argv[1]).shutdown())
+            assert (handlers(), other_state()) == (own_handlers, own_state)
+
+            await asyncio.to_thread(rayqueue.status, sys.argv[1])
+            assert handlers() == own_handlers
+            rayqueue.connect(sys.argv[1])
+            assert handlers() == own_handlers
+            signal.raise_signal(signal.SIGTERM)
+            await stopping.wait()
+
+        asyncio.run(main())
+    """
+    run(sys.executable, "-c", textwrap.dedent(script), name)
+
+
+@pytest.mark.soak
+def test_uvicorn_shuts_down_gracefully_after_a_client_has_found_the_cluster(name, run):
+    script = """
+        import contextlib, signal, sys
+        import fastapi, rayqueue, uvicorn
+
+        @contextlib.asynccontextmanager
+        async def lifespan(_):
+            async with rayqueue.aio.AdminClient(cluster=sys.argv[1]) as admin:
+                await admin.list_topics()
+                signal.raise_signal(signal.SIGTERM)
+                yield
+            print("stopped")
+
+        signal.signal(signal.SIGTERM, lambda *_: None)  # uvicorn raises the signal again at its end.
+        app = fastapi.FastAPI(lifespan=lifespan)
+        uvicorn.run(app, port=0)
+    """
+    assert "stopped" in run(sys.executable, "-c", textwrap.dedent(script), name).stdout
 
 
 def test_concurrent_clients_in_a_process_without_a_ray_connection(name, run):

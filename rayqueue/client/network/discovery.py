@@ -1,28 +1,40 @@
 """Finds a cluster through Ray, for clients whose `bootstrap.servers` is `auto`.
 
-This is the only module through which a client reaches Ray. It imports Ray on first use, so a client with explicit
-addresses does not need it.
+This is the only module through which a client reaches Ray. A client with explicit addresses does not need Ray.
 
-Ray's gRPC connections do not survive `fork`. A forked child therefore uses the results that its parent has cached.
+A connection to Ray changes the signal handlers, the limits and the environment of its process, and does not survive
+`fork`. A client therefore uses only a connection that the application has opened. Otherwise a subprocess asks Ray. A
+forked child first uses the results that its parent has cached.
 """
 
 from __future__ import annotations
 
 import os
+import pickle
+import subprocess
 import sys
+import tempfile
 import threading
 from typing import NamedTuple
 
 from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.fork_detection import has_inherited_ray_connection
+from rayqueue._internal.forks import delays_forks, has_inherited_ray_connection
 from rayqueue.client.network.client import Security
 from rayqueue.config import settings
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.clients import CommonConfig
-from rayqueue.errors import ClusterNotRunning, ConfigError
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, ConfigError, RayQueueError
 from rayqueue.protocol.groups import RayProcess
 from rayqueue.security.sasl import SaslCredentials
 from rayqueue.security.scram import ScramMechanism
+
+LOOKUP_TIMEOUT_S = 120.0
+_LOOKUP_PROGRAM = """
+import sys
+sys.path[:] = sys.argv[3:]
+from rayqueue.ray_api import lookup
+lookup.main(sys.argv[1], int(sys.argv[2]))
+"""
 
 
 class _Location(NamedTuple):
@@ -36,7 +48,7 @@ class _Location(NamedTuple):
 _locations: dict[str, _Location] = {}
 # The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
 _inherited: dict[str, _Location] = {}
-# A lookup that has connected to Ray disconnects at its end, which would break a concurrent lookup.
+# Clients that start at the same time share the result of one lookup.
 _lookup_lock = threading.Lock()
 
 
@@ -89,20 +101,77 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
 
 
 def _ask_ray(name: str) -> _Location:
-    if has_inherited_ray_connection():
-        raise ClusterNotRunning(
-            f"Cannot find the cluster {name!r}, because Ray does not work in a forked process. Call "
-            f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
-        )
-    RAY.named("A client without bootstrap_servers").require()
-    from rayqueue.ray_api import named_actors, ray_session  # Importing Ray takes a second.
+    previous = _locations.get(name)
+    with _lookup_lock:
+        latest = _locations.get(name)
+        if latest is not None and latest is not previous:
+            return latest
+        return remember(name, *_locate(name))
 
-    named_actors.check_cluster_name(name)
-    with _lookup_lock, ray_session.attached():
-        overview = named_actors.overview(name)
-    return remember(
-        name, overview.metadata.cluster_id, overview.bootstrap_servers, overview.options.token, overview.options.config
+
+def _locate(name: str) -> _Location:
+    RAY.named("A client without bootstrap_servers").require()
+    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)
+    if is_initialized is None or not is_initialized():
+        return _locate_in_subprocess(name, {})
+    from rayqueue.ray_api import lookup, private
+
+    if not has_inherited_ray_connection():
+        return _Location(*lookup.locate(name))
+    if address := private.connected_address():
+        return _locate_in_subprocess(name, {"RAY_ADDRESS": address})
+    raise ClusterNotRunning(
+        f"Cannot find the cluster {name!r}, because Ray Client does not work in a forked process. Call "
+        f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
     )
+
+
+def _locate_in_subprocess(name: str, variables: dict[str, str]) -> _Location:
+    """Runs `ray_api.lookup`. The exit status is not used, because a server such as gunicorn may collect it first."""
+    failure = f"The subprocess that asks Ray for the cluster {name!r} has failed"
+    advice = f"Check that ray.init() works with {_interpreter()}, or pass bootstrap_servers."
+    # A forked child inherits the descriptors, so a pipe might never end.
+    with tempfile.TemporaryFile() as result, tempfile.TemporaryFile() as output:
+        try:
+            process = _start_lookup(name, variables, result.fileno(), output.fileno())
+        except OSError as error:
+            raise RayQueueError(f"{failure} to start: {error}. {advice}") from error
+        try:
+            process.wait(LOOKUP_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+            raise BrokerNotAvailable(f"{failure} to finish within {LOOKUP_TIMEOUT_S:g} s. {advice}") from None
+        result.seek(0)
+        try:
+            outcome = pickle.load(result)
+        except (EOFError, pickle.UnpicklingError):
+            output.seek(0)
+            text = output.read().decode(errors="replace").strip()
+            raise RayQueueError(f"{failure}. {advice} Its output ended with:\n{text[-1000:]}") from None
+    if isinstance(outcome, RayQueueError):
+        raise outcome
+    return _Location(*outcome)
+
+
+@delays_forks  # `Popen` waits for the end of a pipe, which a forked child would keep open.
+def _start_lookup(name: str, variables: dict[str, str], result: int, output: int) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [_interpreter(), "-c", _LOOKUP_PROGRAM, name, str(result), *map(str, sys.path)],
+        stdin=subprocess.DEVNULL,
+        stdout=output,
+        stderr=output,
+        pass_fds=[result],
+        env={**os.environ, **variables},
+        start_new_session=True,  # The application decides what Ctrl-C does.
+    )
+
+
+def _interpreter() -> str:
+    """Returns the path of Python. A server that embeds Python, such as uWSGI, has its own path in `sys.executable`."""
+    if os.path.basename(sys.executable or "").startswith("python"):
+        return sys.executable
+    return os.path.join(sys.exec_prefix, "bin", "python3")
 
 
 def current_ray_process() -> RayProcess:
