@@ -5,8 +5,11 @@ from __future__ import annotations
 import inspect
 import signal
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import pairwise
+from types import FrameType
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -37,12 +40,30 @@ def is_in_signal_handler() -> bool:
         return False
     frame = inspect.currentframe()
     while frame is not None and frame.f_back is not None:
-        parameters = inspect.getargvalues(frame)
-        arguments = [parameters.locals.get(name) for name in parameters.args]
-        further_arguments = parameters.locals.get(parameters.varargs or "")
-        if isinstance(further_arguments, tuple):
-            arguments += further_arguments
-        frame = frame.f_back
-        if any(argument is frame for argument in arguments):
+        if _has_argument(frame, frame.f_back):
             return True
+        frame = frame.f_back
     return False
+
+
+def is_exit_on_signal(error: BaseException | None) -> bool:
+    """Returns whether an exception is a `SystemExit` that a handler of SIGINT, SIGTERM, SIGHUP or SIGQUIT has raised.
+
+    Another signal does not count. For example, a handler of SIGALRM ends a task that has taken too long.
+    """
+    if not isinstance(error, SystemExit):
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    for caller, frame in pairwise(frames):
+        if _has_argument(frame, caller):
+            return any(_has_argument(frame, int(number)) for number in (*_SIGNALS, signal.SIGQUIT))
+    return False
+
+
+def _has_argument(frame: FrameType, value: object) -> bool:
+    parameters = inspect.getargvalues(frame)
+    arguments = [parameters.locals.get(name) for name in parameters.args]
+    further_arguments = parameters.locals.get(parameters.varargs or "")
+    if isinstance(further_arguments, tuple):
+        arguments += further_arguments
+    return any(type(argument) is type(value) and argument == value for argument in arguments)

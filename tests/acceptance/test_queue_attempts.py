@@ -57,6 +57,22 @@ def test_release_chooses_the_delay_and_uses_an_attempt(open_queue):
         queue.get_nowait()
 
 
+def test_giving_back_with_a_delay_uses_no_attempt(open_queue, env):
+    queue = open_queue(max_deliveries=1)
+    queue.put("item")
+    with queue.receive() as task:
+        with pytest.raises(errors.ConfigError):
+            task.give_back(delay=-1)
+        task.give_back(delay=0.01)
+    with queue.receive(timeout=TIMEOUT) as task:
+        assert task.delivery_count == 1
+        asyncio.run(task.give_back_async(delay="1h"))
+    queue.put("other")
+    assert queue.get_nowait() == "other"
+    described = env.admin.describe_queue(queue.name)
+    assert (described.waiting, described.delayed, described.dead) == (1, 1, 0)
+
+
 @pytest.mark.parametrize("seconds", [-1, float("nan"), float("inf"), 10**400, 1e9, "soon", "30", True])
 def test_invalid_delay_or_time_limit_is_rejected(open_queue, seconds):
     with pytest.raises(errors.ConfigError):
@@ -76,6 +92,8 @@ def test_delays_survive_a_failover_and_a_restart(start_cluster):
     queue = Queue(name="jobs", bootstrap_servers=env.servers)
     queue.put("released")
     queue.receive().release(delay=HOUR_S)
+    queue.put("given back")
+    queue.receive().give_back(delay=HOUR_S)
     queue.put("put", delay=HOUR_S)
     queue.put("short", delay=2)
 
@@ -87,7 +105,7 @@ def test_delays_survive_a_failover_and_a_restart(start_cluster):
 
     queue = Queue(name="jobs", bootstrap_servers=env.cluster.bootstrap_servers)
     queue.put("now")
-    assert (queue.get(timeout=TIMEOUT), queue.qsize()) == ("now", 2)
+    assert (queue.get(timeout=TIMEOUT), queue.qsize()) == ("now", 3)
 
 
 @pytest.mark.slow

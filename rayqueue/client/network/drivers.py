@@ -37,8 +37,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import Any, TypeVar
 
+from rayqueue._internal.forks import delays_forks
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security
 from rayqueue.client.network.discovery import configured_security, discover, latest_servers
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -115,7 +117,7 @@ class SocketTransport:
     async def _connect_socket(self) -> None:
         """Tries each address of the host until one accepts the connection."""
         endpoint = self._connection.endpoint
-        resolve = partial(socket.getaddrinfo, endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        resolve = partial(_resolve_address, endpoint.host, endpoint.port)
         try:
             addresses = resolve(flags=socket.AI_NUMERICHOST)
         except socket.gaierror:
@@ -140,6 +142,7 @@ class SocketTransport:
                 return
         raise OSError(code, os.strerror(code))
 
+    @delays_forks  # OpenSSL has global locks.
     async def _start_tls(self, context: ssl.SSLContext) -> None:
         assert self.sock is not None
         self._driver.watch(self, 0)
@@ -280,6 +283,12 @@ class SocketTransport:
             self.sock = None
 
 
+@delays_forks  # The resolver of the C library has global locks.
+def _resolve_address(host: str, port: int, flags: int = 0) -> list[Any]:
+    return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+
+
+@delays_forks  # OpenSSL has global locks.
 def load_tls_context(security: Security) -> ssl.SSLContext:
     """Reads the certificates of a client.
 
@@ -337,6 +346,7 @@ class Driver(ABC):
         self._close_abandoned: Callable[[], Operation[Any]] | None = None
         self._abandoned = False
         self.flush_at_exit: Callable[[], Operation[Any]] | None = None
+        self.give_back_at_exit: Callable[[], Operation[Any]] | None = None
         self._has_connected = False
         self._fork_callbacks: list[Callable[[], object]] = []
         self._finalizer: weakref.finalize[Any, Any] | None = None
@@ -411,6 +421,7 @@ class Driver(ABC):
         owner: object,
         close_abandoned: Callable[[], Operation[Any]] | None = None,
         flush_at_exit: Callable[[], Operation[Any]] | None = None,
+        give_back_at_exit: Callable[[], Operation[Any]] | None = None,
     ) -> None:
         """Closes the client if its public object is garbage collected or is still open when the process exits.
 
@@ -419,8 +430,11 @@ class Driver(ABC):
             close_abandoned: Returns the operation that finishes the client's work before the driver stops.
             flush_at_exit: Returns an operation that runs earlier during the exit, while a local cluster is still up.
                 It must end within `request.timeout.ms`.
+            give_back_at_exit: Returns an operation that runs before the client closes, unless an uncaught error has
+                ended the process. It has the same limit.
         """
         self.flush_at_exit = flush_at_exit
+        self.give_back_at_exit = give_back_at_exit
         self._close_abandoned = close_abandoned
         self._finalizer = weakref.finalize(owner, self.abandon)
         self._finalizer.atexit = False
@@ -1118,21 +1132,36 @@ def _open_drivers() -> list[Driver]:
     return [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
 
 
-def _flush_all() -> None:
-    """Delivers the buffered records when the process exits. The clients stay open for later exit handlers."""
-    flushes = []
+def _run_at_exit(operation_of: Callable[[Driver], Callable[[], Operation[Any]] | None]) -> None:
+    """Runs an operation of each client that has one, and waits for all of them."""
+    calls = []
     for driver in _open_drivers():
-        if driver.flush_at_exit is not None and not driver.scheduler.stopped:
+        operation = operation_of(driver)
+        if operation is not None and not driver.scheduler.stopped:
             outcomes: queue.SimpleQueue[object] = queue.SimpleQueue()
-            driver.start(driver.flush_at_exit(), outcomes.put)
-            flushes.append((outcomes, driver.network.request_timeout + TIMEOUT_MARGIN_S))
-    for outcomes, timeout in flushes:
+            driver.start(operation(), outcomes.put)
+            calls.append((outcomes, driver.network.request_timeout + TIMEOUT_MARGIN_S))
+    for outcomes, timeout in calls:
         with contextlib.suppress(queue.Empty):  # The client has stopped meanwhile, and has logged what it lost.
             outcomes.get(timeout=timeout)
 
 
+def _flush_all() -> None:
+    """Delivers the buffered records when the process exits. The clients stay open for later exit handlers."""
+    _run_at_exit(attrgetter("flush_at_exit"))
+
+
+def give_back_all() -> None:
+    """Returns the unfinished tasks when the process exits. After a crash, they fail, because one may have caused it."""
+    # A `multiprocessing` child runs its finalizers while it handles the exception.
+    error = sys.exception() or getattr(sys, "last_value", None)
+    if hasattr(sys, "ps1") or not isinstance(error, Exception):  # An error does not end an interactive session.
+        _run_at_exit(attrgetter("give_back_at_exit"))
+
+
 def _close_all() -> None:
     """Closes the clients that are still open when the process exits."""
+    give_back_all()
     drivers = _open_drivers()
     for driver in drivers:
         driver.abandon()

@@ -273,6 +273,10 @@ class QueueCore:
 
         await self._scheduler.wait(self._scheduler.spawn(wait()), self._network.request_timeout)
 
+    async def give_back_all(self) -> None:
+        """Stops taking items, and returns the unfinished ones without counting their deliveries."""
+        await self._scheduler.wait(self._scheduler.spawn(self._fetcher.stop()), self._network.request_timeout)
+
     # The size
 
     async def size(self) -> QueueSizeResponse:

@@ -11,6 +11,7 @@ caller's thread has done the work of the operation.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import logging
 import math
 import time
@@ -23,15 +24,16 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from rayqueue._internal.interrupts import is_exit_on_signal
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.direct import DirectCalls
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.drivers import BlockingDriver, give_back_all
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.client.queue.optional_ray import Empty, Full
+from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
@@ -106,7 +108,7 @@ class QueueSession:
         with self.driver.lock:
             self.core = QueueCore(self.driver.metadata, name, topic_id)
             self.direct_calls = DirectCalls(self.driver)
-        self.driver.manage(self, self.core.flush, self.core.flush)
+        self.driver.manage(self, self.core.flush, self.core.flush, self.core.give_back_all)
 
     def linger(self) -> None:
         """Keeps the session open for `SESSION_LINGER_S`. The timer holds the reference."""
@@ -115,6 +117,13 @@ class QueueSession:
 
 
 _sessions: weakref.WeakValueDictionary[tuple[bytes, str], QueueSession] = weakref.WeakValueDictionary()
+
+
+@atexit.register
+def _give_back_before_ray_stops() -> None:
+    """Runs before Ray's exit handler, which stops a local cluster, because Ray was imported before this line."""
+    if is_connected_to_ray():
+        give_back_all()
 
 
 class QueueHandle:
@@ -315,8 +324,7 @@ class QueueHandle:
     ) -> Steps[list[Any]]:
         """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
 
-        A `SystemExit` can come from a module that the item imports, or from a signal handler. It therefore only fails
-        this delivery, as it does in a task.
+        A `SystemExit` can come from a module that the item imports. It only fails this delivery, as it does in a task.
         """
         has_items = yield (
             session.direct_calls,
@@ -337,6 +345,8 @@ class QueueHandle:
                 yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.REJECT, report)
                 raise SerializationError(f"{failure}. The item was moved to the queue's dead letters.") from error
             except SystemExit as error:
+                if is_exit_on_signal(error):
+                    raise
                 report = error_report(error)
                 yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, report)
                 raise
@@ -347,8 +357,9 @@ class Task:
     """An item that `Queue.receive` has locked. The lock is renewed until the task has an outcome.
 
     Use the task in a `with` or an `async with` block. The end of the block acknowledges the item. An exception releases
-    it for another delivery, and becomes the error of its dead letter if that was the last delivery. Ctrl-C or a
-    cancellation returns the item without counting the delivery. So does the garbage collection of an unfinished task.
+    it for another delivery, and becomes the error of its dead letter if that was the last delivery. Ctrl-C, a
+    cancellation or `sys.exit` in a handler of SIGTERM returns the item without counting the delivery. So do the garbage
+    collection of an unfinished task, and an exit of the process that no uncaught error has caused.
 
     Attributes:
         value: The item.
@@ -417,9 +428,13 @@ class Task:
         """Moves the item to the dead letters without another delivery. It raises the errors of `release`."""
         run(self._finish(AcknowledgeType.REJECT, error))
 
-    def give_back(self) -> None:
-        """Returns the item to the queue without counting this delivery. It raises the errors of `release`."""
-        run(self._finish(AcknowledgeType.RETURN))
+    def give_back(self, *, delay: Duration | None = None) -> None:
+        """Returns the item to the queue without counting this delivery. It raises the errors of `release`.
+
+        Args:
+            delay: The time until the next delivery, in seconds, up to a year. By default, there is no delay.
+        """
+        run(self._finish(AcknowledgeType.RETURN, delay=delay))
 
     async def acknowledge_async(self) -> None:
         """Works like `acknowledge`, without blocking the event loop."""
@@ -433,9 +448,9 @@ class Task:
         """Works like `reject`, without blocking the event loop."""
         await run_async(self._finish(AcknowledgeType.REJECT, error))
 
-    async def give_back_async(self) -> None:
+    async def give_back_async(self, *, delay: Duration | None = None) -> None:
         """Works like `give_back`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RETURN))
+        await run_async(self._finish(AcknowledgeType.RETURN, delay=delay))
 
     def __enter__(self) -> Task:
         return self
@@ -460,7 +475,7 @@ class Task:
     def _exit(self, error: BaseException | None) -> Steps[None]:
         if not self._finalizer.alive:
             return
-        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)):
+        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)) or is_exit_on_signal(error):
             self._finalizer()
             return
         try:

@@ -10,12 +10,13 @@ import importlib
 import io
 import pickle
 import queue
+import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rayqueue._internal.dependencies import PANDAS, RAY, Dependency, Package
 
-__all__ = ["Empty", "Full", "Pickler", "is_object_ref", "resolve", "unpickle"]
+__all__ = ["Empty", "Full", "Pickler", "is_connected_to_ray", "is_object_ref", "resolve", "unpickle"]
 
 _CLOUDPICKLE = Dependency("", "", (Package("cloudpickle>=3.1", "cloudpickle"),))
 _CLOUDPICKLE_COPIES = ("ray.cloudpickle", "cloudpickle")
@@ -24,8 +25,11 @@ _EXPECTED_PACKAGES = {"ray": RAY, "pandas": PANDAS, "cloudpickle": _CLOUDPICKLE}
 _HAS_RAY = not RAY.problem()
 
 if TYPE_CHECKING or _HAS_RAY:
+    _excepthook = sys.excepthook
     import ray
     from ray.util.queue import Empty, Full
+
+    sys.excepthook = _excepthook  # The first import of Ray replaces the application's hook.
 else:
 
     class Empty(queue.Empty):
@@ -43,6 +47,11 @@ def _import_cloudpickle() -> ModuleType | None:
 
 _cloudpickle = _import_cloudpickle()
 Pickler: Any = pickle.Pickler if _cloudpickle is None else _cloudpickle.CloudPickler
+
+
+def is_connected_to_ray() -> bool:
+    """Returns whether this process has a connection to Ray."""
+    return _HAS_RAY and ray.is_initialized()
 
 
 def is_object_ref(item: Any) -> bool:

@@ -182,13 +182,11 @@ class AcknowledgementSender:
         if locks.sender is None:
             locks.sender = self._scheduler.spawn(self._send_calls(partition, locks))
 
-    def release_all(self, error: str) -> None:
-        """Releases the records that the application has not acknowledged."""
+    def end_all(self, kind: AcknowledgeType, error: str = "") -> None:
+        """Gives one outcome to all records that the application has not acknowledged."""
         for partition, locks in self._partitions.items():
             for first, end, lease in list(runs(sorted(locks.leases.items()))):
-                self.send(
-                    partition, [Acknowledgement(first, end, AcknowledgeType.RELEASE, lease.delivery_count, error)]
-                )
+                self.send(partition, [Acknowledgement(first, end, kind, lease.delivery_count, error)])
 
     async def flush(self) -> None:
         """Waits until the acknowledgements that have been queued so far have an outcome."""

@@ -397,7 +397,7 @@ class ShareConsumerCore:
     async def _leave(self) -> None:
         for task in filter(None, (self._subscribing, self._heartbeats)):
             task.cancel(ClientClosed("The consumer is closed. Create a new one."))
-        self._fetcher.acknowledgements.release_all(CLOSED_ERROR)
+        self._fetcher.acknowledgements.end_all(AcknowledgeType.RELEASE, CLOSED_ERROR)
         await self._fetcher.flush()
         if self._member_epoch != JOIN_EPOCH:
             request = ShareHeartbeatRequest(self.config.group_id, self._fetcher.member_id, LEAVE_EPOCH)

@@ -133,6 +133,8 @@ class ShareFetcher:
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
         self._connections: set[NodeConnection] = set()  # The open connections that have delivered records.
         self._reporting: ScheduledTask[None] | None = None
+        self._requests: set[_Request] = set()  # The requests without a response.
+        self._is_stopped = False
 
     async def fetch(self, demand: Demand, timeout: float | None) -> None:
         """Fills `demand.acquired`, or leaves it empty if no record is available within `timeout` seconds.
@@ -144,6 +146,9 @@ class ShareFetcher:
         deadline = math.inf if timeout is None else scheduler.now() + timeout
         await self.wait_for_returns()
         while True:
+            if self._is_stopped:
+                await scheduler.wait(Future(), None if timeout is None else max(0.0, deadline - scheduler.now()))
+                return
             partitions, retry_at = self._fetchable()
             wait = max(0.0, min(MAX_WAIT_S, min(deadline, retry_at) - scheduler.now()))
             if (request := demand.direct_request) is not None:
@@ -169,16 +174,17 @@ class ShareFetcher:
         locks = self.acknowledgements
         if connection is None or connection not in self._connections or self._failures or self._returns:
             return None
-        if locks.holds_locks(partition) or locks.has_missed_renewals:
+        if self._is_stopped or locks.holds_locks(partition) or locks.has_missed_renewals:
             return None
         wait = MAX_WAIT_S if timeout is None else min(MAX_WAIT_S, timeout)
         request = _Request(connection, self._message([partition], demand, wait), demand)
 
         def begin() -> None:
             demand.direct_request = request
+            self._requests.add(request)
 
         def finish(response: ShareFetchResponse, buffers: Sequence[Buffer]) -> bool:
-            if response.errors or not response.parts:
+            if self._is_stopped or response.errors or not response.parts:
                 return False
             self._on_response(request, response, buffers)  # After an interrupt, `hand_over` repeats this.
             demand.direct_request = None  # The request refers to the demand, so the two would form a cycle.
@@ -273,6 +279,19 @@ class ShareFetcher:
         if self._reporting is not None:
             await self._scheduler.wait(self._reporting, MAX_RETURN_WAIT_S)
 
+    async def stop(self) -> None:
+        """Gives all records back without counting their deliveries. No fetch finds records afterwards."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        requests = list(self._requests)
+        for request in requests:
+            self._cancel(request)
+        self.acknowledgements.end_all(AcknowledgeType.RETURN)
+        for request in requests:
+            await self._scheduler.wait(request.done, None)  # Its response may contain records, which then go back.
+        await self.flush()
+
     def _fetchable(self) -> tuple[Partitions, float]:
         """Returns the partitions that can be fetched now, and the time at which to look for further ones."""
         if self._metadata.error is not None:
@@ -312,7 +331,8 @@ class ShareFetcher:
             if wait:
                 self._waiting_slots.release()
             raise
-        request = self._send(leader, partitions, demand, max(0.0, deadline - self._scheduler.now()))
+        wanted = None if self._is_stopped else demand  # The fetcher may have stopped during the wait for a slot.
+        request = self._send(leader, partitions, wanted, max(0.0, deadline - self._scheduler.now()))
         request.done.add_done_callback(self._slots.release)
         if wait:
             request.done.add_done_callback(self._waiting_slots.release)
@@ -382,6 +402,7 @@ class ShareFetcher:
             self._leaders.disconnect_former_leaders(partitions, request.connection)
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
             request.failures = {key: self._failures[key] for key in partitions if key in self._failures}
+        self._requests.add(request)
         on_response = partial(self._on_response, request)
         self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
         return request
@@ -395,6 +416,7 @@ class ShareFetcher:
     def _on_response(
         self, request: _Request, response: ShareFetchResponse | RayQueueError, buffers: Sequence[Buffer]
     ) -> None:
+        self._requests.discard(request)
         partitions = request.message.partitions
         acquired = []
         if isinstance(response, ShareFetchResponse) and response.throttle_ms:
