@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue.testing import wait_until
+from rayqueue.testing import InProcessCluster, wait_until
 
 CLUSTER = "serve-test"
 TIMEOUT_S = 120
@@ -113,3 +113,59 @@ def test_serve_replaces_a_replica_whose_handler_hangs(serve_and_cluster: None, t
     task = client.wait_for_result(client.enqueue_task_sync("hang_once").id, TIMEOUT_S)
     assert task.status == "SUCCESS" and task.result != int(first_process.read_text())
     wait_until(lambda: not Path("/proc", first_process.read_text()).exists(), timeout=TIMEOUT_S)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_backlog_loses_no_attempt_through_a_scale_up_a_redeployment_and_a_scale_down(
+    ray_connection: None, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    from ray import serve
+    from ray.serve.schema import TaskProcessorConfig
+    from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
+
+    from rayqueue.serve import QueueAdapter, QueueAdapterConfig
+
+    cluster = InProcessCluster(tmp_path / "cluster").__enter__()
+    request.addfinalizer(lambda: cluster.__exit__(None, None, None))
+    options = QueueAdapterConfig(shutdown_timeout=0.1, bootstrap_servers=cluster.bootstrap_servers)
+    config = TaskProcessorConfig(queue_name="jobs", adapter=QueueAdapter, adapter_config=options, max_retries=0)
+    hurry = tmp_path / "hurry"
+
+    @serve.deployment(max_ongoing_requests=2, ray_actor_options={"num_cpus": 0})
+    @task_consumer(task_processor_config=config)
+    class Model:
+        def __init__(self, release: int) -> None:
+            self.release = release
+
+        def reconfigure(self, user_config: dict[str, str]) -> None:
+            self.model = None
+            time.sleep(1)  # A replica that takes tasks during this time returns results without a model.
+            self.model = user_config["model"]
+
+        @task_handler
+        def predict(self) -> str | None:
+            model = self.model
+            (tmp_path / f"{self.release}-{model}-{os.getpid()}").touch()
+            if not hurry.exists():
+                time.sleep(0.5)
+            return model
+
+    def deploy(release: int, model: str, replicas: int) -> None:
+        deployment = Model.options(num_replicas=replicas, user_config={"model": model})
+        serve.run(deployment.bind(release), name="model", route_prefix=None)
+        wait_until(lambda: len(list(tmp_path.glob(f"{release}-{model}-*"))) >= replicas, timeout=TIMEOUT_S)
+        assert client.get_metrics_sync()["waiting"]
+
+    client = instantiate_adapter_from_config(config)
+    tasks = [client.enqueue_task_sync("predict").id for _ in range(1500)]
+    serve.start(proxy_location="Disabled")
+    request.addfinalizer(serve.shutdown)
+    deploy(1, "small", 1)
+    deploy(1, "medium", 2)
+    deploy(2, "large", 2)
+    deploy(2, "final", 1)
+    hurry.touch()
+    results = [client.wait_for_result(task, TIMEOUT_S) for task in tasks]
+    assert {task.status for task in results} == {"SUCCESS"}
+    assert {task.result for task in results} == {"small", "medium", "large", "final"}

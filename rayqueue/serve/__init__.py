@@ -6,6 +6,7 @@ This package needs Ray Serve. To install it, run `pip install '.[serve]'` in a c
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import time
@@ -31,8 +32,9 @@ from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
+from rayqueue.ray_api import private
 from rayqueue.serve.backlog import BacklogMonitor
-from rayqueue.serve.health import add_health_check
+from rayqueue.serve.health import Readiness, add_health_check, owners_of
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
@@ -40,11 +42,15 @@ from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
 from rayqueue.types import Duration
 
 with SERVE.importing():
+    from ray.serve import get_replica_context
     from ray.serve.config import AutoscalingContext
+    from ray.serve.exceptions import RayServeException
     from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]
+
+log = logging.getLogger("rayqueue.serve")
 
 T = TypeVar("T")
 
@@ -52,6 +58,7 @@ T = TypeVar("T")
 MAX_ASYNC_CALLS = 32
 # The pause between two lookups of `wait_for_result` grows from the first of these times to the second.
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
+DEFAULT_RETRY_DELAY_MS = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +75,7 @@ class QueueAdapterConfig:
             about a tenth of this time later at most. A status or a cancellation is kept for at least this time, and for
             as long as its task is in the queue.
         retry_delay: The time between the first failed attempt of a task and the next one, in seconds. It doubles with
-            each further failure, up to five minutes. The default is 0.
+            each further failure, up to five minutes. The default is 1. Pass 0 to retry immediately.
         lock_timeout: The time after which the tasks of a frozen or unreachable replica go to another one, in seconds.
             The default is 30. It does not limit how long a task may run.
         time_limit: The time that one attempt of a task may take, in seconds. There is no limit by default. An attempt
@@ -149,6 +156,7 @@ class QueueAdapter(TaskProcessorAdapter):
         self._async_calls = ThreadPoolExecutor(MAX_ASYNC_CALLS, "rayqueue-serve")
         self._handlers: dict[str, Callable[..., Any]] = {}
         self._concurrency = 1
+        self._readiness = Readiness()
         self._worker: Worker | None = None
 
     # The methods that Serve calls
@@ -175,6 +183,8 @@ class QueueAdapter(TaskProcessorAdapter):
             lock_timeout=options.lock_timeout,
             time_limit=options.time_limit,
         )
+        if options.retry_delay is None:
+            self._set_default_retry_delay()
         failures = [
             QueueHandle(create_queue(name=name).name, "bytes", self._settings) if name else None
             for name in (config.failed_task_queue_name, config.unprocessable_task_queue_name)
@@ -184,6 +194,15 @@ class QueueAdapter(TaskProcessorAdapter):
         self._store = ResultStore(config.queue_name, ttl_s, self._admin, self._settings)
         self._concurrency = consumer_concurrency
 
+    def _set_default_retry_delay(self) -> None:
+        """Gives the queue a retry delay, unless the queue or the cluster has a value for it."""
+        name = self._config.queue_name
+        try:
+            if self._admin.describe_group_config(name)["share.retry.backoff.ms"].source == "default":
+                self._admin.alter_group_config(name, {"share.retry.backoff.ms": DEFAULT_RETRY_DELAY_MS})
+        except AuthorizationError as error:  # Only the adapter that creates the queue needs to change its settings.
+            log.info("The queue %r keeps its retry delay: %s", name, error)
+
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
         """Makes a function or a coroutine function the handler of the tasks with a name, by default its own name.
 
@@ -192,11 +211,25 @@ class QueueAdapter(TaskProcessorAdapter):
         self._handlers[name or func.__name__] = func
 
     def start_consumer(self, **kwargs: Any) -> None:
-        """Starts running tasks in the background. It has no effect if the consumer is running."""
-        if self._worker is None and self._has_time_limit():
-            add_health_check(self._handlers.values(), self._overdue_error)
+        """Starts running tasks in the background. It has no effect if the consumer is running.
+
+        A replica takes no task until `reconfigure` has applied its `user_config` and its `check_health` has passed. It
+        also takes none during a later call of `reconfigure`, or after one that has failed.
+        """
+        if self._worker is None:
+            self._follow_replica()
         if self._worker is None or not self._worker.is_receiving:
-            self._worker = Worker(self._queues, self._store, self._handlers, self._options.format, self._concurrency)
+            self._worker = Worker(
+                self._queues, self._store, self._handlers, self._options.format, self._concurrency, self._readiness
+            )
+
+    def _follow_replica(self) -> None:
+        context = _replica_context()
+        for owner in owners_of(self._handlers.values()):
+            if context is not None and private.is_adapter_of(owner, self):  # The user decides when any other starts.
+                self._readiness.follow(owner, context)
+            if self._has_time_limit():
+                add_health_check(owner, self._overdue_error)
 
     def _has_time_limit(self) -> bool:
         if self._options.time_limit is None:
@@ -480,6 +513,14 @@ class BacklogAutoscalingPolicy:
         assert context.config is not None
         load = backlog + context.total_num_requests
         return math.ceil(load / context.config.get_target_ongoing_requests()), {"backlog": backlog}
+
+
+def _replica_context() -> Any:
+    """Returns Serve's context of this replica, or None in any other process."""
+    try:
+        return get_replica_context()
+    except RayServeException:
+        return None
 
 
 def _seconds(value: Duration, name: str, minimum: float = 0) -> float:

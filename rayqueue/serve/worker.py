@@ -38,6 +38,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.dead_letters import error_text
 from rayqueue.queue import Empty, Task
+from rayqueue.serve.health import Readiness
 from rayqueue.serve.messages import TASK_QUEUE_HEADER, ArgumentFormat, TaskId, TaskMessage, decode_message, failure_item
 from rayqueue.serve.result_store import MAX_EXPIRATION_INTERVAL_S, ResultStore, TaskStatus
 
@@ -87,7 +88,7 @@ class _Overdue(Exception):
 
 
 class Worker:
-    """Receives tasks and runs their handlers, from its construction until `stop`.
+    """Receives tasks and runs their handlers, from its construction until `stop`, while its replica is ready.
 
     Each task has a thread. An asynchronous handler runs on the event loop that has created the worker, because the
     replica's other coroutines and their objects belong to that loop. Without such a loop, each call gets a new one.
@@ -103,12 +104,14 @@ class Worker:
         handlers: Mapping[str, Callable[..., Any]],
         format_name: str,
         concurrency: int,
+        readiness: Readiness,
     ) -> None:
         self._queues = queues
         self._store = store
         self._handlers = handlers
         self._arguments = ArgumentFormat(format_name)
         self._encode_result = item_format(format_name).encode
+        self._readiness = readiness
         self._loop = _running_loop()
         self._stopping = threading.Event()
         self._stopped = threading.Event()  # It is set when `stop` no longer waits for the tasks.
@@ -192,7 +195,7 @@ class Worker:
 
     def _receive_tasks(self) -> None:
         while not self._stopping.is_set():
-            if not self._slots.acquire(timeout=RECEIVE_TIMEOUT_S):
+            if not self._readiness.wait(RECEIVE_TIMEOUT_S) or not self._slots.acquire(timeout=RECEIVE_TIMEOUT_S):
                 continue
             if (task := self._receive(self._queues.tasks)) is None:
                 self._slots.release()
@@ -352,6 +355,8 @@ class Worker:
     # The outcomes
 
     def _attempt(self, task: Task, message: TaskMessage) -> None:
+        if not self._readiness.wait(0):  # A reconfiguration has begun during the wait for the task.
+            raise _Stopped
         if self._skips(message, message.resent):
             return
         try:
@@ -362,7 +367,7 @@ class Worker:
             self._fail(message, error_text(error), self._queues.unprocessable, "unprocessable")
             return
         self._persist(self._store.write, message.task_id, TaskStatus.STARTED)
-        if not self._end_start(task):
+        if not self._end_start(task) or not self._readiness.wait(0):
             raise _Stopped
         try:
             with self._time_limit(task, message):

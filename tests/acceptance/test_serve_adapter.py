@@ -111,6 +111,18 @@ def test_result_is_readable_by_a_client_that_did_not_enqueue_the_task(applicatio
         assert other.get_task_status_sync(unknown).status == "UNKNOWN" and not other.cancel_task_sync(unknown)
 
 
+@pytest.mark.slow
+def test_retries_back_off_unless_the_queue_has_its_own_delay(application, env):
+    def retry_delay_ms():
+        return env.admin.describe_group_config(app.name)["share.retry.backoff.ms"].value
+
+    app = application()
+    assert retry_delay_ms() == "1000"
+    app.new_client(retry_delay=0)
+    app.new_client()
+    assert retry_delay_ms() == "0"
+
+
 def test_invalid_input_is_rejected(application):
     app = application()
     for value in (object(), b"bytes"):
