@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -126,8 +127,9 @@ def test_backlog_loses_no_attempt_through_a_scale_up_a_redeployment_and_a_scale_
 
     from rayqueue.serve import QueueAdapter, QueueAdapterConfig
 
-    cluster = InProcessCluster(tmp_path / "cluster").__enter__()
-    request.addfinalizer(lambda: cluster.__exit__(None, None, None))
+    stack = ExitStack()
+    request.addfinalizer(stack.close)
+    cluster = stack.enter_context(InProcessCluster(tmp_path / "cluster"))
     options = QueueAdapterConfig(shutdown_timeout=0.1, bootstrap_servers=cluster.bootstrap_servers)
     config = TaskProcessorConfig(queue_name="jobs", adapter=QueueAdapter, adapter_config=options, max_retries=0)
     hurry = tmp_path / "hurry"
@@ -160,7 +162,7 @@ def test_backlog_loses_no_attempt_through_a_scale_up_a_redeployment_and_a_scale_
     client = instantiate_adapter_from_config(config)
     tasks = [client.enqueue_task_sync("predict").id for _ in range(1500)]
     serve.start(proxy_location="Disabled")
-    request.addfinalizer(serve.shutdown)
+    stack.callback(serve.shutdown)
     deploy(1, "small", 1)
     deploy(1, "medium", 2)
     deploy(2, "large", 2)

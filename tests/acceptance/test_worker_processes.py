@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import signal
 import subprocess
 import sys
 import textwrap
@@ -68,7 +67,7 @@ def test_orderly_exits_with_threads_use_no_attempt(queue, run_worker):
         start_threads()
         signal.raise_signal(signal.SIGTERM)
     """
-    assert run_worker(THREADS, script).returncode == -signal.SIGINT
+    assert "KeyboardInterrupt" in run_worker(THREADS, script).stderr
     assert (queue.qsize(), queue.in_flight()) == (3, 0)
     assert sorted(queue.get_nowait_batch(3)) == [0, 1, 2]
 

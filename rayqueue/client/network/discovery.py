@@ -3,8 +3,8 @@
 This is the only module through which a client reaches Ray. A client with explicit addresses does not need Ray.
 
 A connection to Ray changes the signal handlers, the limits and the environment of its process, and does not survive
-`fork`. A client therefore uses only a connection that the application has opened. Otherwise a subprocess asks Ray. A
-forked child first uses the results that its parent has cached.
+`fork`. A client therefore uses only a connection that the application has opened. Otherwise a subprocess asks Ray.
+That takes seconds, so a client first tries the location that its process or an ancestor has found earlier.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ class _Location(NamedTuple):
 
 # The most recent location of each cluster, by name.
 _locations: dict[str, _Location] = {}
-# The locations that were known at the time of the fork. Only these are reused, because a cluster can be restarted.
-_inherited: dict[str, _Location] = {}
+# The value of RAY_ADDRESS at the time of each of those lookups.
+_ray_addresses: dict[str, str | None] = {}
 # Clients that start at the same time share the result of one lookup.
 _lookup_lock = threading.Lock()
 
@@ -83,7 +83,28 @@ def discover(config: CommonConfig) -> tuple[str, Security]:
         BrokerNotAvailable: The cluster has no active coordinator.
         ConfigError: The client has TLS settings, and the cluster does not use TLS.
     """
-    _, servers, token, broker_config = _inherited.get(config.cluster) or _ask_ray(config.cluster)
+    return _access(config, _ask_ray(config.cluster))
+
+
+def recall(config: CommonConfig) -> tuple[str, str, Security] | None:
+    """Returns the id of the cluster and the result of `discover` for an earlier lookup. It does not block.
+
+    The caller must check that this cluster still responds there. The result is None if no lookup applies, or if the
+    process can ask Ray directly.
+    """
+    location = _locations.get(config.cluster)
+    if location is None or _ray_addresses.get(config.cluster) != os.environ.get("RAY_ADDRESS"):
+        return None
+    if _is_ray_initialized() and not has_inherited_ray_connection():
+        return None
+    try:
+        return location.cluster_id, *_access(config, location)
+    except ConfigError:  # The cluster may have been restarted with TLS. Otherwise `discover` raises the same error.
+        return None
+
+
+def _access(config: CommonConfig, location: _Location) -> tuple[str, Security]:
+    _, servers, token, broker_config = location
     own = configured_security(config)
     uses_tls = broker_config.security_protocol == "SSL"
     if not uses_tls and (own.tls or own.ca_location or own.certificate_location):
@@ -111,8 +132,7 @@ def _ask_ray(name: str) -> _Location:
 
 def _locate(name: str) -> _Location:
     RAY.named("A client without bootstrap_servers").require()
-    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)
-    if is_initialized is None or not is_initialized():
+    if not _is_ray_initialized():
         return _locate_in_subprocess(name, {})
     from rayqueue.ray_api import lookup, private
 
@@ -124,6 +144,11 @@ def _locate(name: str) -> _Location:
         f"Cannot find the cluster {name!r}, because Ray Client does not work in a forked process. Call "
         f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
     )
+
+
+def _is_ray_initialized() -> bool:
+    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)  # Another thread may be importing Ray.
+    return is_initialized is not None and is_initialized()
 
 
 def _locate_in_subprocess(name: str, variables: dict[str, str]) -> _Location:
@@ -186,8 +211,8 @@ def current_ray_process() -> RayProcess:
 def remember(
     name: str, cluster_id: str, bootstrap_servers: str, token: str | None, broker_config: BrokerConfig
 ) -> _Location:
-    """Caches the location of a cluster for forked children and for `latest_servers`."""
-    _inherited.pop(name, None)
+    """Caches the location of a cluster for `recall` and for `latest_servers`."""
+    _ray_addresses[name] = os.environ.get("RAY_ADDRESS")
     location = _locations[name] = _Location(cluster_id, bootstrap_servers, token, broker_config)
     return location
 
@@ -206,7 +231,6 @@ def forget(name: str) -> None:
 def _after_fork_in_child() -> None:
     global _lookup_lock
     _lookup_lock = threading.Lock()
-    _inherited.update(_locations)
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

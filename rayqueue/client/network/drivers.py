@@ -42,7 +42,7 @@ from typing import Any, TypeVar
 
 from rayqueue._internal.forks import delays_forks
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security
-from rayqueue.client.network.discovery import configured_security, discover, latest_servers
+from rayqueue.client.network.discovery import configured_security, discover, latest_servers, recall
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, ScheduledTask, TaskScheduler
 from rayqueue.config.clients import CommonConfig
@@ -335,7 +335,7 @@ class Driver(ABC):
             run_blocking=self.run_blocking,
         )
         self.metadata = ClusterMetadata(
-            self.network, partial(self.run_blocking, partial(discover, config)), partial(latest_servers, config.cluster)
+            self.network, lambda: self.scheduler.start(self._discover()), partial(latest_servers, config.cluster)
         )
         self.lock = threading.RLock()
         self.forked = False
@@ -398,6 +398,16 @@ class Driver(ABC):
 
         self._start_blocking(work)
         return outcome
+
+    async def _discover(self) -> tuple[str, Security]:
+        """Returns the bootstrap servers and the credentials, from an earlier lookup if its cluster still responds."""
+        config = self.network.config
+        if (recalled := recall(config)) is not None:
+            cluster_id, servers, self.network.security = recalled
+            if await self.metadata.is_cluster_at(cluster_id, servers):
+                return servers, self.network.security
+            self._tls_context = None
+        return await self.run_blocking(partial(discover, config))
 
     async def tls_context(self) -> ssl.SSLContext | None:
         """Returns the context for a new connection, or None for plaintext. It reloads files that have changed."""

@@ -280,6 +280,18 @@ class ClusterMetadata:
             self._bootstrap = _bootstrap_endpoints(servers)
         return self._bootstrap
 
+    async def is_cluster_at(self, cluster_id: str, servers: str) -> bool:
+        """Returns whether one of the bootstrap servers promptly responds as a broker of a cluster."""
+        for endpoint in _bootstrap_endpoints(servers):
+            call = self.network.call(endpoint, METADATA, MetadataRequest([]))
+            try:
+                response = await self.scheduler.with_timeout(call, 2 * SLOW_RESPONSE_S)
+            except RayQueueError as error:
+                log.debug("The cluster is no longer at %s:%d: %s", endpoint.host, endpoint.port, error)
+            else:
+                return response.cluster_id == cluster_id
+        return False
+
     async def with_default_timeout(self, operation: Operation[T], timeout: float | None = None) -> T:
         """Bounds an operation by `timeout` seconds, or by `request.timeout.ms` if the user has given no timeout.
 
