@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 import threading
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import pytest
-from ray.serve.task_consumer import instantiate_adapter_from_config
+from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 from rayqueue import errors
-from rayqueue.serve import BacklogAutoscalingPolicy, worker
+from rayqueue.serve import BacklogAutoscalingPolicy, health, worker
 from rayqueue.serve.result_store import ResultStore
 from rayqueue.testing import wait_until
 from tests.acceptance.conftest import env, shared_cluster
@@ -74,3 +75,33 @@ def test_delayed_task_keeps_its_status_and_needs_no_replica(env, application):
     assert (app.status(delayed), calls) == ("PENDING", ["soon"])
     policy = BacklogAutoscalingPolicy(app.name, 0.01, bootstrap_servers=env.servers)
     wait_until(lambda: decide(policy)[1] == {"backlog": 0}, timeout=TIMEOUT_S)
+
+
+def test_backlog_waits_for_each_reconfiguration(application, monkeypatch):
+    app = application()
+    context = SimpleNamespace(_deployment_config=SimpleNamespace(user_config="small"))
+    monkeypatch.setattr(health, "get_replica_context", lambda: context)
+    tasks = [app.enqueue()]
+
+    @task_consumer(task_processor_config=app.config())
+    class Model:
+        def reconfigure(self, user_config):
+            self.model = None
+            tasks.append(app.enqueue())
+            with pytest.raises(errors.RequestTimeout):
+                app.client.wait_for_result(tasks[-1], timeout=0.3)
+            self.model = user_config
+
+        @task_handler
+        def run(self):
+            return self.model
+
+    model = Model()
+    model.initialize_callable(2)
+    try:
+        for user_config in ("small", "large"):
+            model.reconfigure(user_config)
+            app.wait_until_idle()
+    finally:
+        model.__del__()
+    assert [app.wait_for(task, "SUCCESS") for task in tasks] == ["small", "small", "large"]

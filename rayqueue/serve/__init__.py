@@ -32,9 +32,8 @@ from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
-from rayqueue.ray_api import private
 from rayqueue.serve.backlog import BacklogMonitor
-from rayqueue.serve.health import Readiness, add_health_check, owners_of
+from rayqueue.serve.health import Readiness, add_health_check, owners_of, replica_context
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
@@ -42,9 +41,7 @@ from rayqueue.serve.worker import TaskQueues, Worker, on_current_queue
 from rayqueue.types import Duration
 
 with SERVE.importing():
-    from ray.serve import get_replica_context
     from ray.serve.config import AutoscalingContext
-    from ray.serve.exceptions import RayServeException
     from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 # Serve stores pickles that name these classes, so they must stay in this module.
@@ -224,9 +221,8 @@ class QueueAdapter(TaskProcessorAdapter):
             )
 
     def _follow_replica(self) -> None:
-        context = _replica_context()
         for owner in owners_of(self._handlers.values()):
-            if context is not None and private.is_adapter_of(owner, self):  # The user decides when any other starts.
+            if (context := replica_context(owner, self)) is not None:
                 self._readiness.follow(owner, context)
             if self._has_time_limit():
                 add_health_check(owner, self._overdue_error)
@@ -513,14 +509,6 @@ class BacklogAutoscalingPolicy:
         assert context.config is not None
         load = backlog + context.total_num_requests
         return math.ceil(load / context.config.get_target_ongoing_requests()), {"backlog": backlog}
-
-
-def _replica_context() -> Any:
-    """Returns Serve's context of this replica, or None in any other process."""
-    try:
-        return get_replica_context()
-    except RayServeException:
-        return None
 
 
 def _seconds(value: Duration, name: str, minimum: float = 0) -> float:

@@ -16,7 +16,13 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from rayqueue.ray_api import private
+from rayqueue._internal.dependencies import SERVE
+
+with SERVE.importing():
+    from ray.serve import get_replica_context
+    from ray.serve.exceptions import RayServeException
+
+    from rayqueue.ray_api import private
 
 RECONFIGURE = "reconfigure"
 CHECK_HEALTH = "check_health"
@@ -34,11 +40,11 @@ class Readiness:
         with self._changed:
             return self._changed.wait_for(lambda: not self._awaited, timeout)
 
-    def follow(self, owner: Any, replica_context: Any) -> None:
+    def follow(self, owner: Any, context: Any) -> None:
         """Waits for the calls with which Serve starts a deployment's object, and later for each `reconfigure`."""
         if hasattr(owner, RECONFIGURE):
             # Serve makes the first call only under these conditions.
-            if private.has_user_config(replica_context) or "rank" in inspect.signature(owner.reconfigure).parameters:
+            if private.has_user_config(context) or "rank" in inspect.signature(owner.reconfigure).parameters:
                 self._begin(RECONFIGURE)
             self._wrap(owner, RECONFIGURE)
         if hasattr(owner, CHECK_HEALTH):
@@ -72,6 +78,15 @@ class Readiness:
             return result
 
         _replace_method(owner, name, call)
+
+
+def replica_context(owner: Any, adapter: Any) -> Any:
+    """Returns the context of this replica if Serve starts the adapter for an object, and None if the user does."""
+    try:
+        context = get_replica_context()
+    except RayServeException:
+        return None
+    return context if private.is_adapter_of(owner, adapter) else None
 
 
 def owners_of(handlers: Iterable[Callable[..., Any]]) -> list[Any]:
