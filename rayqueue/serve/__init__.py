@@ -6,6 +6,7 @@ This package needs Ray Serve. To install it, run `pip install '.[serve]'` in a c
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import time
@@ -32,7 +33,7 @@ from rayqueue.config.names import check_topic_name
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
 from rayqueue.serve.backlog import BacklogMonitor
-from rayqueue.serve.health import add_health_check
+from rayqueue.serve.health import Readiness, add_health_check, owners_of, replica_context
 from rayqueue.serve.messages import ArgumentFormat, TaskId, TaskMessage
 from rayqueue.serve.resend import FailedTaskSender
 from rayqueue.serve.result_store import ResultStore, TaskState, TaskStatus
@@ -46,12 +47,15 @@ with SERVE.importing():
 # Serve stores pickles that name these classes, so they must stay in this module.
 __all__ = ["BacklogAutoscalingPolicy", "QueueAdapter", "QueueAdapterConfig", "TaskStatus"]
 
+log = logging.getLogger("rayqueue.serve")
+
 T = TypeVar("T")
 
 # The number of `_async` calls of one adapter that run at a time. Further calls wait.
 MAX_ASYNC_CALLS = 32
 # The pause between two lookups of `wait_for_result` grows from the first of these times to the second.
 FIRST_POLL_S, LAST_POLL_S = 0.005, 0.25
+DEFAULT_RETRY_DELAY_MS = 1000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,7 +72,7 @@ class QueueAdapterConfig:
             about a tenth of this time later at most. A status or a cancellation is kept for at least this time, and for
             as long as its task is in the queue.
         retry_delay: The time between the first failed attempt of a task and the next one, in seconds. It doubles with
-            each further failure, up to five minutes. The default is 0.
+            each further failure, up to five minutes. The default is 1. Pass 0 to retry immediately.
         lock_timeout: The time after which the tasks of a frozen or unreachable replica go to another one, in seconds.
             The default is 30. It does not limit how long a task may run.
         time_limit: The time that one attempt of a task may take, in seconds. There is no limit by default. An attempt
@@ -149,6 +153,7 @@ class QueueAdapter(TaskProcessorAdapter):
         self._async_calls = ThreadPoolExecutor(MAX_ASYNC_CALLS, "rayqueue-serve")
         self._handlers: dict[str, Callable[..., Any]] = {}
         self._concurrency = 1
+        self._readiness = Readiness()
         self._worker: Worker | None = None
 
     # The methods that Serve calls
@@ -175,6 +180,8 @@ class QueueAdapter(TaskProcessorAdapter):
             lock_timeout=options.lock_timeout,
             time_limit=options.time_limit,
         )
+        if options.retry_delay is None:
+            self._set_default_retry_delay()
         failures = [
             QueueHandle(create_queue(name=name).name, "bytes", self._settings) if name else None
             for name in (config.failed_task_queue_name, config.unprocessable_task_queue_name)
@@ -184,6 +191,15 @@ class QueueAdapter(TaskProcessorAdapter):
         self._store = ResultStore(config.queue_name, ttl_s, self._admin, self._settings)
         self._concurrency = consumer_concurrency
 
+    def _set_default_retry_delay(self) -> None:
+        """Gives the queue a retry delay, unless the queue or the cluster has a value for it."""
+        name = self._config.queue_name
+        try:
+            if self._admin.describe_group_config(name)["share.retry.backoff.ms"].source == "default":
+                self._admin.alter_group_config(name, {"share.retry.backoff.ms": DEFAULT_RETRY_DELAY_MS})
+        except AuthorizationError as error:  # Only the adapter that creates the queue needs to change its settings.
+            log.info("The queue %r keeps its retry delay: %s", name, error)
+
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
         """Makes a function or a coroutine function the handler of the tasks with a name, by default its own name.
 
@@ -192,11 +208,24 @@ class QueueAdapter(TaskProcessorAdapter):
         self._handlers[name or func.__name__] = func
 
     def start_consumer(self, **kwargs: Any) -> None:
-        """Starts running tasks in the background. It has no effect if the consumer is running."""
-        if self._worker is None and self._has_time_limit():
-            add_health_check(self._handlers.values(), self._overdue_error)
+        """Starts running tasks in the background. It has no effect if the consumer is running.
+
+        A replica takes no task until `reconfigure` has applied its `user_config` and its `check_health` has passed. It
+        also takes none during a later call of `reconfigure`, or after one that has failed.
+        """
+        if self._worker is None:
+            self._follow_replica()
         if self._worker is None or not self._worker.is_receiving:
-            self._worker = Worker(self._queues, self._store, self._handlers, self._options.format, self._concurrency)
+            self._worker = Worker(
+                self._queues, self._store, self._handlers, self._options.format, self._concurrency, self._readiness
+            )
+
+    def _follow_replica(self) -> None:
+        for owner in owners_of(self._handlers.values()):
+            if (context := replica_context(owner, self)) is not None:
+                self._readiness.follow(owner, context)
+            if self._has_time_limit():
+                add_health_check(owner, self._overdue_error)
 
     def _has_time_limit(self) -> bool:
         if self._options.time_limit is None:
