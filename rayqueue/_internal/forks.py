@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, TypeVar
 
 log = logging.getLogger("rayqueue.client")
@@ -32,7 +32,8 @@ POLL_INTERVAL_S = 0.002
 
 _IMPORT_FILE = "<frozen importlib._bootstrap>"
 # In Python 3.11, all instances of a class share one lock for each cached property.
-_delaying_code = {functools.cached_property.__get__.__code__}
+_CACHED_PROPERTY_CODE = functools.cached_property.__get__.__code__
+_delaying_code: set[CodeType] = set()
 _inherited_connection = False
 
 
@@ -48,15 +49,17 @@ def has_inherited_ray_connection() -> bool:
 
 
 def _is_in_unsafe_step(frame: FrameType | None) -> bool:
-    """Returns whether rayqueue has started an import or a delaying function on the stack that ends with a frame."""
+    """Returns whether rayqueue is in an import, a delaying function or a cached property on a frame's stack."""
     has_step = False
     while frame is not None:
         code = frame.f_code
         if code.co_filename == _IMPORT_FILE or code in _delaying_code:
             has_step = True
-        if has_step and str(frame.f_globals.get("__name__")).partition(".")[0] == "rayqueue":
+        caller = frame.f_back
+        is_cached_property = caller is not None and caller.f_code is _CACHED_PROPERTY_CODE
+        if (has_step or is_cached_property) and str(frame.f_globals.get("__name__")).partition(".")[0] == "rayqueue":
             return True
-        frame = frame.f_back
+        frame = caller
     return False
 
 

@@ -187,6 +187,8 @@ TAGS = pa.map_(pa.string(), pa.int8())
         (pa.array([1.0, math.nan]), pa.int8(), [1, None]),
         (pa.array([{"a": [math.nan, 2.0]}]), pa.struct({"a": pa.list_(pa.int8())}), [{"a": [None, 2]}]),
         (pa.array([19.99]), pa.decimal128(6, 2), [Decimal("19.99")]),
+        (pa.array([Decimal("-19.99")]), pa.float64(), [-19.99]),
+        (pa.array([7]), pa.decimal128(3, 2), [Decimal("7.00")]),
         (pa.array([math.nan]), pa.list_(pa.string()), [None]),
         (pa.array([None], pa.string()), pa.struct({"a": pa.int8()}), [None]),
         (pa.array([{"a": None}], pa.struct({"a": pa.string()})), pa.struct({"a": pa.int8()}), [{"a": None}]),
@@ -246,6 +248,56 @@ def test_all_writers_reject_a_value_with_its_path(env: Env, values: pa.Array, ki
         with pytest.raises(SchemaMismatch, match=re.escape(shown)) as raised:
             write(env, topic, pa.table({"x": values}))
         assert raised.value.field == path
+
+
+FAR = np.datetime64("20000-01-01", "s")
+
+
+@pytest.mark.parametrize(
+    ("data", "kind", "stored"),
+    [
+        ([{"x": pd.Timestamp(FAR)}], pa.timestamp("s"), FAR.astype(np.int64)),
+        ([{"x": pd.Timedelta(np.timedelta64(10**15, "s"))}], pa.duration("s"), 10**15),
+        ({"x": np.array([1], "M8[10s]")}, pa.timestamp("s"), 10),
+        ({"x": np.array([1], "m8[D]")}, pa.duration("s"), 86_400),
+    ],
+)
+def test_times_of_numpy_and_pandas_keep_their_range_and_unit(env: Env, data: Any, kind: Any, stored: int) -> None:
+    topic = env.topic(schema={"x": kind})
+    env.write_table(topic, data)
+    assert read_table(env, topic)["x"].cast(pa.int64()).to_pylist() == [stored]
+
+
+@pytest.mark.parametrize(
+    ("data", "kind"),
+    [
+        (pd.DataFrame({"x": pd.period_range("2024-01", periods=2, freq="M")}), pa.date32()),
+        (pd.DataFrame({"x": pd.period_range("2024-01", periods=2, freq="M")}), pa.json_()),
+        (pa.table({"x": pa.array([1001], pa.time64("ns"))}), pa.time64("us")),
+        (pa.table({"x": pa.array([1001], pa.time64("ns"))}), pa.string()),
+        (pa.table({"x": pa.StructArray.from_arrays([pa.array(["{}"], pa.json_())], ["a"])}), pa.json_()),
+        (pa.table({"x": [0.005]}), pa.decimal128(5, 2)),
+        (pa.table({"x": [1000.0]}), pa.decimal128(5, 2)),
+        (pa.table({"x": [Decimal("0.12345678901234567890")]}), pa.float64()),
+        ({"x": np.array([2**32 + 5], "M8[D]")}, pa.date32()),
+    ],
+)
+def test_column_whose_meaning_would_change_is_rejected(env: Env, data: Any, kind: pa.DataType) -> None:
+    with pytest.raises(SchemaMismatch):
+        env.write_table(env.topic(schema={"x": kind}), data)
+
+
+def test_invalid_scalar_is_rejected_before_it_joins_a_batch(env: Env) -> None:
+    topic = env.topic(schema={"time": pa.time32("s"), "details": pa.json_()})
+    for row in ({"time": pa.array([90_000], pa.int32()).view(pa.time32("s"))[0]}, {"details": pa.scalar("text")}):
+        with pytest.raises(SchemaMismatch):
+            env.default_producer.produce(topic, row)
+
+
+def test_map_becomes_an_object_in_a_json_column(env: Env) -> None:
+    topic = env.topic(schema={"x": pa.json_()})
+    env.write_table(topic, pa.table({"x": pa.array([{"a": 1, "b": None}], TAGS)}))
+    assert env.read(topic)[0].value["x"] == '{"a":1,"b":null}'
 
 
 def test_float32_that_may_be_a_rounded_integer_is_rejected(env: Env) -> None:

@@ -180,10 +180,11 @@ def check(convert: Any, column: pa.Array, kind: pa.DataType) -> None:
 def json_is_unambiguous(kind: pa.DataType, target: pa.DataType) -> bool:
     """Returns whether JSON keeps enough information for a conversion between the two types.
 
-    In JSON, a decimal or a NaN is text, bytes may be an object, and a float32 has few digits.
+    In JSON, a decimal or a NaN is text, bytes may be an object, and a float32 has few digits. An integer is a
+    number like any other, so a narrow float column rounds it.
     """
     given, taken = set(leaf_types(kind)), set(leaf_types(target))
-    return not (given | taken) & TEXTS.keys() and not given & {pa.float16(), pa.float32()}
+    return not (given | taken) & TEXTS.keys() and not (given | taken) & {pa.float16(), pa.float32()}
 
 
 @pytest.mark.slow

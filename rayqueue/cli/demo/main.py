@@ -214,7 +214,6 @@ def _private_cluster(
     """
     console.print("Starting Ray and three brokers...")
     os.environ.update(RAY_ENVIRONMENT)
-    sigterm_handler = signal.getsignal(signal.SIGTERM)
     with (
         _warnings_only_on_failure(),
         tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary,
@@ -222,7 +221,6 @@ def _private_cluster(
             brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1, **config}
         ) as cluster,
     ):
-        signal.signal(signal.SIGTERM, sigterm_handler)  # Ray replaces the handler when it starts.
         client = {"bootstrap_servers": cluster.internal_bootstrap_servers, "token": cluster.token}
         with rayqueue.AdminClient(**client) as admin:
             admin.create_topics(services.TOPICS)

@@ -7,6 +7,7 @@ so with certainty. It converts any other array through Python values, which also
 
 from __future__ import annotations
 
+from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
@@ -25,6 +26,7 @@ from rayqueue.client.conversion.tensors import (
     split_lists,
     split_tensors,
 )
+from rayqueue.format.json.json_columns import is_json
 from rayqueue.format.schema.column_types import (
     ColumnType,
     fixed_width_values,
@@ -36,9 +38,12 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
-from rayqueue.format.schema.schemas import nulls
+from rayqueue.format.schema.schemas import leaf_types, nulls
 
 _NUMPY_NAT = -(2**63)
+_MAX_DECIMAL_DIGITS = 38
+# A float64 keeps every decimal number with this many digits.
+_FLOAT_DIGITS = 15
 
 
 def cast_column(
@@ -131,12 +136,16 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
     if target.is_pickled:  # Ray Data infers the type of each block, so some blocks of objects have other types.
         return exact_array(to_python(rows, source), target)
     if target.is_json and not is_text_or_bytes(rows.type):
-        return exact_array(list(map(_without_null_fields, _python_values(rows, source))), target)
+        if any(node.extension and not node.tensor for node in source.walk()):
+            raise TypeError(f"it has the type {source}, whose extension types have no meaning in JSON")
+        return exact_array([_to_json_value(value, source) for value in _python_values(rows, source)], target)
     if not _is_same_extension(source, target):
         if _is_rearranged(source, target):
             rows = _rearrange_tensors(rows, source, target)
             return _convert(rows, plain_column(rows.type), plain_column(kind))
-        if source.extension and target.extension:
+        # For example, the storage of a pandas period is a number that no other time type would interpret correctly.
+        is_reinterpreted = types.is_temporal(kind) and not types.is_temporal(rows.type)
+        if source.extension and (target.extension or is_reinterpreted):
             raise TypeError(f"it has the extension type {source}, but the topic has {target}")
 
     converted = None
@@ -150,6 +159,14 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
         converted = _convert_lists(rows, source, target)
     elif _is_binary_number(rows.type) and _is_binary_number(kind):
         converted = items_from_numpy(fixed_width_values(rows, numpy_dtype(rows.type)), kind)
+    elif types.is_float64(rows.type) and types.is_decimal128(kind):
+        converted = _floats_to_decimals(rows, kind)
+    elif types.is_decimal128(rows.type) and types.is_float64(kind):
+        converted = _decimals_to_floats(rows)
+    elif rows.type == pa.int64() and (types.is_timestamp(kind) or types.is_duration(kind)):
+        converted = rows.view(kind)
+    elif types.is_integer(rows.type) and types.is_decimal(kind):  # Arrow casts only to decimals that fit any integer.
+        converted = _cast_exactly(rows.cast(pa.decimal128(_MAX_DECIMAL_DIGITS)), kind)
     elif not source.children:
         converted = _cast_exactly(rows, kind)
     return exact_array(_python_values(rows, source), target) if converted is None else converted
@@ -160,16 +177,61 @@ def _python_values(rows: pa.Array, source: ColumnType) -> list[Any]:
         raise TypeError("Python objects can be written only to a column of Python objects")
     if pa.types.is_floating(rows.type):  # Python's floats would hide the precision of the type.
         return list(fixed_width_values(rows, numpy_dtype(rows.type)))
-    return to_python_or_scalars(rows, source)
+    values = to_python_or_scalars(rows, source)
+    if source.children and any(_type_family(kind) == "local time" for kind in leaf_types(rows.type)):
+        return list(map(_with_numpy_times, values))
+    return values
 
 
-def _without_null_fields(value: Any) -> Any:
-    """Returns a value for a JSON column. Arrow fills the keys that an object lacks with nulls, so those are omitted."""
-    if isinstance(value, dict):
-        return {name: _without_null_fields(item) for name, item in value.items() if item is not None}
-    if isinstance(value, list):
-        return list(map(_without_null_fields, value))
+def _with_numpy_times(value: Any) -> Any:
+    """Replaces each naive `datetime`, which would be in local time, with a `datetime64`, which is in UTC."""
+    if type(value) is datetime and value.tzinfo is None:
+        return np.datetime64(value)
+    if type(value) is dict:
+        return {name: _with_numpy_times(item) for name, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_with_numpy_times, value))
     return value
+
+
+def _to_json_value(value: Any, source: ColumnType) -> Any:
+    """Returns a value for a JSON column. Arrow fills the keys that an object lacks with nulls, so those are omitted."""
+    if type(value) is dict:
+        present = [child for child in source.children if value[child.field.name] is not None]
+        return {child.field.name: _to_json_value(value[child.field.name], child) for child in present}
+    if type(value) is not list:
+        return value
+    if not pa.types.is_map(source.storage):
+        return [_to_json_value(item, source.children[0]) for item in value]
+    members = {key: _to_json_value(item, source.children[0].children[1]) for key, item in value}
+    if len(members) < len(value):
+        raise ValueError("a key occurs twice in a map")
+    return members
+
+
+def _floats_to_decimals(floats: pa.Array, kind: pa.DataType) -> pa.Array | None:
+    """Returns the decimals that the floats are printed as, or None if one of them has many digits or does not fit."""
+    if not 0 <= kind.scale <= _FLOAT_DIGITS:
+        return None
+    values = fixed_width_values(floats, np.dtype(np.float64))
+    factor = 10.0**kind.scale
+    if not (abs(values) < 10.0**_FLOAT_DIGITS / factor).all():
+        return None
+    digits = np.rint(values * factor)
+    if (digits / factor != values).any():
+        return None
+    decimals = pa.array(digits.astype(np.int64)).cast(pa.decimal128(_MAX_DECIMAL_DIGITS))
+    return _cast_exactly(decimals.view(pa.decimal128(_MAX_DECIMAL_DIGITS, kind.scale)), kind)
+
+
+def _decimals_to_floats(decimals: pa.Array) -> pa.Array | None:
+    """Returns the floats that are printed as the decimals, or None if one of those has many digits."""
+    scale = decimals.type.scale
+    integers = _cast_exactly(decimals.view(pa.decimal128(_MAX_DECIMAL_DIGITS)), pa.int64())
+    if integers is None or not 0 <= scale <= _FLOAT_DIGITS:
+        return None
+    digits = fixed_width_values(integers, np.dtype(np.int64)).astype(np.float64)
+    return pa.array(digits / 10.0**scale) if (abs(digits) < 10.0**_FLOAT_DIGITS).all() else None
 
 
 def _is_binary_number(kind: pa.DataType) -> bool:
@@ -335,7 +397,8 @@ def check_values(array: pa.Array, column: ColumnType) -> None:
     if column.tensor is not None:
         column.tensor.split(array)
     elif column.is_json:
-        exact_array(array.to_pylist(), column)
+        invalid = [text for text in array.drop_null().to_pylist() if not is_json(text)]
+        exact_array(invalid, column)  # This raises the error for the first of them.
     elif column.children:
         rows = array.drop_null() if array.null_count else array
         if pa.types.is_map(rows.type):

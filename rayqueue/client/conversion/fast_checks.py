@@ -19,7 +19,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.arguments import aware_datetime
-from rayqueue.client.conversion.python_values import BOOL8, OVERFLOW_THRESHOLDS, converter_for
+from rayqueue.client.conversion.python_values import BOOL8, OVERFLOW_THRESHOLDS, converter_for, integer_range
 from rayqueue.format.schema.column_types import UUID, ColumnType, is_list, numpy_dtype, offset_width
 from rayqueue.format.schema.row_sizes import null_size, stored_size
 
@@ -92,13 +92,9 @@ def _check_boolean(value: Any) -> Checked:
     return (bool(value), 1) if type(value) is np.bool_ else None
 
 
-def _integer_range(kind: pa.DataType) -> tuple[int, int]:
-    limits = np.iinfo(numpy_dtype(kind))
-    return limits.min, limits.max
-
-
 def _integer_check(kind: pa.DataType) -> FastCheck:
-    lowest, highest = _integer_range(kind)
+    lowest = integer_range(kind)[0]
+    highest = integer_range(kind)[-1]
     size = kind.byte_width
 
     def check(value: Any) -> Checked:
@@ -306,8 +302,8 @@ def _bulk_test(item: ColumnType) -> Callable[[Any], bool]:
     """Returns a function that tests without a loop in Python whether all items are numbers that need no conversion."""
     kind = item.storage
     if pa.types.is_integer(kind) and not item.extension:
-        lowest, highest = _integer_range(kind)
-        return lambda values: set(map(type, values)) == {int} and lowest <= min(values) and max(values) <= highest
+        allowed = integer_range(kind)
+        return lambda values: set(map(type, values)) == {int} and min(values) in allowed and max(values) in allowed
     if (pa.types.is_float32(kind) or pa.types.is_float64(kind)) and not item.extension:
         threshold = OVERFLOW_THRESHOLDS.get(kind, math.inf)
         return lambda values: set(map(type, values)) == {float} and math.hypot(*values) < threshold

@@ -15,6 +15,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from rayqueue._internal.error_text import summary
+from rayqueue.errors import RayQueueError
 from rayqueue.format.schema.column_types import is_text_or_bytes
 
 # The estimated size above which data is divided. An estimate can be eight times too low before a column overflows.
@@ -41,6 +43,8 @@ def open_stream(data: Any) -> pa.RecordBatchReader | None:
         return pa.RecordBatchReader.from_stream(data)
     except (pa.ArrowException, TypeError, ValueError):  # The conversion raises the error that explains the input.
         return None
+    except Exception as error:  # A source such as a query can start its work here, and can raise anything.
+        raise RayQueueError(f"Failed to open the stream, so no row was written: {summary(error)}.") from error
 
 
 def _is_frame(data: Any) -> bool:

@@ -89,6 +89,10 @@ def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType) -> pa.Arr
     for name, child, items in _nested_values(values[0], column):
         with inside_field(name):
             exact_array(items, child)
+    try:
+        converter_for(column)(values[0])  # Its reason is clearer than that of Arrow.
+    except CONVERSION_ERRORS as error:
+        cause = error
     raise RejectedValue(values[0], column, cause) from cause
 
 
@@ -201,11 +205,7 @@ def converter_for(column: ColumnType) -> _Converter:
         if not keeps_nan and isinstance(value, (float, np.floating, np.datetime64, np.timedelta64)) and value != value:
             return None
         if isinstance(value, pa.Scalar):
-            if not value.is_valid:
-                return None
-            if value.type != column.storage:
-                return convert_value(value.as_py())
-            return Encoded(pa.repeat(value, 1)) if column.children else value
+            return _to_scalar(column, value) if value.is_valid else None
         return convert(value)
 
     return convert_value
@@ -225,7 +225,7 @@ def _converter_of_present_values(column: ColumnType) -> _Converter:
     if types.is_boolean(kind):
         return _to_boolean
     if types.is_integer(kind):
-        return partial(_to_integer, _integer_range(kind))
+        return partial(_to_integer, integer_range(kind))
     if types.is_floating(kind):
         return partial(_to_float, numpy_dtype(kind), OVERFLOW_THRESHOLDS.get(kind, math.inf))
     if types.is_decimal(kind):
@@ -255,6 +255,17 @@ def _wrong_class(expected: str) -> UnfitValue:
     return UnfitValue(f"the type needs {expected}", f"Convert the value to {expected} before you write it.")
 
 
+def _to_scalar(column: ColumnType, value: pa.Scalar) -> Any:
+    """Accepts an Arrow scalar of the storage type. Its Python value could be less precise."""
+    if value.type != column.storage:
+        raise UnfitValue(f"it has the type {value.type}", "Cast the value, or write it to a column of its type.")
+    if column.is_json:
+        return _to_json_text(value.as_py())
+    row = pa.repeat(value, 1)
+    row.validate(full=True)
+    return Encoded(row) if column.children else value
+
+
 def _reject_for_null_type(value: Any) -> None:
     raise _wrong_class("None")
 
@@ -262,7 +273,8 @@ def _reject_for_null_type(value: Any) -> None:
 # Numbers
 
 
-def _integer_range(kind: pa.DataType) -> range:
+def integer_range(kind: pa.DataType) -> range:
+    """Returns the values that an integer type, or the integers of a time type, can have."""
     if pa.types.is_unsigned_integer(kind):
         return range(2**kind.bit_width)
     return range(-(2 ** (kind.bit_width - 1)), 2 ** (kind.bit_width - 1))
@@ -347,12 +359,13 @@ def _to_timestamp(kind: pa.TimestampType, value: Any) -> Any:
     if type(value) is date and kind.tz is None:
         return datetime.combine(value, time())
     if not isinstance(value, datetime):
-        return _to_integer(_integer_range(kind), value, "a datetime")
+        return _to_integer(integer_range(kind), value, "a datetime")
     _check_resolution(value.microsecond, getattr(value, "nanosecond", 0), kind.unit)
-    if kind.tz is not None:
-        return aware_datetime(value)
-    _check_no_time_zone(value)
-    return value
+    if kind.tz is None:
+        _check_no_time_zone(value)
+    if hasattr(value, "to_datetime64"):  # Arrow misreads a timestamp of pandas outside the years 1 to 9999.
+        return _numpy_time_to_integer(value.to_datetime64(), kind.unit)
+    return value if kind.tz is None else aware_datetime(value)
 
 
 def _to_date(kind: pa.DataType, value: Any) -> Any:
@@ -365,20 +378,22 @@ def _to_date(kind: pa.DataType, value: Any) -> Any:
     elif isinstance(value, date):
         return value
     else:
-        value = _to_integer(_integer_range(kind), value, "a date")
+        value = _to_integer(integer_range(kind), value, "a date")
         has_time_of_day = value % units_per_day != 0
     if has_time_of_day:
         raise UnfitValue("it has a time of day", "Convert the value to a date, or write it to a timestamp column.")
-    return value
+    return _to_date(kind, value.to_datetime64()) if hasattr(value, "to_datetime64") else value
 
 
 def _to_time_or_duration(kind: Any, value: Any) -> Any:
     if pa.types.is_duration(kind):
         if isinstance(value, np.timedelta64):
             return _numpy_time_to_integer(value, kind.unit)
+        if hasattr(value, "to_timedelta64"):  # Arrow misreads a duration of pandas that Python cannot represent.
+            return _numpy_time_to_integer(value.to_timedelta64(), kind.unit)
         if not isinstance(value, timedelta):
-            return _to_integer(_integer_range(kind), value, "a timedelta")
-        _check_resolution(value.microseconds, getattr(value, "nanoseconds", 0), kind.unit)
+            return _to_integer(integer_range(kind), value, "a timedelta")
+        _check_resolution(value.microseconds, 0, kind.unit)
         return value
     if isinstance(value, np.timedelta64):
         value = _numpy_time_to_integer(value, kind.unit)
@@ -393,7 +408,7 @@ def _to_interval(value: Any) -> Any:
     """Arrow checks the parts. A list is accepted, because a Parquet export has an interval in that form."""
     if not isinstance(value, (list, tuple)):
         return value
-    return tuple(_to_integer(_integer_range(pa.int64()), part) for part in value)
+    return tuple(_to_integer(integer_range(pa.int64()), part) for part in value)
 
 
 def _check_no_time_zone(value: datetime | time) -> None:
@@ -512,7 +527,8 @@ def _to_tensor(column: ColumnType, value: Any) -> Encoded:
 def _to_list(kind: pa.DataType, levels: list[ColumnType], values: Any) -> Any:
     """Converts a list. `levels` is the item type, followed by its own item types if it is a list."""
     if type(values) is not list:
-        if isinstance(values, (str, bytes, Mapping)) or not isinstance(values, Iterable):
+        is_table = hasattr(values, "columns")  # The items of a DataFrame are the labels of its columns.
+        if is_table or isinstance(values, (str, bytes, Mapping)) or not isinstance(values, Iterable):
             raise _wrong_class("a list")
         if type(values) is np.ndarray and values.ndim == len(levels) and not levels[-1].extension:
             items = items_from_numpy(values, levels[-1].storage)

@@ -97,7 +97,9 @@ class RowValidator:
                     exact_array([value], self._types[name])  # This finds the nested field that has the value.
                     raise
             if value is None and not nullable and not is_partial:
-                raise SchemaMismatch(f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value.")
+                raise SchemaMismatch(
+                    f"Column {name!r} of topic {self._topic!r} is not nullable and requires a value.", field=name
+                )
         return copy, size
 
     def validate_record(self, row: Any, key: Any) -> tuple[TypedValue, int]:

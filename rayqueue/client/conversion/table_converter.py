@@ -456,6 +456,8 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
         return _from_list(array.tolist(), column)
     if column is not None and (column.has_pickles or (column.tensor and array.dtype.kind in "mMU")):
         return exact_array(list(array), column)
+    if column is not None and array.dtype.kind in "mM" and not _has_time_unit_of_arrow(array):
+        return exact_array(list(array), column)
     flat = array.reshape(-1)
     if array.dtype.kind in "SUT":  # Arrow would end each string at its first zero byte.
         values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
@@ -469,6 +471,14 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
             raise ValueError(f"the shape {array.shape} has an empty dimension")
         values = pa.FixedSizeListArray.from_arrays(values, length)
     return values
+
+
+def _has_time_unit_of_arrow(times: np.ndarray[Any, Any]) -> bool:
+    """Returns whether `pa.array` converts NumPy's times exactly. It ignores the multiple of a unit such as `10s`."""
+    if times.dtype == np.dtype("M8[D]"):
+        return bool((abs(times[~np.isnat(times)].astype(np.int64)) < 2**31).all())
+    unit, multiple = np.datetime_data(times.dtype)
+    return multiple == 1 and unit in ("s", "ms", "us", "ns")
 
 
 def _index_column_name(name: Any, level: int, column_names: list[str]) -> str:
