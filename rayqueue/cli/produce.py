@@ -307,6 +307,13 @@ def _send_records(
             yield producer.produce(topic, record.value, record.key, record.partition, record.headers, record.timestamp)
 
 
+def _parse_chunk(parser: LineParser, chunk: Chunk, advice: str) -> dict[int, InputRecord]:
+    try:
+        return dict(parser.parse(*chunk))
+    except SerializationError as error:
+        raise SerializationError(f"{error} {advice}") from None
+
+
 def _send_tables(
     producer: Producer,
     topic: str,
@@ -315,20 +322,24 @@ def _send_tables(
     latest_schema: Callable[[], LogSchema],
     is_lenient: bool,
 ) -> Iterator[BatchFuture]:
-    """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it."""
+    """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it.
+
+    An invalid line prevents its whole chunk from being sent, so the error names the line at which to continue.
+    """
     from rayqueue.format.json.json_columns import InvalidJson
     from rayqueue.record_text.input_records import RecordConverter
 
     converter = RecordConverter(parser.schema)
     for chunk in chunks:
-        while lines := dict(parser.parse(*chunk)):
+        advice = f"Nothing was written from {chunk.unit.lower()} {chunk.first} on, so continue the input there."
+        while lines := _parse_chunk(parser, chunk, advice):
             records = [record if is_lenient else record.original() for record in lines.values()]
             try:
                 table = converter.to_table(records)
             except InvalidJson as error:
                 parser.schema = latest_schema()
                 if parser.schema.version <= converter.schema.version:
-                    raise SchemaMismatch(f"{chunk.unit} {list(lines)[error.index]}: {error}") from None
+                    raise SchemaMismatch(f"{chunk.unit} {list(lines)[error.index]}: {error} {advice}") from None
                 converter = RecordConverter(parser.schema)
                 continue
             rows: defaultdict[int | None, list[int]] = defaultdict(list)

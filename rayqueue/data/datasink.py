@@ -230,7 +230,7 @@ def _check_schema(schema: pa.Schema, info: TopicInfo, target: WriteTarget) -> No
     topic.convert_table(table, target.key_column)
 
 
-class _RowsRejected(WriteFailed, SchemaMismatch):
+class RejectedWrite(WriteFailed, SchemaMismatch):
     """A write has failed because its rows do not fit the topic."""
 
 
@@ -238,7 +238,7 @@ def _write_failure(message: str, error: BaseException) -> WriteFailed:
     """Returns the exception for a failed job. After a rejected value, it is also a `SchemaMismatch`."""
     for cause in causes(error):
         if isinstance(cause, SchemaMismatch) and not isinstance(cause, RayTaskError):
-            return _RowsRejected(message, has_wrong_columns=cause.has_wrong_columns, field=cause.field)
+            return RejectedWrite(message, has_wrong_columns=cause.has_wrong_columns, field=cause.field)
     return WriteFailed(message)
 
 

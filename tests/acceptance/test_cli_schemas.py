@@ -85,7 +85,9 @@ def test_text_output_and_options_work_as_for_an_untyped_topic(cli, env):
 def test_key_option_fills_the_key_column_and_must_match_it(cli, env):
     topic = env.topic(schema=pa.schema([("id", pa.int64()), ("km", pa.float64())]), key_column="id")
     cli("topic", "produce", topic, "-k", 7, input='{"km": 1}\n{"id": 7}')
-    assert "Line 3" in cli("topic", "produce", topic, "-k", 7, input='{}\n\n{"id": 8}\n', status=FAILURE).stderr
+    error = cli("topic", "produce", topic, "-k", 7, input='{}\n\n{"id": 8}\n', status=FAILURE).stderr
+    assert "Line 3" in error
+    assert "line 1" in error  # The input must continue there.
     assert [record.key for record in env.read(topic)] == [7, 7]
 
 

@@ -273,6 +273,7 @@ def test_times_of_numpy_and_pandas_keep_their_range_and_unit(env: Env, data: Any
     [
         (pd.DataFrame({"x": pd.period_range("2024-01", periods=2, freq="M")}), pa.date32()),
         (pd.DataFrame({"x": pd.period_range("2024-01", periods=2, freq="M")}), pa.json_()),
+        (pd.DataFrame({"x": pd.period_range("2024-01", periods=2, freq="M")}), pa.int64()),
         (pa.table({"x": pa.array([1001], pa.time64("ns"))}), pa.time64("us")),
         (pa.table({"x": pa.array([1001], pa.time64("ns"))}), pa.string()),
         (pa.table({"x": pa.StructArray.from_arrays([pa.array(["{}"], pa.json_())], ["a"])}), pa.json_()),

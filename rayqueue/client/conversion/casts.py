@@ -40,6 +40,7 @@ from rayqueue.format.schema.column_types import (
 )
 from rayqueue.format.schema.schemas import leaf_types, nulls
 
+_PANDAS_PERIOD = "pandas.period"
 _NUMPY_NAT = -(2**63)
 _MAX_DECIMAL_DIGITS = 38
 # A float64 keeps every decimal number with this many digits.
@@ -143,9 +144,10 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
         if _is_rearranged(source, target):
             rows = _rearrange_tensors(rows, source, target)
             return _convert(rows, plain_column(rows.type), plain_column(kind))
-        # For example, the storage of a pandas period is a number that no other time type would interpret correctly.
+        # The stored number of an extension type is no time. That of a period has no meaning without its frequency.
         is_reinterpreted = types.is_temporal(kind) and not types.is_temporal(rows.type)
-        if source.extension and (target.extension or is_reinterpreted):
+        is_period = source.extension == _PANDAS_PERIOD
+        if source.extension and (target.extension or is_reinterpreted or is_period):
             raise TypeError(f"it has the extension type {source}, but the topic has {target}")
 
     converted = None

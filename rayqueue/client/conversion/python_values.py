@@ -298,6 +298,8 @@ def _is_number(value: Any) -> bool:
 
 def _to_integer(allowed: range, value: Any, expected: str = "an integer") -> int:
     if type(value) is not int:
+        if isinstance(value, str):
+            raise UnfitValue(f"the type needs {expected}", "Parse the text before you write it.")
         if not _is_number(value):
             raise _wrong_class(expected)
         if not math.isfinite(value) or value != int(value):
@@ -314,8 +316,9 @@ def _check_not_rounded(value: Any) -> None:
     if isinstance(value, (float, np.floating)) and abs(float(value)) >= exact_integer_limit(np.asarray(value).dtype):
         raise UnfitValue(
             "a float of this size may be a rounded integer",
-            "pandas and NumPy turn integers into floats if one of them is missing. Read the data with "
-            "dtype_backend='pyarrow' in pandas, or use batch_format='pyarrow' in Ray Data.",
+            "pandas and NumPy turn integers into floats if one of them is missing. Read a file with pyarrow.csv or "
+            "pyarrow.json, and not with pandas.read_json, which Ray Data also uses for lines=True. Pass "
+            "batch_format='pyarrow' to map_batches.",
         )
 
 
@@ -448,6 +451,11 @@ def _to_text(value: Any) -> Any:
     """Readers of JSON and CSV parse the strings that look like times, so a time becomes text again."""
     if isinstance(value, (date, time, np.datetime64)):
         return _to_iso_8601(value)
+    if _is_number(value):  # Formatting the number would not restore a text such as "007".
+        raise UnfitValue(
+            "the type needs a str",
+            "If the number comes from a file, read its column as text, as dtype=str does in pandas.read_csv.",
+        )
     if not isinstance(value, (str, bytes, bytearray, memoryview)):
         raise _wrong_class("a str")
     return value
