@@ -144,7 +144,9 @@ def test_proxy_needs_credentials(forwarded):
     with pytest.raises(errors.AuthenticationError), running_proxy({**forwarded, "token": "wrong"}):
         pass
     request = encode(tunnels.OpenTunnelRequest(0, ADDRESS))
-    header = framing.REQUEST_HEADER.pack(tunnels.OPEN_TUNNEL.key, 1, 1, framing.NO_CLIENT_ID)
+    header = framing.REQUEST_HEADER.pack(
+        tunnels.OPEN_TUNNEL.key, tunnels.OPEN_TUNNEL.max_version, 1, framing.NO_CLIENT_ID
+    )
     with socket.create_connection(first_address(forwarded), TIMEOUT) as sock, sock.makefile("rb") as responses:
         sock.sendall(b"".join(framing.build_frame(header, request)))
         _, code = framing.RESPONSE_HEADER.unpack_from(responses.read(framing.RESPONSE_HEADER_END), framing.SIZE.size)
@@ -233,7 +235,9 @@ def test_tunnels_are_limited_for_each_user_and_in_total(tmp_path, monkeypatch):
 def test_broker_disconnects_a_proxy_that_ignores_its_credit(cluster, forwarded):
     """The responses pile up at the process. It stops reading, and then the requests pile up at the broker."""
     handshake = framing.build_frame(framing.handshake_header(0, ""), encode([forwarded["token"]]))
-    header = framing.REQUEST_HEADER.pack(controller.METADATA.key, 1, 1, framing.NO_CLIENT_ID)
+    header = framing.REQUEST_HEADER.pack(
+        controller.METADATA.key, controller.METADATA.max_version, 1, framing.NO_CLIENT_ID
+    )
     request = b"".join(framing.build_frame(header, encode(controller.MetadataRequest(None))))
     with connect(forwarded) as broker:
         broker.call(tunnels.OPEN_TUNNEL, tunnels.OpenTunnelRequest(0, ADDRESS))
