@@ -12,6 +12,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
+from rayqueue.testing import wait_until
 from tests.acceptance.support import TIMEOUT, Env
 
 DAY_MS = 86_400_000
@@ -134,6 +135,8 @@ def test_expired_records_cause_one_warning_for_each_topic(env: Env, caplog):
     env.fill_batches(first, 3, timestamp=now_ms - 8 * DAY_MS)
     times = pa.array([now_ms, now_ms - 8 * DAY_MS], pa.timestamp("ms"))
     env.write_table(second, pa.table({"value": [b"1", b"2"], "timestamp": times}))
+    # The I/O thread leaves its log records to another thread, so a warning can follow the acknowledgement.
+    wait_until(lambda: len(logged(caplog, logging.WARNING)) >= 2, TIMEOUT)
     for topic, message in zip((first, second), logged(caplog, logging.WARNING), strict=True):
         assert topic in message and "retention.ms" in message
 
