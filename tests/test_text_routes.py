@@ -40,7 +40,7 @@ def all_types(names: set[str]) -> pa.Table:
 
 
 def many_categories() -> pa.Table:
-    """Each batch has a null and a dictionary of its own. Together they have too many values for the indices."""
+    """Each batch has a null and a different dictionary. Together they have too many values for the indices."""
     batches = []
     for start in range(0, CATEGORIES, 100):
         numbers = pa.array([*range(start, start + 100), None])

@@ -1,7 +1,7 @@
 """Records as the command line and the console export them to Parquet.
 
 A column keeps its type where Parquet can store all of its values, and otherwise gets the nearest type that can. The
-metadata of each user's column also contains its declared type, because Parquet changes some types by itself.
+metadata of each user's column also contains its declared type, because Parquet's writer changes some types.
 """
 
 from __future__ import annotations

@@ -83,6 +83,16 @@ def test_dataframe_keeps_its_index_and_its_empty_column(env: Env) -> None:
     ]
 
 
+def test_index_of_a_time_series_sets_no_timestamps_that_retention_would_delete(env: Env) -> None:
+    series = pd.DataFrame({"x": [1]}, index=pd.DatetimeIndex(["1970-01-01"], name="timestamp"))
+    for schema in ({"x": int}, {"x": int, "timestamp": pa.timestamp("s")}):
+        topic = env.topic(schema=schema)
+        write(env, ray.data.from_pandas(series), topic)
+        (message,) = env.read(topic)
+        assert message.timestamp > 0
+        assert None not in message.value.values()
+
+
 def test_dicts_become_maps_and_json(env: Env) -> None:
     topic = env.topic(schema={"labels": dict[str, str], "details": pa.json_(), "mixed": pa.json_()})
     rows = [
