@@ -178,7 +178,8 @@ def test_shutdown_uploads_the_last_records_and_can_be_interrupted(env: Env, clus
 
 def test_unusable_data_directories_are_rejected(cluster, data_dir, tmp_path):
     (tmp_path / "file").touch()
-    shutil.copytree(data_dir / "0", tmp_path / "no-metadata" / "0")
+    # The broker is running, and it may still be removing the partitions of the topics that other tests have deleted.
+    shutil.copytree(data_dir / "0", tmp_path / "no-metadata" / "0", ignore=shutil.ignore_patterns("t-*"))
     for directory in (tmp_path / "file" / "data", tmp_path / "no-metadata", data_dir / "0"):
         with pytest.raises(errors.StorageError):
             rayqueue.start("second", data_dir=directory)
