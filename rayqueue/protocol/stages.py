@@ -7,6 +7,7 @@ Ray. The progress of the stage is in its offsets.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -24,6 +25,16 @@ MAX_SCALED_WORKERS = 1_000
 FINAL_STATES = ("stopped", "failed")
 
 WorkerCount = Annotated[int, msgspec.Meta(ge=1)]
+
+
+def join_targets(targets: Iterable[str]) -> str:
+    """Returns the stored form of a stage's targets. It is "" for a sink. A topic's name cannot contain a comma."""
+    return ",".join(targets)
+
+
+def split_targets(stored: str) -> tuple[str, ...]:
+    """Reverses `join_targets`."""
+    return tuple(stored.split(",")) if stored else ()
 
 
 class Deployment(FrozenApiMessage, frozen=True):
