@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from rayqueue.protocol.stages import FINAL_STATES
+from rayqueue.protocol.stages import FINAL_STATES, split_targets
 
 StageState = Literal[
     "starting", "waiting", "running", "retrying", "stalled", "stopping", "stopped", "failed", "not running"
@@ -27,12 +27,12 @@ class StageDescription:
         group_id: The consumer group that stores its progress.
         name: The name of the stage, or `""`.
         source: The topic that it reads.
-        target: The topic that it writes. It is `""` for a restored stage that has not been deployed again.
+        target: The names in `targets`, separated by commas.
         state: One of the states of `StageStatus`.
         workers: The number of workers in the group.
         lag: The number of records that wait in the source, or `None` if a leader did not respond.
         records_in: The number of the source's records that it has processed, including the dead letters.
-        records_out: The number of records that it has written to the target.
+        records_out: The number of records that it has written to its targets.
         dead_letters: The number of letters that it has written to the dead-letter topic.
         error: The last error of the current deployment with its traceback, or `""`.
         reason: Why the stage is in its state, or why some of its workers do not run. Otherwise `""`.
@@ -44,6 +44,10 @@ class StageDescription:
         is_resending: Whether dead letters were resent and still wait for the stage.
         is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
         deployed_ms: The time of its latest deployment in milliseconds since the epoch, or 0 if it is unknown.
+        is_sink: Whether the stage is known to have no target.
+        busy_fraction: The part of about the last minute that a ready worker spent in your function, from 0 to 1. It is
+            the mean over the workers, or `None` if it is unknown or the stage is not active.
+        mean_batch_size: The mean number of records in a call during that time. It is also `None` if there was no call.
     """
 
     group_id: str
@@ -66,6 +70,14 @@ class StageDescription:
     is_resending: bool = False
     is_blocked: bool = False
     deployed_ms: int = 0
+    is_sink: bool = False
+    busy_fraction: float | None = None
+    mean_batch_size: float | None = None
+
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """The topics that it writes. A sink has none. Those of a restored stage are unknown until it is deployed."""
+        return split_targets(self.target)
 
     @property
     def label(self) -> str:
@@ -79,7 +91,7 @@ class StageDescription:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        return {**asdict(self), "waiting_dead_letters": self.waiting_dead_letters}
+        return {**asdict(self), "targets": list(self.targets), "waiting_dead_letters": self.waiting_dead_letters}
 
 
 def find_stage(stages: Sequence[StageDescription], name: str) -> StageDescription | None:

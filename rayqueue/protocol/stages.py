@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.protocol.api import Api, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
@@ -43,6 +43,7 @@ class Deployment(FrozenApiMessage, frozen=True):
     Attributes:
         deployment_id: A random string that identifies the call.
         name: The name of the stage, or "".
+        target: The result of `join_targets`. Release 0.3 stored one topic here, which is the same text.
         dead_letter_topic: The topic for the failed records, or "".
     """
 
@@ -54,6 +55,11 @@ class Deployment(FrozenApiMessage, frozen=True):
     min_workers: WorkerCount
     max_workers: WorkerCount
 
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """The topics that the stage writes. A sink has none."""
+        return split_targets(self.target)
+
 
 class StageReport(FrozenApiMessage, frozen=True):
     """What the supervisor of a deployment has observed. The fields are those of `rayqueue.StageStatus`."""
@@ -63,6 +69,19 @@ class StageReport(FrozenApiMessage, frozen=True):
     error: Annotated[str, msgspec.Meta(max_length=MAX_TRACEBACK_CHARACTERS)] = ""
     pending_workers: int = 0
     restarts: int = 0
+
+
+class StageActivity(FrozenApiMessage, frozen=True):
+    """How busy the workers were in about the last minute. It changes with every report, so it is never stored.
+
+    Attributes:
+        busy_fraction: The part of the time that a ready worker spent in calls, from 0 to 1. It is the mean over the
+            ready workers.
+        mean_batch_size: The mean number of records in a call, or 0 if there was no call.
+    """
+
+    busy_fraction: float
+    mean_batch_size: float
 
 
 class LetterRange(FrozenApiMessage, frozen=True):
@@ -103,10 +122,12 @@ class DescribedStage(FrozenApiMessage, frozen=True):
 
     Attributes:
         since_report_ms: The time since the last report or deployment, or since the coordinator has loaded the group.
+        activity: The activity in the last report, or None if that report had none or went to another coordinator.
     """
 
     entry: StageEntry
     since_report_ms: int
+    activity: Annotated[StageActivity | None, Since(3, ignorable=True)] = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -123,6 +144,7 @@ class UpdateStageRequest(ApiMessage):
         stop_timeout_ms: Stops the deployment.
         concurrency: The lowest and the highest number of workers.
         letters: Offsets to which the stored ranges advance.
+        activity: Accompanies `report`, and is ignored without it.
     """
 
     group_id: Name
@@ -134,6 +156,7 @@ class UpdateStageRequest(ApiMessage):
     stop_timeout_ms: int | None = None
     concurrency: tuple[WorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
+    activity: Annotated[StageActivity | None, Since(3, ignorable=True)] = None
 
 
 class UpdateStageResponse(ApiMessage):

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any
 
 from rayqueue.health.stages import StageDescription, StageState
+from rayqueue.protocol.stages import split_targets
 
 
 @dataclass(frozen=True)
@@ -16,7 +17,7 @@ class StageStatus:
         name: The name of the stage, or "".
         group_id: The consumer group that stores its progress.
         source: The topic that it reads.
-        target: The topic that it writes.
+        target: The names in `targets`, separated by commas.
         state: One of these values:
 
             * `"starting"`: No worker is ready yet.
@@ -33,12 +34,15 @@ class StageStatus:
         lag: The number of records that wait in the source, or `None` if the cluster did not respond.
         is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
         records_in: The number of the source's records that it has processed, including the dead letters.
-        records_out: The number of records that it has written to the target.
+        records_out: The number of records that it has written to its targets.
         dead_letters: The number of letters that it has written to the dead-letter topic.
         error: The reason why it has failed, with the traceback. Otherwise the last error of a call or a worker, or "".
         reason: Why the stage is in its state, or why some of its workers do not run. Otherwise "".
         resent: The number of dead letters that it has processed again.
         is_resending: Whether dead letters were resent and still wait for the stage.
+        busy_fraction: The part of about the last minute that a ready worker spent in your function, from 0 to 1. It is
+            the mean over the workers, or `None` if it is unknown or the stage is not active.
+        mean_batch_size: The mean number of records in a call during that time. It is also `None` if there was no call.
     """
 
     name: str
@@ -58,10 +62,17 @@ class StageStatus:
     reason: str = ""
     resent: int = 0
     is_resending: bool = False
+    busy_fraction: float | None = None
+    mean_batch_size: float | None = None
+
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """The topics that it writes. A sink has none. Those of a restored stage are unknown until it is deployed."""
+        return split_targets(self.target)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
-        return asdict(self)
+        return {**asdict(self), "targets": list(self.targets)}
 
 
 def status_from(description: StageDescription) -> StageStatus:

@@ -9,6 +9,7 @@ the object store. Its description then uses only the offsets.
 from __future__ import annotations
 
 import contextlib
+import math
 import shlex
 from dataclasses import replace
 from functools import partial
@@ -53,10 +54,10 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
     """What a stage has done in one partition of its source.
 
     Attributes:
-        target: The topic that the stage writes.
+        target: The topics that the stage writes, as `join_targets` returns them. It is "" for a sink.
         name: The name of a detached stage, or "".
         records_in: The number of records that it has processed.
-        records_out: The number of records that it has written to the target.
+        records_out: The number of records that it has written to its targets.
         dead_letters: The number of records that it has sent to its dead-letter topic.
         error: The reason why the stage has stopped at the committed offset, or "".
         resent: The number of dead letters that it has processed again. Only partition 0 counts them.
@@ -110,11 +111,14 @@ def stage_from_group(group: GroupDescription) -> StageDescription | None:
         return None
     # An earlier stage with the same group may have had another name or other topics.
     last_offset = max(marked, key=lambda offset: offset.committed_ms)
-    last_progress = StageProgress.decode(last_offset.metadata) or StageProgress("")
+    last_progress = StageProgress.decode(last_offset.metadata)
+    if last_progress is None:
+        return _from_offsets(group, "", last_offset.topic, None)
     return _from_offsets(group, last_progress.name, last_offset.topic, last_progress.target)
 
 
-def _from_offsets(group: GroupDescription, name: str, source: str, target: str) -> StageDescription:
+def _from_offsets(group: GroupDescription, name: str, source: str, target: str | None) -> StageDescription:
+    """Describes a stage by its offsets. `target` is None if it is unknown, because the offsets have only the mark."""
     offsets = [offset for offset in group.offsets if offset.topic == source]
     lags = [offset.lag for offset in offsets]
     commits = [progress for offset in offsets if (progress := StageProgress.decode(offset.metadata))]
@@ -129,7 +133,8 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str) 
         group_id=group.group,
         name=name,
         source=source,
-        target=target,
+        target=target or "",
+        is_sink=target == "",
         state=state,
         workers=len(group.members),
         lag=None if not lags or None in lags else sum(filter(None, lags)),
@@ -149,6 +154,7 @@ def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageDescript
     report = stage.entry.report
     state, reason = _judge_state(group, stage)
     is_active = state not in INACTIVE_STATES
+    busy_fraction, mean_batch_size = _recent_activity(stage) if is_active else (None, None)
     return replace(
         _from_offsets(group, deployment.name, deployment.source, deployment.target),
         state=state,
@@ -160,7 +166,19 @@ def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageDescript
         dead_letter_topic=deployment.dead_letter_topic,
         is_resending=any(letters.start < letters.end for letters in entry.letters),
         deployed_ms=entry.deployed_ms,
+        busy_fraction=busy_fraction,
+        mean_batch_size=mean_batch_size,
     )
+
+
+def _recent_activity(stage: DescribedStage) -> tuple[float | None, float | None]:
+    """Returns the busy fraction and the mean batch size of a stage, each in its documented range or else None."""
+    activity = stage.activity
+    if activity is None or stage.since_report_ms >= SUPERVISOR_TIMEOUT_MS:
+        return None, None
+    busy_fraction = min(activity.busy_fraction, 1.0) if activity.busy_fraction >= 0 else None
+    mean_batch_size = activity.mean_batch_size if 0 < activity.mean_batch_size < math.inf else None
+    return busy_fraction, mean_batch_size
 
 
 def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, str]:

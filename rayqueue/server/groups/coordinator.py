@@ -343,7 +343,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
-        self._stage_reports_ms: dict[str, int] = {}  # The time of the last report of each stage, by group id.
+        self._stage_reports: dict[str, stages.LastReport] = {}  # By group id.
         self._unverified: dict[int, UnverifiedCommit] = {}
         self._last_verification = 0
         # The remaining attributes describe the current step.
@@ -394,7 +394,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                 with self._classic_group(group.group_id) as classic:
                     classic.resume()
             if group.stage is not None:
-                self._stage_reports_ms[group.group_id] = self._now_ms
+                self._stage_reports[group.group_id] = stages.LastReport(self._now_ms)
             topic_ids.update(partition.topic_id for partition in group.offsets)
         for share_group in self.state.share_groups.values():
             for member_id in share_group.members:
@@ -407,7 +407,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self.state = ShardState()
         self._sessions.clear()
         self._share_heartbeats_ms.clear()
-        self._stage_reports_ms.clear()
+        self._stage_reports.clear()
         self._next_assignment_ms.clear()
         for classic in self._classic_groups.values():
             for call in classic.waiting_calls:
@@ -453,7 +453,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                 if isinstance(key, GroupKey) and value is None:
                     self._next_assignment_ms.pop(key.group_id, None)
                 elif isinstance(key, StageKey) and value is None:
-                    del self._stage_reports_ms[key.group_id]
+                    del self._stage_reports[key.group_id]
         self._append([encode_record(record) for record in records])
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
@@ -585,8 +585,10 @@ class GroupCoordinatorShard(CoordinatorShard):
         deployment_id = entry.deployment.deployment_id
         is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
         is_current_report = request.report is not None and request.deployment_id == deployment_id
-        if is_new_deployment or is_current_report:
-            self._stage_reports_ms[group.group_id] = self._now_ms
+        if is_current_report:
+            self._stage_reports[group.group_id] = stages.LastReport(self._now_ms, request.activity)
+        elif is_new_deployment:
+            self._stage_reports[group.group_id] = stages.LastReport(self._now_ms)
         if is_current_report and (busy_actors := set(request.busy_actors)):
             for member_id, member in group.members.items():
                 if member.ray_process.actor_id in busy_actors:
@@ -596,7 +598,8 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _describe_stage(self, group: ConsumerGroup) -> DescribedStage | None:
         if group.stage is None:
             return None
-        return DescribedStage(group.stage, self._now_ms - self._stage_reports_ms[group.group_id])
+        report = self._stage_reports[group.group_id]
+        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity)
 
     # Share groups
 
@@ -1193,7 +1196,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         for classic in self._classic_groups.values():
             classic.validate()
         assert self._next_assignment_ms.keys() <= groups.keys()
-        assert self._stage_reports_ms.keys() == {key for key in groups if groups[key].stage is not None}
+        assert self._stage_reports.keys() == {key for key in groups if groups[key].stage is not None}
         assert self._sessions.keys() == {(key, member_id) for key in groups for member_id in groups[key].members}
         assert all(("session", member) in self._timers.deadlines for member in self._sessions)
         deadline_ms = self.next_deadline_ms()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from rayqueue.errors import ConfigError
@@ -10,10 +12,22 @@ from rayqueue.protocol.stages import (
     MAX_SCALED_WORKERS,
     Deployment,
     LetterRange,
+    StageActivity,
     StageEntry,
     StageReport,
     UpdateStageRequest,
 )
+
+
+class LastReport(NamedTuple):
+    """What the coordinator keeps only in memory about the last report of a stage.
+
+    Attributes:
+        received_ms: The time of the report, or else of the deployment or of the loading of the group.
+    """
+
+    received_ms: int
+    activity: StageActivity | None = None
 
 
 def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms: int) -> StageEntry | None:
