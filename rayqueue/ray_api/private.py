@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -119,6 +119,37 @@ def is_dead(handle: Any) -> bool:
 def actor_id_of(handle: Any) -> str:
     """Returns the id of a handle's actor, in the form of `job_and_actor_ids`."""
     return handle._ray_actor_id.hex()
+
+
+@_if_missing(False, "A stage can report a lack of resources while a worker imports its modules.")
+def has_process(handle: Any) -> bool:
+    """Returns whether Ray has given an actor its resources and a process. Its constructor can still be running."""
+    from ray._private.state import actors
+
+    return bool(actors(handle._ray_actor_id.hex()).get("Pid"))
+
+
+@_if_missing((), "A stage does not notice that the free resources for a worker are spread over several nodes.")
+def available_resources_by_node() -> Sequence[dict[str, float]]:
+    """Returns the free resources of each node."""
+    from ray._private.state import available_resources_per_node
+
+    return list(available_resources_per_node().values())
+
+
+@contextmanager
+def ignoring_missing_actor_classes() -> Iterator[None]:
+    """Keeps `ray.get_actor` from logging a traceback for a class that cannot be loaded. The handle works anyway."""
+
+    def is_other_message(record: logging.LogRecord) -> bool:
+        return not record.getMessage().startswith("Failed to load actor class")
+
+    logger = logging.getLogger("ray._private.function_manager")
+    logger.addFilter(is_other_message)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_other_message)
 
 
 @_if_missing(frozenset(), "A broker does not move its replicas away while Ray drains its node.")

@@ -8,11 +8,11 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Literal
 
 import ray
 
-from rayqueue.client.admin.stages import STOP_TIMEOUT_S
+from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.client.arguments import (
     check_text,
     column_names,
@@ -28,14 +28,23 @@ from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.data.topic_range import OnMissing, ValueFormat, parse_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
-from rayqueue.protocol.stages import FINAL_STATES
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.protocol.stages import FINAL_STATES, join_targets
 from rayqueue.ray_api import ray_session
+from rayqueue.stage.actors import StageWorkerActor
 from rayqueue.stage.cluster_client import StageClient
-from rayqueue.stage.deployment import POLL_INTERVAL_S, StageIdentity, Supervisor, deploy
+from rayqueue.stage.deployment import deploy, release
 from rayqueue.stage.function import is_async
+from rayqueue.stage.messages import StatusResponse, from_fields
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus, status_from
-from rayqueue.stage.supervisor import StageSupervisor
+from rayqueue.stage.supervisor_handle import (
+    UNREACHABLE,
+    SupervisorHandle,
+    SupervisorName,
+    actor_names,
+    find_supervisors,
+)
 from rayqueue.types import Duration
 
 # These settings would break the guarantee, or are arguments of `map_topic`.
@@ -50,21 +59,23 @@ _ACTOR_OPTIONS = (
 )
 # The options of `map_batches` whose job the supervisor does.
 _RESERVED_ACTOR_OPTIONS = ("max_concurrency", "max_restarts", "max_task_retries")
-
-# Ray ends an actor when its last handle is collected, but a stage must run until it is stopped.
-_running: dict[str, Stage] = {}  # By deployment id.
+_TOMBSTONE_CHOICES = ("forward", "skip", "error")
+_ENDING_STATES = ("stopping", "stopped")
 
 
 def map_topic(
     fn: Callable[..., Any],
     source: str,
-    target: str,
+    target: str | Sequence[str] | None,
     *,
     group_id: str | None = None,
     batch_size: int = 1024,
+    batch_wait_timeout: Duration = 0,
+    batch_by_partition: bool = False,
     batch_format: BatchFormat = "pyarrow",
     columns: Sequence[str] | None = None,
     concurrency: int | tuple[int, int] = 1,
+    ordered_calls: bool = True,
     num_cpus: float = 1,
     num_gpus: float = 0,
     memory: float | None = None,
@@ -78,10 +89,12 @@ def map_topic(
     max_retries: int = 3,
     retry_delay: Duration = 0.1,
     retry_exceptions: Sequence[type[BaseException]] = (ConnectionError, TimeoutError),
+    retry_timeout: Duration = "15m",
     max_consecutive_failures: int | None = 100,
     batch_timeout: Duration | None = None,
     dead_letter_topic: str | None = None,
     keep_key_and_headers: bool = False,
+    on_tombstone: Literal["forward", "skip", "error"] | None = None,
     value_format: ValueFormat | None = None,
     on_missing: OnMissing = "error",
     commit_interval: Duration = 0.1,
@@ -89,33 +102,46 @@ def map_topic(
     ray_remote_args: Mapping[str, Any] | None = None,
     **settings: Any,
 ) -> Stage:
-    """Deploys a stage that continuously applies a function to the records of one topic, and writes another topic.
+    """Deploys a stage that continuously applies a function to the records of a topic, and writes the results to others.
 
-    Readers of the target see the results of each record exactly once, even if workers, brokers or the driver die. The
+    Readers of the targets see the results of each record exactly once, even if workers, brokers or the driver die. The
     function itself can be called again for the same records, so its side effects can repeat.
 
-    The results of each partition are written in order. Results with a key go to the key's partition. The other results
-    of one source partition all go to one partition of the target.
+    The results of each partition are written in order. Results with a key go to the key's partition. Results without
+    one follow their source partition if the function passes the `partition` column on, or with `keep_key_and_headers`
+    or `batch_by_partition`. Otherwise they keep their order only between rebalances, unless the target has one
+    partition.
 
-    If the name or the group already has a stage, the call replaces it. The old workers have a minute to finish their
-    batches, and the new ones continue after those. A duration is a number of seconds, a `timedelta` or a text such as
-    `"5m"`.
+    The call returns when one worker has constructed the class. If the name or the group already has a stage, that
+    version keeps running until then, and also after a failure. Its workers then have a minute to finish their batches,
+    and the new ones continue after those. If Ray lacks the resources for both versions, one old worker pauses. A
+    deployment that waits for resources or for a service continues by itself, and the call returns with a warning.
+
+    A duration is a number of seconds, a `timedelta` or a text such as `"5m"`.
 
     Args:
         fn: A function that takes a batch, or a class whose instances do. Each worker constructs the class once. It
             returns anything that `Producer.produce_batch` accepts, an iterator of those, or `None` for no rows. The
             number of rows need not be that of the batch. The function or `__call__` can be `async`.
         source: The topic to read. The function receives the columns that the topic has during this call.
-        target: The topic to write. It must exist.
+        target: The topic to write, a list of topics, or `None`. The topics must exist. With a list, the function
+            returns a dict from topics to their results, which are all committed in one transaction. With `None`, the
+            function is a sink and returns `None`. It then sees each record at least once.
         group_id: The consumer group that stores the stage's progress. The default is the group of the running stage
             with this name, or else the name. A stage without a name needs this argument.
-        batch_size: The maximum number of records in a batch. All of them are from one partition.
+        batch_size: The maximum number of records in a batch. A batch takes the records that wait in all partitions of
+            its worker, and those of each partition are in order.
+        batch_wait_timeout: The time for which a batch that is not full waits for further records.
+        batch_by_partition: Whether all records of a batch must be from one partition.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
             whose first dimension is the number of records.
         columns: The columns of a batch. By default, it has the metadata columns `topic`, `partition`, `offset` and
             `timestamp`, and then the columns of the source.
         concurrency: The number of workers, or the lowest and the highest number. The stage then adds workers while it
-            lags, and removes them when they are idle. One partition keeps at most one worker busy.
+            lags, and removes them when they are idle.
+        ordered_calls: Whether the function receives the records of each partition in order. One partition then keeps at
+            most one worker busy. With `False`, idle workers also run the batches of other workers' partitions. The
+            results are written in order in both cases.
         num_cpus: The number of CPUs that Ray reserves for each worker.
         num_gpus: The number of GPUs that Ray reserves for each worker.
         memory: The memory that Ray reserves for each worker, in bytes.
@@ -130,7 +156,10 @@ def map_topic(
             that, the stage divides the batch to find the records that fail.
         retry_delay: The time before the first retry. It doubles with each further one, up to 10 seconds.
         retry_exceptions: The exceptions that show an outage of a service, also as the cause of another exception. The
-            stage retries for as long as it takes, unless other records succeed in the meantime.
+            default also covers the `OperationalError` of database drivers. The stage retries for as long as it takes,
+            unless other records succeed in the meantime.
+        retry_timeout: A record fails if its calls have raised one of `retry_exceptions` for this time while other
+            records succeeded. Until then it delays the later results of its partition.
         max_consecutive_failures: The stage fails after this many records have failed in a row, because the function is
             then probably at fault. `None` sets no limit.
         batch_timeout: The time after which a call gets its worker replaced. A record fails if that happens four times.
@@ -140,6 +169,10 @@ def map_topic(
             earlier ones.
         keep_key_and_headers: Whether each result gets the key and the headers of its record, unless the function
             returns such columns. The function must then return one row for each record, in the same order.
+        on_tombstone: What to do with a tombstone, unless the function handles it by selecting the column `tombstone`.
+            `"forward"` writes it to the target in order, `"skip"` drops it, and `"error"` stops the stage there. The
+            default forwards it if there is one target with the source's key column or with `keep_key_and_headers`.
+            Otherwise the stage stops there, or the call raises `ConfigError` if the source is compacted.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
             `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
@@ -155,13 +188,14 @@ def map_topic(
             `enable_task_events`.
 
     Returns:
-        The handle of the stage. The call does not wait for the workers.
+        The handle of the stage.
 
     Raises:
         ConfigError: An argument or a setting is invalid, or Ray cannot pickle or load the function. Or the stage
             exists with another source, or its name belongs to a running stage of another group or cluster.
-        StageFailed: Ray cannot start the stage's supervisor. Only this error occurs after a running stage was stopped.
-        UnknownTopicOrPartition: The source or the target does not exist.
+        StageFailed: The class cannot be constructed, or the workers keep dying while they start. The message has the
+            traceback. A version that was running continues. Otherwise the stage has the state `"failed"`.
+        UnknownTopicOrPartition: The source or a target does not exist.
         SchemaMismatch: The source does not have one of the columns.
     """
     minimum, maximum = worker_limits(concurrency)
@@ -177,10 +211,14 @@ def map_topic(
     spec = StageSpec(
         fn=fn,
         source=source,
-        target=target,
+        targets=_target_names(target),
+        returns_by_topic=isinstance(target, list | tuple),
         group_id=check_text(group_id or "", "group_id"),
         name=check_text(name or "", "name"),
         batch_size=positive_int(batch_size, "batch_size"),
+        batch_wait_timeout=_seconds(batch_wait_timeout, "batch_wait_timeout"),
+        batch_by_partition=bool(batch_by_partition),
+        ordered_calls=bool(ordered_calls),
         batch_format=parse_batch_format(batch_format),
         columns=column_names(columns),
         fn_args=tuple(fn_args),
@@ -205,6 +243,7 @@ def map_topic(
         },
         batch_timeout=None if batch_timeout is None else _seconds(batch_timeout, "batch_timeout"),
         retry_exceptions=_exception_types(retry_exceptions),
+        retry_timeout=_seconds(retry_timeout, "retry_timeout"),
         max_consecutive_failures=(
             None
             if max_consecutive_failures is None
@@ -212,14 +251,11 @@ def map_topic(
         ),
         max_batches_in_flight=positive_int(max_batches_in_flight, "max_batches_in_flight"),
         keep_key_and_headers=bool(keep_key_and_headers),
+        on_tombstone=on_tombstone,
         deployment_id=uuid.uuid4().hex,
     )
     _check_arguments(spec)
-    identity, supervisor = deploy(spec)
-    stage = Stage(None if supervisor is None else supervisor.actor, identity)
-    if not spec.name:
-        _running[identity.deployment_id] = stage
-    return stage
+    return Stage(deploy(spec), connection)
 
 
 def get_stage(name: str) -> Stage:
@@ -228,16 +264,28 @@ def get_stage(name: str) -> Stage:
     `AdminClient` also describes and deletes the stages that have been stopped or have ended with Ray.
 
     Raises:
-        StageNotFound: The Ray cluster has no such stage.
+        StageNotFound: The Ray cluster has no such stage, or release 0.3 has deployed it.
         ClusterNotRunning: Ray is not running.
     """
     ray_session.attach(shows_output=True)
-    if (supervisor := Supervisor.find(name)) is None:
+    stage = None
+    for supervisor in find_supervisors(lambda other: bool(name) and other.name == name):
+        with suppress(StageNotFound):
+            description = supervisor.describe()
+            # During a replacement, the handle belongs to the deployment that runs.
+            if stage is None or (description.has_stored and description.state not in _ENDING_STATES):
+                stage = Stage(supervisor.name, description.connection)
+    if stage is not None:
+        return stage
+    if name in actor_names():
         raise StageNotFound(
-            f"No running stage has the name {name!r}. Deploy it with map_topic(..., name={name!r}). "
-            "'rayqueue stage list' also shows the stopped stages."
+            f"Release 0.3 has deployed the stage {name!r}, so it has no handle. 'rayqueue stage' and AdminClient can "
+            f"still describe and stop it. Call map_topic(..., name={name!r}) to deploy the stage again."
         )
-    return Stage(supervisor.actor, supervisor.identity())
+    raise StageNotFound(
+        f"No running stage has the name {name!r}. Deploy it with map_topic(..., name={name!r}). "
+        "'rayqueue stage list' also shows the stopped stages."
+    )
 
 
 class Stage:
@@ -246,26 +294,34 @@ class Stage:
     The end of a `with` block stops the stage, unless another deployment has replaced the one of this handle.
     """
 
-    def __init__(self, supervisor: Any, identity: StageIdentity) -> None:
-        self._supervisor = supervisor
-        self._identity = identity
+    def __init__(self, deployment: SupervisorName, connection: Mapping[str, Any]) -> None:
+        self._deployment = deployment
+        self._connection = connection
         self._final_status: StageStatus | None = None
 
     def status(self) -> StageStatus:
         """Returns the state of the stage, its workers and its progress.
+
+        If `map_topic` has returned before its deployment could replace the previous one, the state is that of the new
+        deployment. It becomes `"failed"` if that fails, although the previous one continues.
 
         Raises:
             StageNotFound: The stage has been deleted.
         """
         if self._final_status is not None:
             return self._final_status
-        if (supervisor := self._current_supervisor()) is not None:
-            with suppress(StageNotFound):
-                status = supervisor.status()
-                if status.state not in ("stopping", "stopped"):  # Only the cluster knows whether it is being replaced.
+        for supervisor in self._supervisors():
+            with suppress(*UNREACHABLE):
+                response = supervisor.status()
+                status = _status_in(response)
+                if response.failed_successor == self._deployment.deployment_id:
+                    failure = response.successor_failure
+                    return replace(status, state="failed", reason=failure.partition("\n")[0], error=failure)
+                # Only the cluster knows whether a deployment that ends is being replaced.
+                if (response.is_current or supervisor.name == self._deployment) and status.state not in _ENDING_STATES:
                     return status
         with closing(self._connect()) as client:
-            return status_from(client.describe(self._identity.group_id))
+            return status_from(client.describe(self._deployment.group_id))
 
     def wait(self, timeout: Duration | None = None, *, until_caught_up: bool = False) -> StageStatus:
         """Waits until the stage has been stopped or replaced, and returns its status. Ctrl-C ends only the wait.
@@ -288,11 +344,11 @@ class Stage:
                 raise StageFailed(status.error)
             if status.state == "not running":
                 raise StageNotFound(f"The stage is not running. {status.reason}")
-            if status.state == "stopped" or (_is_caught_up(status) if until_caught_up else self._is_replaced(status)):
+            if status.state == "stopped" or (_is_caught_up(status) if until_caught_up else self._is_replaced()):
                 return status
             if time.monotonic() >= deadline_s:
                 raise RequestTimeout(f"The stage is still {status.state} after {seconds:g} s: {status}")
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(STAGE_POLL_INTERVAL_S)
 
     def scale(self, concurrency: int | tuple[int, int]) -> None:
         """Changes the number of workers until the stage is deployed again. The call does not wait for them.
@@ -307,7 +363,7 @@ class Stage:
             StageNotFound: The stage has been deleted.
         """
         with closing(self._connect()) as client:
-            client.scale(self._identity.group_id, concurrency)
+            client.scale(self._deployment.group_id, concurrency)
 
     def stop(self, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Commits the current batches, ends the stage's actors, and returns the final status.
@@ -323,16 +379,15 @@ class Stage:
             StageNotFound: The stage has been deleted.
         """
         timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
-        if self._final_status is None and (supervisor := self._current_supervisor()) is not None:
-            with suppress(StageNotFound):
-                self._final_status = supervisor.stop(timeout_ms / 1000)
+        if self._final_status is None:
+            for supervisor in self._supervisors():
+                self._stop_supervisor(supervisor, timeout_ms / 1000)
         if self._final_status is None:
             with closing(self._connect()) as client:
-                stage = client.describe(self._identity.group_id)
+                stage = client.describe(self._deployment.group_id)
                 if stage.state not in FINAL_STATES:
                     stage = client.stop(stage.group_id, timeout_ms)
             self._final_status = status_from(stage)
-        self._release()
         return self._final_status
 
     def delete(self) -> None:
@@ -340,46 +395,49 @@ class Stage:
 
         A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
         """
-        if (supervisor := self._current_supervisor()) is not None:
-            with suppress(StageNotFound):
-                supervisor.stop(STOP_TIMEOUT_S)
-        with closing(self._connect()) as client:
-            client.delete(self._identity.group_id)
+        for supervisor in self._supervisors():
+            self._stop_supervisor(supervisor, STOP_TIMEOUT_S)
         self._final_status = None
-        self._release()
+        with closing(self._connect()) as client:
+            client.delete(self._deployment.group_id)
 
     def _connect(self) -> StageClient:
-        return StageClient(self._identity.connection)
+        return StageClient(self._connection)
 
-    def _current_supervisor(self) -> Supervisor | None:
-        """Returns the supervisor that has the stage's name now, unless the name has passed to another stage."""
-        stage = self._identity
-        supervisor = Supervisor.find(stage.actor_name) if ray.is_initialized() else None
-        if supervisor is None or supervisor.actor == self._supervisor:
-            return supervisor
-        with suppress(StageNotFound, StageFailed):
-            other = supervisor.identity()
-            if other.group_id == stage.group_id and other.cluster_id == stage.cluster_id:
-                return supervisor
-        return None
+    def _supervisors(self) -> list[SupervisorHandle]:
+        """Returns the supervisors of all deployments of the stage. That of the handle's own deployment is the first."""
+        if not ray.is_initialized():
+            return []
+        supervisors = find_supervisors(self._deployment.is_same_stage)
+        return sorted(supervisors, key=lambda supervisor: supervisor.name != self._deployment)
 
-    def _is_replaced(self, status: StageStatus) -> bool:
-        supervisor = self._current_supervisor()
-        if supervisor is None:
-            return status.name != self._identity.name
-        return bool(supervisor.actor != self._supervisor)
+    def _own_supervisor(self) -> SupervisorHandle | None:
+        supervisors = self._supervisors()
+        return supervisors[0] if supervisors and supervisors[0].name == self._deployment else None
 
-    def _release(self) -> None:
-        _running.pop(self._identity.deployment_id, None)
+    def _stop_supervisor(self, supervisor: SupervisorHandle, timeout_s: float) -> None:
+        response = supervisor.stop(timeout_s)
+        release(supervisor.name)
+        if response is not None and response.is_current:
+            self._final_status = _status_in(response)
+
+    def _is_replaced(self) -> bool:
+        if self._own_supervisor() is not None:
+            return False
+        with closing(self._connect()) as client:
+            return client.current_deployment_id(self._deployment.group_id) != self._deployment.deployment_id
 
     def __enter__(self) -> Stage:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._final_status is None and self._supervisor is not None:
-            with suppress(StageNotFound):
-                self._final_status = Supervisor(self._supervisor).stop(STOP_TIMEOUT_S)
-        self._release()
+        if self._final_status is None and (supervisor := self._own_supervisor()) is not None:
+            self._stop_supervisor(supervisor, STOP_TIMEOUT_S)
+        release(self._deployment)
+
+
+def _status_in(response: StatusResponse) -> StageStatus:
+    return from_fields(StageStatus, response.status)
 
 
 def _is_caught_up(status: StageStatus) -> bool:
@@ -391,11 +449,20 @@ def _check_arguments(spec: StageSpec) -> None:
         raise ConfigError(f"The first argument must be a function or a class, not {spec.fn!r}.")
     if not isinstance(spec.fn, type) and (spec.fn_constructor_args or spec.fn_constructor_kwargs):
         raise ConfigError("Only a class has constructor arguments. Pass fn_args or fn_kwargs to a function.")
-    topics = [spec.source, spec.target, *filter(None, [spec.dead_letter_topic])]
+    topics = [spec.source, *spec.targets, *filter(None, [spec.dead_letter_topic])]
     for topic in topics:
         check_topic_name(topic)
     if len(set(topics)) < len(topics):
-        raise ConfigError("The source, the target and the dead-letter topic must be different topics.")
+        raise ConfigError("The source, the targets and the dead-letter topic must all be different topics.")
+    if (length := len(join_targets(spec.targets))) > MAX_NAME_CHARACTERS:
+        raise ConfigError(
+            f"The names of the targets have {length} characters with commas between them, and the limit is "
+            f"{MAX_NAME_CHARACTERS}. Use shorter names, or several stages."
+        )
+    if spec.keep_key_and_headers and not spec.targets:
+        raise ConfigError("keep_key_and_headers needs a target. Omit it for a sink.")
+    if spec.on_tombstone is not None and spec.on_tombstone not in _TOMBSTONE_CHOICES:
+        raise ConfigError(f"on_tombstone must be 'forward', 'skip' or 'error', not {spec.on_tombstone!r}.")
     if not spec.label:
         raise ConfigError("Pass name, or pass group_id for a stage that ends with this process.")
     if len(spec.name) > MAX_ID_CHARACTERS:
@@ -408,9 +475,19 @@ def _check_arguments(spec: StageSpec) -> None:
     ConsumerConfig.parse({**spec.connection, **spec.consumer_settings, "group_id": grouped.group_id})
     ProducerConfig.parse({**spec.producer_settings, "transactional_id": grouped.transactional_id(spec.max_workers)})
     try:
-        ray.remote(StageSupervisor).options(**spec.actor_options)
+        ray.remote(StageWorkerActor).options(**spec.actor_options)
     except (TypeError, ValueError) as error:
         raise ConfigError(f"Ray rejects the options of the workers: {error}") from error
+
+
+def _target_names(target: Any) -> tuple[str, ...]:
+    if target is None:
+        return ()
+    if isinstance(target, str):
+        return (target,)
+    if not isinstance(target, list | tuple) or not target:
+        raise ConfigError(f"target must be a topic, a list of topics, or None for a sink, not {target!r}.")
+    return tuple(target)
 
 
 def _split_settings(settings: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any], dict[str, Any]]:

@@ -12,7 +12,14 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import StageNotFound
 from rayqueue.health.stages import StageDescription
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
-from rayqueue.protocol.stages import MAX_TRACEBACK_CHARACTERS, Deployment, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import (
+    MAX_TRACEBACK_CHARACTERS,
+    Deployment,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+    join_targets,
+)
 from rayqueue.stage.spec import StageSpec
 
 
@@ -61,6 +68,11 @@ class StageClient:
             self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
         )
 
+    def current_deployment_id(self, group_id: str) -> str:
+        """Returns the id of the deployment in the entry of a stage, or "" if the group has no entry."""
+        entry = self.update(UpdateStageRequest(group_id))
+        return "" if entry is None else entry.deployment.deployment_id
+
     def scale(self, group_id: str, concurrency: Any) -> None:
         self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
 
@@ -75,7 +87,7 @@ class StageClient:
 
 def deployment_of(spec: StageSpec) -> Deployment:
     """Returns the part of a spec that the cluster stores."""
-    topics = spec.source, spec.target, spec.dead_letter_topic or ""
+    topics = spec.source, join_targets(spec.targets), spec.dead_letter_topic or ""
     return Deployment(spec.deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
 
 

@@ -1,158 +1,122 @@
-"""Deploys a stage: checks its topics, stores the deployment, and replaces the previous supervisor.
+"""Deploys a stage: checks its topics and its name, creates its supervisor, and waits for the outcome.
 
-Several processes can deploy one stage at once. The group coordinator stores the last of their deployments, and Ray lets
-only one actor have a name. A process ends a supervisor only if its own deployment was still the stored one after it had
-found that supervisor. It therefore never ends the supervisor of a later deployment, which is created only after that
-deployment has been stored. A supervisor that no process ends reads the entry, and ends itself.
+The new supervisor replaces the running deployment itself, and only when one of its workers has constructed the class.
+Nothing in this module changes the stage's entry, so no error and no interruption here disturbs a working stage.
 """
 
 from __future__ import annotations
 
-import itertools
 import logging
-import threading
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
-from typing import Any, NamedTuple
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from typing import Any
 
+import msgspec
 import ray
 
-from rayqueue._internal.error_text import first_line, last_line
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.reader import check_selection
 from rayqueue.errors import (
+    ClusterAuthorizationFailed,
     ConfigError,
-    RayQueueError,
+    RequestTimeout,
     StageFailed,
     StageNotFound,
     TopicAlreadyExists,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
 )
 from rayqueue.health.stages import INACTIVE_STATES, StageDescription
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.stages import LetterRange, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import FINAL_STATES, LetterRange
 from rayqueue.ray_api import ray_session
 from rayqueue.stage import stored_spec
-from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
-from rayqueue.stage.source import find_decoded_schema
+from rayqueue.stage.actors import StageSupervisor
+from rayqueue.stage.cluster_client import StageClient
+from rayqueue.stage.messages import Phase, SupervisorState, from_fields, message
+from rayqueue.stage.policies import explain_idle_workers
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S, StageSupervisor
+from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S
+from rayqueue.stage.supervisor_handle import (
+    NAMESPACE,
+    UNREACHABLE,
+    LegacySupervisor,
+    SupervisorHandle,
+    SupervisorName,
+    find_others,
+    find_supervisors,
+)
+from rayqueue.stage.tombstones import check_tombstones
+from rayqueue.stage.topic_columns import check_columns, find_decoded_schema
 
 log = logging.getLogger("rayqueue.stage")
 
-NAMESPACE = "rayqueue-stages"
-POLL_INTERVAL_S = 0.2
-# A supervisor that does not respond within this time is killed when its stage is stopped or replaced.
-KILL_TIMEOUT_S = 30.0
-# A deployment logs what it is waiting for after it has sent this many reports.
-SLOW_START_REPORTS = 3
+POLL_INTERVAL_S = 0.1
+# A slow deployment logs what it is waiting for at this interval.
+PROGRESS_INTERVAL_S = 20.0
+# A letter has its record as JSON, which can be this many times larger.
+LETTER_GROWTH = 4
+
+# Ray ends an actor without a lifetime of its own when its first handle is collected, but a stage runs until it stops.
+_unnamed: dict[SupervisorName, SupervisorHandle] = {}
 
 
-class StageIdentity(NamedTuple):
-    """The stage that a supervisor runs. The ids are "" if it has not been deployed again since release 0.2."""
+@dataclass(frozen=True)
+class _Predecessor:
+    """What a deployment finds in its group.
 
-    name: str
-    group_id: str
-    connection: ConnectionSettings
-    cluster_id: str
-    deployment_id: str
-
-    @staticmethod
-    def of(spec: StageSpec) -> StageIdentity:
-        return StageIdentity(spec.name, spec.group_id, dict(spec.connection), spec.cluster_id, spec.deployment_id)
-
-    @property
-    def actor_name(self) -> str:
-        """The name of the supervisor. A stage without a name needs one too, so that its successor finds it."""
-        return self.name or f"group {self.group_id} of cluster {self.cluster_id}"
-
-
-class Supervisor:
-    """Calls the supervisor of a stage, which can run another release. Every method can raise `StageNotFound`."""
-
-    def __init__(self, actor: Any) -> None:
-        self.actor = actor
-
-    @staticmethod
-    def find(actor_name: str) -> Supervisor | None:
-        try:
-            return Supervisor(ray.get_actor(actor_name, NAMESPACE))
-        except ValueError:
-            return None
-
-    def identity(self, timeout: float | None = None) -> StageIdentity:
-        def read(supervisor: Any) -> list[Any]:  # It is pickled by value, and returns only built-in types.
-            names = "name", "group_id", "connection", "cluster_id", "deployment_id"
-            return [getattr(supervisor._spec, name, "") for name in names]
-
-        return StageIdentity(*self._call("__ray_call__", read, timeout=timeout))
-
-    def status(self) -> StageStatus:
-        status: StageStatus = self._call("status")
-        return status
-
-    def stop(self, timeout: float) -> StageStatus:
-        """Lets the workers commit, and ends the supervisor. One that does not respond is killed with its workers."""
-        deployment_id = ""
-        try:
-            deployment_id = self.identity(timeout + KILL_TIMEOUT_S).deployment_id
-            status: StageStatus = self._call("stop", timeout, timeout=timeout + KILL_TIMEOUT_S)
-        except (StageFailed, ray.exceptions.GetTimeoutError) as error:
-            self.kill(deployment_id)
-            raise StageNotFound(f"The supervisor of the stage did not respond, and has been killed: {error}") from error
-        self.kill(deployment_id)
-        return status
-
-    def kill(self, deployment_id: str) -> None:
-        ray.kill(self.actor)
-        stored_spec.forget(deployment_id)
-
-    def _call(self, method: str, *arguments: Any, timeout: float | None = None) -> Any:
-        try:
-            return ray.get(getattr(self.actor, method).remote(*arguments), timeout=timeout)
-        except ray.exceptions.RuntimeEnvSetupError as error:
-            raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from error
-        except ray.exceptions.RayActorError as error:
-            if error.actor_init_failed:
-                raise StageFailed(f"Failed to start the stage: {last_line(error)}\n{error}") from error
-            raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error
-
-
-def deploy(spec: StageSpec) -> tuple[StageIdentity, Supervisor | None]:
-    """Deploys a stage whose `group_id` may be "". The supervisor is None if a later deployment has replaced this one.
-
-    No error about the arguments or the topics disturbs the deployment that is running.
+    Attributes:
+        deployment_id: The deployment in the group's entry, or "".
+        is_active: Whether that deployment has workers or will start some.
+        legacy_names: The names of the stage's supervisors of release 0.3.
     """
+
+    deployment_id: str
+    is_active: bool
+    legacy_names: list[str]
+
+
+def deploy(spec: StageSpec) -> SupervisorName:
+    """Deploys a stage whose `group_id` may be "". `map_topic` describes when the call returns, and its errors."""
     with connect(spec.connection) as (metadata, connection), closing(StageClient(spec.connection)) as client:
         spec = _with_source(spec, metadata, connection)
-        _check_writable(metadata.topic(spec.target, auto_create=True), "target")
+        _check_targets(spec, metadata)
         if not ray.is_initialized() and not ray_session.try_attach(shows_output=True):
             ray.init()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
+        predecessor = _describe_predecessor(spec, previous, client)
+        _claim_name(spec)
         old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
-        _store(spec, client, [] if previous else old_letters)
+        partitions = len(metadata.topic(spec.source).partitions)
+        if spec.ordered_calls and (advice := explain_idle_workers(spec.max_workers, partitions)):
+            log.warning("The stage %r has more workers than partitions. %s", spec.label, advice)
+        _supersede_candidates(spec, predecessor)
+        supervisor = _create_supervisor(spec, size, predecessor, old_letters)
         try:
-            with _reporting_start(spec, client):
-                return StageIdentity.of(spec), _replace_supervisor(spec, size, client, previous)
-        except (ConfigError, StageFailed) as error:
-            _report(spec, client, stage_report("failed", first_line(error), str(error)))
+            _claim_name(spec)  # A deployment of another group can have passed the first check at the same time.
+            _wait_for_outcome(spec, supervisor, predecessor, client)
+        except (ConfigError, StageFailed):
+            supervisor.stop(STOP_TIMEOUT_S)
+            release(supervisor.name)
             raise
-        except KeyboardInterrupt:  # The previous supervisor ends in any case, because the entry is no longer its own.
-            reason = "Its deployment was interrupted."
-            log.warning("The stage %r does not run, because its deployment was interrupted.", spec.label)
-            _report(spec, client, stage_report("failed", reason, reason))
+        except KeyboardInterrupt:
+            _cancel(spec, supervisor)
             raise
+        return supervisor.name
 
 
-# Checks
+def release(name: SupervisorName) -> None:
+    """Drops the reference that keeps the supervisor of a stage without a name alive."""
+    _unnamed.pop(name, None)
+
+
+# The topics
 
 
 def _with_source(spec: StageSpec, metadata: MetadataClient, connection: ConnectionSettings) -> StageSpec:
@@ -160,10 +124,17 @@ def _with_source(spec: StageSpec, metadata: MetadataClient, connection: Connecti
     source = metadata.topic(spec.source)
     if source.is_queue:
         raise ConfigError(f"The source {source.name!r} is a queue, which deletes its items. Pass a topic.")
-    check_selection(source, spec.columns, spec.consumer_settings)
+    check_columns(spec, source)
     version = source.schema.version if source.typed else None
     spec = replace(spec, cluster_id=metadata.metadata.cluster_id, source_id=source.topic_id, schema_version=version)
     return replace(spec, decoded_schema=find_decoded_schema(spec, metadata, connection))
+
+
+def _check_targets(spec: StageSpec, metadata: MetadataClient) -> None:
+    targets = [metadata.topic(name, auto_create=True) for name in spec.targets]
+    for target in targets:
+        _check_writable(target, "target")
+    check_tombstones(spec, metadata.topic(spec.source), targets)
 
 
 def _check_writable(topic: TopicInfo, role: str) -> None:
@@ -193,20 +164,32 @@ def _prepare_dead_letter_topic(
 
 
 def _create_dead_letter_topic(name: str, source_limit: int, connection: ConnectionSettings) -> None:
-    """A letter must wait until someone repairs the function, and its JSON can be larger than its record."""
+    """Creates a topic that keeps its letters until a user has repaired the function."""
     with AdminClient(**connection) as admin, suppress(TopicAlreadyExists):
+        config = {"retention.ms": -1, "max.message.bytes": min(LETTER_GROWTH * source_limit, MAX_RECORD_BYTES)}
         try:
-            admin.create_topic(name, partitions=1, config={"retention.ms": -1, "max.message.bytes": 4 * source_limit})
+            admin.create_topic(name, partitions=1, config=config)
         except ConfigError:  # The limit exceeds that of the cluster's requests.
-            admin.create_topic(name, partitions=1, config={"retention.ms": -1, "max.message.bytes": source_limit})
+            try:
+                config["max.message.bytes"] = int(admin.describe_cluster_config()["socket.request.max.bytes"].value)
+            except ClusterAuthorizationFailed:
+                log.warning(
+                    "The dead-letter topic %r gets only the max.message.bytes of the source, because the user may not "
+                    "read the limit of the cluster. Raise that setting if the stage stops at a large record.",
+                    name,
+                )
+                config["max.message.bytes"] = source_limit
+            admin.create_topic(name, partitions=1, config=config)
+
+
+# The group and the name
 
 
 def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageDescription | None]:
     """Chooses the group, and returns the stage that the group has. Raises `ConfigError` if it cannot be replaced."""
-    supervisor = Supervisor.find(StageIdentity.of(spec).actor_name)
     is_group_given = bool(spec.group_id)
     if not is_group_given:
-        spec = replace(spec, group_id=_group_of(supervisor, spec.cluster_id) or spec.name)
+        spec = replace(spec, group_id=_running_group(spec, client) or spec.name)
     previous = client.find(spec.group_id)
     if previous is not None:
         _check_source(spec, previous)
@@ -219,20 +202,18 @@ def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, Sta
                 f"The stage {spec.name!r} stores its progress in the group {named.group_id!r}. Pass that as group_id "
                 "to continue from there, or another group to start at the beginning."
             )
-    if supervisor is not None:
-        _check_replaceable(spec, supervisor)
     return spec, previous
 
 
-def _group_of(supervisor: Supervisor | None, cluster_id: str) -> str:
-    """Returns the group of a supervisor's stage in a cluster, or ""."""
-    if supervisor is None:
-        return ""
-    try:
-        identity = supervisor.identity(KILL_TIMEOUT_S)
-    except (StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
-        return ""
-    return identity.group_id if identity.cluster_id in (cluster_id, "") else ""
+def _running_group(spec: StageSpec, client: StageClient) -> str:
+    """Returns the group of the supervisor that has the stage's name in the same cluster, or ""."""
+    for supervisor in find_supervisors(lambda other: other.name == spec.name and other.cluster_id == spec.cluster_id):
+        return supervisor.name.group_id
+    legacy = LegacySupervisor.find(spec.name)
+    status = None if legacy is None else legacy.status()
+    if status is not None and client.find(status.group_id) is not None:
+        return status.group_id
+    return ""
 
 
 def _check_source(spec: StageSpec, stage: StageDescription) -> None:
@@ -243,119 +224,120 @@ def _check_source(spec: StageSpec, stage: StageDescription) -> None:
         )
 
 
-def _check_replaceable(spec: StageSpec, supervisor: Supervisor) -> None:
-    """Raises `ConfigError` if a supervisor with the stage's name runs another stage. Ray's names span all clusters."""
-    with suppress(StageNotFound, StageFailed, ray.exceptions.GetTimeoutError):
-        other = supervisor.identity(KILL_TIMEOUT_S)
-        is_same_cluster = other.cluster_id in (spec.cluster_id, "")
-        if (is_same_cluster and other.group_id == spec.group_id) or supervisor.status().state in INACTIVE_STATES:
-            return
-        owner = f"the group {other.group_id!r}" if is_same_cluster else "another rayqueue cluster"
-        raise ConfigError(
-            f"The name {spec.name!r} belongs to a running stage of {owner}. Choose another name, or stop that stage."
-        )
+def _claim_name(spec: StageSpec) -> None:
+    """Ends the inactive supervisors of other stages with this name. Raises `ConfigError` if one of them is active."""
+    if not spec.name:
+        return
+    own = SupervisorName.of(spec)
+    for supervisor in find_supervisors(lambda other: other.name == own.name and not other.is_same_stage(own)):
+        other = supervisor.name
+        with suppress(*UNREACHABLE):
+            if supervisor.describe().state not in INACTIVE_STATES:
+                raise _name_conflict(spec, other.group_id if other.cluster_id == own.cluster_id else None)
+        supervisor.kill()
 
 
-# Replacing
+def _name_conflict(spec: StageSpec, group_id: str | None) -> ConfigError:
+    """Returns the error for a name in use. `group_id` is None if its stage belongs to another cluster."""
+    owner = "another rayqueue cluster" if group_id is None else f"the group {group_id!r}"
+    return ConfigError(
+        f"The name {spec.name!r} belongs to a running stage of {owner}. Choose another name, or stop that stage."
+    )
 
 
-def _store(spec: StageSpec, client: StageClient, old_letters: list[LetterRange]) -> None:
-    """Makes the deployment the stage's current one."""
-    deployment = deployment_of(spec)
-    previous = client.update(UpdateStageRequest(spec.group_id))
-    client.update(UpdateStageRequest(spec.group_id, deployment, letters=old_letters if previous is None else []))
-    if previous is not None:
-        stored_spec.forget(previous.deployment.deployment_id)
-
-
-def _is_current(spec: StageSpec, client: StageClient) -> bool:
-    entry = client.update(UpdateStageRequest(spec.group_id))
-    return entry is not None and entry.deployment.deployment_id == spec.deployment_id
-
-
-def _replace_supervisor(
-    spec: StageSpec, size: int, client: StageClient, previous: StageDescription | None
-) -> Supervisor | None:
-    identity = StageIdentity.of(spec)
+def _describe_predecessor(spec: StageSpec, previous: StageDescription | None, client: StageClient) -> _Predecessor:
+    """Raises `ConfigError` if a supervisor of release 0.3 runs another stage under the name."""
+    is_active = previous is not None and previous.state not in (*INACTIVE_STATES, "stopping")
+    legacy_names = []
     # The group's previous deployment can have had another name, or none.
-    names = {identity.actor_name, identity._replace(name="" if previous is None else previous.name).actor_name}
-    while True:
-        found = {name: supervisor for name in names if (supervisor := Supervisor.find(name)) is not None}
-        if not _is_current(spec, client):
-            return None
-        for name, supervisor in found.items():
-            try:
-                _check_replaceable(spec, supervisor)
-            except ConfigError:
-                if name == identity.actor_name:
-                    raise
-                continue  # The previous name has passed to another stage.
-            with suppress(StageNotFound):
-                supervisor.stop(STOP_TIMEOUT_S)
-        if (supervisor := _create_supervisor(spec, size)) is not None:
-            break
-        time.sleep(POLL_INTERVAL_S)
-    try:
-        supervisor.identity()  # This raises the error of a supervisor that cannot start.
-    except StageNotFound:
-        return None
-    except StageFailed:
-        supervisor.kill(spec.deployment_id)
-        if _is_current(spec, client):
-            raise
-        return None
-    return supervisor
+    for name in {spec.name, spec.name if previous is None else previous.name}:
+        actor_name = LegacySupervisor.actor_name(name, spec.group_id, spec.cluster_id)
+        if (legacy := LegacySupervisor.find(actor_name)) is None:
+            continue
+        status = legacy.status()
+        if status is None or status.state in (*INACTIVE_STATES, "stopping"):
+            legacy_names.append(actor_name)
+        elif status.group_id == spec.group_id and previous is not None and previous.state not in FINAL_STATES:
+            legacy_names.append(actor_name)  # Its status lacks the cluster, but this cluster has such a stage.
+        elif name == spec.name:
+            raise _name_conflict(spec, None if status.group_id == spec.group_id else status.group_id)
+    return _Predecessor(client.current_deployment_id(spec.group_id), is_active, legacy_names)
 
 
-@contextmanager
-def _reporting_start(spec: StageSpec, client: StageClient) -> Iterator[None]:
-    """Reports in the supervisor's place, so that a slow replacement does not count as a stage that is not running."""
-    has_ended = threading.Event()
-
-    def report_periodically() -> None:
-        for number in itertools.count(1):
-            if has_ended.wait(CLUSTER_TIMEOUT_S):
-                return
-            _report(spec, client, StageReport())
-            if number == SLOW_START_REPORTS:
-                log.warning(
-                    "Still deploying the stage %r. Its old workers have %g s to finish their batches, and Ray then "
-                    "starts the new ones.",
-                    spec.label,
-                    STOP_TIMEOUT_S,
-                )
-
-    thread = threading.Thread(target=report_periodically, name="rayqueue-stage-start", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        has_ended.set()
-        thread.join()
+# The supervisor
 
 
-def _create_supervisor(spec: StageSpec, size: int) -> Supervisor | None:
-    """Returns None if another actor has the name."""
+def _supersede_candidates(spec: StageSpec, predecessor: _Predecessor) -> None:
+    """Keeps the earlier deployments that still wait for their workers from replacing this one later."""
+    for supervisor in find_others(SupervisorName.of(spec)):
+        if supervisor.name.deployment_id != predecessor.deployment_id:
+            with suppress(*UNREACHABLE, UnsupportedVersion):  # The new supervisor kills one that does not respond.
+                supervisor.call("supersede", CLUSTER_TIMEOUT_S, deployment_id=spec.deployment_id)
+
+
+def _create_supervisor(
+    spec: StageSpec, size: int, predecessor: _Predecessor, old_letters: list[LetterRange]
+) -> SupervisorHandle:
+    name = SupervisorName.of(spec)
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
-    options |= {"name": StageIdentity.of(spec).actor_name, "namespace": NAMESPACE}
+    options |= {"name": name.actor_name, "namespace": NAMESPACE}
     if spec.name:
         options["lifetime"] = "detached"
     if "runtime_env" in spec.actor_options:  # The supervisor unpickles the function too.
         options["runtime_env"] = spec.actor_options["runtime_env"]
+    start = message(
+        "start",
+        spec=stored_spec.as_argument(spec, size),
+        predecessor_id=predecessor.deployment_id if predecessor.is_active else "",
+        old_letters=[msgspec.structs.astuple(letters) for letters in old_letters],
+        legacy_names=predecessor.legacy_names,
+    )
     try:
-        return Supervisor(ray.remote(StageSupervisor).options(**options).remote(stored_spec.as_argument(spec, size)))
+        supervisor = SupervisorHandle(name, ray.remote(StageSupervisor).options(**options).remote(start))
     except ValueError as error:
         stored_spec.forget(spec.deployment_id)
-        # Ray raises a plain `ValueError` if the other actor was created after its own check of the name.
-        if isinstance(error, ray.exceptions.ActorAlreadyExistsError) or "already exists" in str(error):
-            return None
         raise ConfigError(f"Ray rejects the options of the stage: {error}") from error
+    if not spec.name:
+        _unnamed[name] = supervisor
+    return supervisor
 
 
-def _report(spec: StageSpec, client: StageClient, report: StageReport) -> None:
-    try:
-        client.update(
-            UpdateStageRequest(spec.group_id, deployment_id=spec.deployment_id, report=report), CLUSTER_TIMEOUT_S
-        )
-    except RayQueueError as error:
-        log.warning("Failed to store the state of the stage %r: %s", spec.label, error)
+def _wait_for_outcome(
+    spec: StageSpec, supervisor: SupervisorHandle, predecessor: _Predecessor, client: StageClient
+) -> None:
+    """Returns when the deployment runs, is blocked, or has been overtaken by a later command."""
+    logged_s = time.monotonic()
+    while True:
+        try:
+            progress = from_fields(SupervisorState, supervisor.call("await_deployment", PROGRESS_INTERVAL_S))
+        except RequestTimeout:
+            log.warning("Still deploying the stage %r. Ray has not started its supervisor yet.", spec.label)
+            continue
+        except StageNotFound as error:
+            if client.current_deployment_id(spec.group_id) != predecessor.deployment_id:
+                return
+            raise StageFailed("The new deployment was stopped before it had started. Deploy it again.") from error
+        if progress.failure:
+            raise StageFailed(progress.failure)
+        if progress.is_deployed:
+            return
+        if progress.is_blocked:
+            meanwhile = "" if progress.has_stored else " Its previous deployment runs until the new one is ready."
+            log.warning("The stage %r is %s. %s%s", spec.label, progress.state, progress.reason, meanwhile)
+            return
+        if time.monotonic() - logged_s >= PROGRESS_INTERVAL_S:
+            logged_s = time.monotonic()
+            step = "Its first worker is starting."
+            if progress.phase == Phase.REPLACING:
+                step = f"Its old workers have {STOP_TIMEOUT_S:g} s to finish their batches."
+            log.warning("Still deploying the stage %r. %s", spec.label, progress.reason or step)
+        time.sleep(POLL_INTERVAL_S)
+
+
+def _cancel(spec: StageSpec, supervisor: SupervisorHandle) -> None:
+    """Withdraws an interrupted deployment, unless it is already the stage's current one."""
+    with suppress(*UNREACHABLE):
+        if supervisor.call("cancel_deployment"):
+            log.warning("The deployment of the stage %r was interrupted, and has changed nothing.", spec.label)
+            return
+    log.warning("The deployment of the stage %r continues, although the call was interrupted.", spec.label)

@@ -2,7 +2,7 @@
 
 Ray restarts an actor with its original arguments. It moves a large argument, such as a model, to its object store,
 where the argument ends with its owner. A large spec therefore goes to Ray's key-value store, where Ray Serve also keeps
-its deployments. The supervisor's argument is then a small object that is unpickled as the spec, in any release.
+its deployments. The supervisor's argument then has a small object that any release unpickles as the spec's fields.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from ray import cloudpickle
 from rayqueue._internal.error_text import summary
 from rayqueue.errors import ConfigError
 from rayqueue.ray_api import private
+from rayqueue.stage.messages import fields_of
 from rayqueue.stage.spec import StageSpec
 
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
@@ -50,7 +51,7 @@ def check_portable(spec: StageSpec) -> int:
     """
     file = io.BytesIO()
     try:
-        _TrialPickler(file).dump(spec)  # type: ignore[no-untyped-call]
+        _TrialPickler(file).dump(fields_of(spec))  # type: ignore[no-untyped-call]
     except Exception as error:
         raise ConfigError(
             "The function or its arguments cannot be pickled, so Ray cannot send them to the workers: "
@@ -84,12 +85,13 @@ def _check_loadable(pickled: bytes, runtime_env: Any) -> None:
 
 
 def as_argument(spec: StageSpec, size: int) -> object:
-    """Returns the argument for the supervisor's constructor. `size` is the result of `check_portable`."""
+    """Returns what the supervisor receives as the fields of its spec. `size` is the result of `check_portable`."""
+    fields = fields_of(spec)
     if size <= MAX_INLINE_BYTES:
-        return spec
+        return fields
     key = _key(spec.deployment_id)
-    read_value = private.store_value(key, cloudpickle.dumps(spec))
-    return spec if read_value is None else _Call(pickle.loads, _Call(read_value, key))
+    read_value = private.store_value(key, cloudpickle.dumps(fields))
+    return fields if read_value is None else _Call(pickle.loads, _Call(read_value, key))
 
 
 def forget(deployment_id: str) -> None:

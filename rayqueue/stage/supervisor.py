@@ -1,9 +1,9 @@
-"""The Ray actors of a stage: the supervisor, and the workers that it owns. The workers die with the supervisor.
+"""The supervisor of one deployment of a stage. It replaces the previous deployment, and then keeps its workers running.
 
-A named stage outlives an upgrade. Ray then starts its actors with the installed code, but from classes and arguments
-that the other release has pickled. Those pickles name every method of the two actor classes, including the private
-ones. A method must therefore stay for one release after its last use, and the classes can get no new one. A worker can
-also run another release than its supervisor.
+`Phase` lists the steps of the replacement. The supervisor takes them itself, so they continue without the process that
+has called `map_topic`. Several deployments can do that at once, and the group coordinator keeps the one that is stored
+last. A supervisor ends another one only if that one had stored its deployment, and the entry was its own afterwards.
+It therefore never ends a later deployment. A supervisor that is not ended in this way reads the entry, and ends itself.
 """
 
 from __future__ import annotations
@@ -12,516 +12,572 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import ray
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import last_line, summary, with_traceback
+from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
-from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import ProducerFenced, RayQueueError, StageFailed
+from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnsupportedVersion
 from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.stages import FINAL_STATES, StageEntry, StageReport, UpdateStageRequest
-from rayqueue.ray_api import private
-from rayqueue.stage import stored_spec
-from rayqueue.stage.cluster_client import StageClient, stage_report
-from rayqueue.stage.policies import Autoscaler, CrashTracker, FailureStreak, choose_slots
+from rayqueue.protocol.stages import (
+    FINAL_STATES,
+    MAX_SCALED_WORKERS,
+    LetterRange,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+    join_targets,
+)
+from rayqueue.stage import resources, stored_spec
+from rayqueue.stage.cluster_client import StageClient, deployment_of, stage_report
+from rayqueue.stage.messages import (
+    Fields,
+    LoanResponse,
+    Phase,
+    StatusResponse,
+    SupervisorState,
+    fields_of,
+    spec_from_fields,
+)
+from rayqueue.stage.policies import (
+    Autoscaler,
+    Blockage,
+    Candidacy,
+    Decision,
+    Loan,
+    LoanState,
+    Successors,
+    explain_idle_workers,
+)
+from rayqueue.stage.pool import CHECK_INTERVAL_S, WorkerPool, start_task, wait_for_event
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus, status_from
-from rayqueue.stage.worker import StageWorker, WorkerState
+from rayqueue.stage.supervisor_handle import (
+    UNREACHABLE,
+    LegacySupervisor,
+    SupervisorHandle,
+    SupervisorName,
+    find_others,
+)
 
 log = logging.getLogger("rayqueue.stage")
 
-CHECK_INTERVAL_S = 1.0
 CLUSTER_TIMEOUT_S = 5.0
-# A worker has this time to respond to a request for its report, unless a call holds the GIL.
-REPORT_GRACE_S = 3.0
-# A worker that dies before it is ready is replaced after a growing delay.
-MIN_RESTART_DELAY_S = 0.1
-MAX_RESTART_DELAY_S = 30.0
+# A stage with a fixed number of workers checks this often whether its source has gained partitions.
+PARTITIONS_CHECK_INTERVAL_S = 10.0
 # After a failure of the stage, the other workers have this time to finish their batches.
 FAILURE_GRACE_S = 30.0
-# Ray normally starts a worker within this time. A worker that stays ready and idle this long has not died on a record.
-STARTUP_S = 15.0
-
-# Ray raises the second error for an actor that its memory monitor has killed.
-_DEATHS = (ray.exceptions.RayActorError, ray.exceptions.OutOfMemoryError)
+# A deployment fails if this many workers die before one has constructed the class.
+MAX_FAILED_STARTS = 3
 
 
-class StageWorkerActor:
-    """Runs a `StageWorker` on one thread, and serves the supervisor on the others."""
-
-    def __init__(self, spec: StageSpec, slot: int, supervisor: Any, announces_batches: bool) -> None:
-        self._worker = StageWorker(spec, slot, partial(_announce, supervisor, slot), partial(_add_failure, supervisor))
-        self._worker.announces_batches = announces_batches
-
-    def run(self) -> Exception | None:
-        """Returns the error of `StageWorker.run` without its cause, which the supervisor may be unable to unpickle."""
-        try:
-            self._worker.run()
-        except (StageFailed, ProducerFenced) as error:
-            return type(error)(str(error))
-        return None
-
-    def report(self, announces_batches: bool) -> SimpleNamespace:
-        """Returns the attributes of a `WorkerState`, in a class that a supervisor of any release can unpickle."""
-        self._worker.announces_batches = announces_batches
-        return SimpleNamespace(**vars(self._worker.report()))
-
-    def stop(self) -> None:
-        self._worker.stop()
+def __getattr__(name: str) -> Any:
+    """Puts advice into the status of a stage of release 0.3, whose new processes look for their classes here."""
+    if name in ("StageSupervisor", "StageWorkerActor"):
+        raise UnsupportedVersion("Release 0.3 has deployed this stage. Call map_topic to deploy the stage again.")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-def _announce(supervisor: Any, slot: int, record_ids: Sequence[int]) -> int:
-    deaths: int = ray.get(supervisor.announce.remote(slot, 0, record_ids))
-    return deaths
-
-
-def _add_failure(supervisor: Any, successes: int, record_id: int) -> int:
-    actor_id = ray.get_runtime_context().get_actor_id()
-
-    def add(actor: Any) -> int:  # The supervisor's class cannot get a method for this.
-        return actor.failures.add(actor_id, successes, record_id)
-
-    length: int = ray.get(supervisor.__ray_call__.remote(add))
-    return length
-
-
-@dataclass
-class _Worker:
-    """The supervisor's view of one worker. All times are monotonic and in seconds.
+class _ClusterView:
+    """Sends the supervisor's requests to the cluster, and keeps the last responses.
 
     Attributes:
-        starting_since_s: The time since which it has been starting. A wait for resources does not count.
-        report: Its last report, or None if its process has not responded yet.
-        is_ready: Whether it has reported that it is ready, or has announced a call.
-        utilization: The fraction of the time between its last two reports in which it was busy.
-        silent_since_s: The time since which a request for its report has been waiting, or None.
-        stopping_since_s: The time at which it was asked to stop, or None.
-        polling: The request for its next report.
-        kill_reason: Why the supervisor has killed it, or "".
-    """
-
-    actor: Any
-    actor_id: str
-    created_s: float = field(default_factory=time.monotonic)
-    starting_since_s: float = field(default_factory=time.monotonic)
-    report: WorkerState | None = None
-    is_ready: bool = False
-    utilization: float = 0.0
-    silent_since_s: float | None = None
-    stopping_since_s: float | None = None
-    polling: asyncio.Task[None] | None = None
-    kill_reason: str = ""
-
-    def may_have_work(self) -> bool:
-        """Returns whether the worker is ready, or has not had the time to report its state since it was stopped."""
-        since_s = self.stopping_since_s
-        return self.is_ready or since_s is None or time.monotonic() - since_s < REPORT_GRACE_S
-
-    def silent_s(self) -> float:
-        """Returns the time for which a ready worker has not responded. Its actor is alive, so a call holds the GIL."""
-        return time.monotonic() - self.silent_since_s if self.is_ready and self.silent_since_s is not None else 0.0
-
-    def call_s(self) -> float:
-        """Returns the time for which its oldest call has certainly been running."""
-        return max(self.silent_s() - REPORT_GRACE_S, self.report.call_s if self.report else 0.0)
-
-    def is_unscheduled(self) -> bool:
-        return self.report is None and not self.is_ready
-
-
-class _EntryFollower:
-    """Sends the supervisor's reports to the group coordinator, and receives the stage's entry.
-
-    Attributes:
-        entry: The entry in the last response. It is None before the first one, and for a deleted stage.
-        has_responded: Whether the cluster has responded since the supervisor started.
-        problem: Why it has not, or "".
+        entry: The stage's entry. It is None before the first response, and if the group has no stage.
+        problem: Why the cluster has not responded since the supervisor started, or "".
+        stage: The description of the stage, or None if there is none or the cluster did not respond.
+        partitions: The number of partitions in the source, or 0 if it is unknown.
+        described_s: The monotonic time of the last request for the description.
     """
 
     def __init__(self, spec: StageSpec) -> None:
         self.entry: StageEntry | None = None
-        self.has_responded = False
         self.problem = ""
+        self.stage: StageDescription | None = None
+        self.partitions = 0
+        self.described_s = -math.inf
         self._spec = spec
+        self._has_responded = False
         self._client: StageClient | None = None
         self._connecting = asyncio.Lock()
 
     @property
-    def is_replaced(self) -> bool:
-        """Whether the stage has been deployed again or deleted."""
-        if self.entry is None:
-            return self.has_responded
-        return self.entry.deployment.deployment_id != self._spec.deployment_id
-
-    @property
     def own_entry(self) -> StageEntry | None:
         """The entry, unless it belongs to another deployment."""
-        return None if self.is_replaced else self.entry
-
-    @property
-    def stop_timeout_s(self) -> float | None:
-        """The time that the workers have to finish if the deployment must end, or None."""
-        if self.is_replaced:
-            return STOP_TIMEOUT_S
-        if self.entry is None:
+        if self.entry is None or self.entry.deployment.deployment_id != self._spec.deployment_id:
             return None
-        if self.entry.stop_timeout_ms is not None:
-            return self.entry.stop_timeout_ms / 1000
-        return 0.0 if self.entry.report.state == "stopped" else None
+        return self.entry
 
-    async def send(self, report: StageReport, busy_actors: list[str]) -> bool:
-        """Returns whether the cluster has responded."""
-        request = UpdateStageRequest(
-            self._spec.group_id,
-            deployment_id=self._spec.deployment_id,
-            report=report,
-            busy_actors=busy_actors[:MAX_SHORT_LIST],
-        )
-        try:
-            self.entry = await asyncio.to_thread((await self._connect()).update, request, CLUSTER_TIMEOUT_S)
-        except RayQueueError as error:
-            log.debug("Failed to send the report of the stage %r: %s", self._spec.label, error)
-            self.problem = "" if self.has_responded else f"It cannot register with the cluster: {summary(error)}."
-            return False
-        self.has_responded = True
-        self.problem = ""
-        return True
-
-    async def describe(self) -> tuple[StageDescription | None, int]:
-        """Returns the stage and the number of partitions in its source. They are None and 0 if they are unknown."""
+    async def update(self, **changes: Any) -> None:
+        """Sends an `UpdateStageRequest` with some fields, and keeps the entry. Raises the request's error."""
+        request = UpdateStageRequest(self._spec.group_id, deployment_id=self._spec.deployment_id, **changes)
         try:
             client = await self._connect()
-            stage = await asyncio.to_thread(client.find, self._spec.group_id, CLUSTER_TIMEOUT_S)
+            self.entry = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
+        except RayQueueError as error:
+            if not self._has_responded or request.deployment is not None:
+                self.problem = f"It cannot register with the cluster: {summary(error)}."
+            raise
+        self._has_responded = True
+        self.problem = ""
+
+    async def try_update(self, **changes: Any) -> bool:
+        """Calls `update`, and returns whether the cluster has responded."""
+        try:
+            await self.update(**changes)
+        except RayQueueError as error:
+            log.debug("Failed to update the stage %r: %s", self._spec.label, error)
+            return False
+        return True
+
+    async def describe(self) -> None:
+        """Updates `stage` and `partitions`."""
+        self.described_s = time.monotonic()
+        try:
+            client = await self._connect()
+            self.stage = await asyncio.to_thread(client.find, self._spec.group_id, CLUSTER_TIMEOUT_S)
         except RayQueueError as error:
             log.debug("Failed to describe the stage %r: %s", self._spec.label, error)
-            return None, 0
-        return stage, client.partition_count(self._spec.source)
+            self.stage = None
+        else:
+            self.partitions = client.partition_count(self._spec.source)
 
     async def _connect(self) -> StageClient:
         async with self._connecting:
-            self._client = self._client or await asyncio.to_thread(StageClient, self._spec.connection)
+            if self._client is None:
+                self._client = await asyncio.to_thread(StageClient, self._spec.connection)
         return self._client
 
 
-class StageSupervisor:
-    """Keeps the right number of workers running. Ray restarts it, after which it starts new workers.
+class Supervisor:
+    """Runs one deployment. Ray restarts its actor, after which it starts new workers.
 
-    It ends itself when its deployment has been stopped, replaced or deleted. After a failure, it stays to report that.
+    It ends its actor when the deployment has been stopped, replaced or deleted. After a failure, it stays to report it.
 
     Args:
-        spec: The stage.
+        worker_class: The class of the workers' actors.
+        spec: The fields of the `StageSpec`.
+        predecessor_id: The deployment that was active when `map_topic` was called, or "".
+        old_letters: The fields of the `LetterRange`s with which a new stage skips the existing dead letters.
+        legacy_names: The names of the supervisors of release 0.3 that the deployment replaces.
 
     Attributes:
-        failures: The records that have failed in a row. The workers add to it.
+        handlers: The method for each kind of message.
     """
 
-    def __init__(self, spec: StageSpec) -> None:
-        self.failures = FailureStreak()
-        self._spec = spec
-        self._cluster = _EntryFollower(spec)
-        self._autoscaler = Autoscaler(spec.min_workers, spec.max_workers, spec.batch_size)
-        self._crashes = CrashTracker()
-        self._workers: dict[int, _Worker] = {}  # By slot.
-        self._slots: dict[int, asyncio.Task[None]] = {}
-        self._wanted_slots: set[int] = set()
-        self._status = StageStatus(spec.name, spec.group_id, spec.source, spec.target, "starting")
-        self._partitions = 0
-        self._has_failed = False
-        self._recent_deaths: list[str] = []  # The reasons since a worker has last made progress.
-        self._missing_resources = ""
-        self._stall_s = ConsumerConfig.parse({**spec.consumer_settings, "group_id": "-"}).max_poll_interval_ms / 1000
-        self._stop_deadline_s: float | None = None
-        self._may_exit_s = -math.inf
+    def __init__(
+        self,
+        worker_class: type,
+        spec: Fields,
+        predecessor_id: str,
+        old_letters: list[tuple[bytes, int, int, int]],
+        legacy_names: list[str],
+    ) -> None:
+        self._spec = spec_from_fields(spec)
+        self._name = SupervisorName.of(self._spec)
+        self._old_letters = [LetterRange(*letters) for letters in old_letters]
+        self._legacy_names = legacy_names
+        self._is_restarted = ray.get_runtime_context().was_current_actor_reconstructed
         self._changed = asyncio.Event()
-        self._supervising = asyncio.get_running_loop().create_task(self._supervise())
-        self._scaling = asyncio.get_running_loop().create_task(self._scale())
-        self._scaling.add_done_callback(partial(_report_exception, "The supervisor cannot continue", self._fail))
+        self._cluster = _ClusterView(self._spec)
+        self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
+        self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.batch_size)
+        self._phase = Phase.CANDIDATE
+        # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
+        self._candidacy = Candidacy(time.monotonic(), predecessor_id, self._is_restarted)
+        self._blockage = Blockage()
+        self._loan = Loan()
+        self._successors = Successors()
+        self._replacing: asyncio.Task[None] | None = None
+        self._failure = ""
+        self._has_failed_to_deploy = False
+        self._may_exit_s = -math.inf
+        self._running = start_task(self._run(), "The supervisor cannot continue", self._fail)
+        self.handlers: dict[str, Callable[..., Awaitable[Any]]] = {
+            "describe": self.describe,
+            "status": self.status,
+            "stop": self.stop,
+            "await_deployment": self.await_deployment,
+            "cancel_deployment": self.cancel_deployment,
+            "supersede": self.supersede,
+            "update_successor": self.update_successor,
+            "announce": self.announce,
+            "count_failure": self.count_failure,
+        }
 
-    # Calls of the user and of the workers
+    # Messages of handles
 
-    async def status(self) -> StageStatus:
-        await self._read_progress()
-        ready = sum(worker.is_ready for worker in self._workers.values())
-        report = self._state(ready)
+    async def describe(self) -> Fields:
+        """Returns a `SupervisorState`, without a request to the cluster."""
+        state, reason = self._judge()
+        description = SupervisorState(
+            phase=self._phase.value,
+            state=state,
+            reason=reason,
+            connection=dict(self._spec.connection),
+            is_deployed=self._is_deployed(),
+            is_blocked=self._blockage.has_lasted(time.monotonic()) and not self._loan.is_open,
+            failure=self._failure if self._has_failed_to_deploy else "",
+        )
+        return fields_of(description)
+
+    async def status(self) -> Fields:
+        """Returns a `StatusResponse`. The lag is unknown if the cluster does not respond."""
+        spec = self._spec
+        await self._cluster.describe()
+        ready = self._pool.ready
+        report = self._report()
         entry = self._cluster.own_entry
         if entry is not None and entry.report.state != report.state:  # The caller may ask the cluster next.
-            await self._cluster.send(report, [])
+            await self._send(report)
         state: Any = report.state
-        return replace(
-            self._status, state=state, reason=report.reason, workers=ready, pending_workers=report.pending_workers
+        status = StageStatus(spec.name, spec.group_id, spec.source, "", state)
+        if self._cluster.stage is not None and self._cluster.stage.source == spec.source:
+            status = status_from(self._cluster.stage)
+        activity = None if self._pool.is_stopping else self._pool.activity.summarize(time.monotonic())
+        status = replace(
+            status,
+            name=spec.name,
+            target=join_targets(spec.targets),
+            state=state,
+            reason=report.reason,
+            error=self._error(),
+            workers=ready,
+            pending_workers=report.pending_workers,
+            restarts=report.restarts,
+            busy_fraction=None if activity is None else activity.busy_fraction,
+            mean_batch_size=None if activity is None else activity.mean_batch_size or None,
         )
+        successors = self._successors
+        is_current = self._cluster.own_entry is not None
+        return fields_of(StatusResponse(fields_of(status), is_current, successors.failed_id, successors.failure))
 
-    def _state(self, ready: int) -> StageReport:
-        state: StageState
-        if self._has_failed:
-            state = "failed"
-            reason = self._status.error.partition("\n")[0]
-        elif self._stop_deadline_s is not None:
-            state = "stopped" if self._supervising.done() else "stopping"
-            reason = ""
-        elif self._cluster.problem:
-            state = "retrying"
-            reason = self._cluster.problem
-        else:
-            workers = list(self._workers.values())
-            state, reason = _judge_workers(workers, self._recent_deaths, self._missing_resources, self._stall_s)
-        return stage_report(state, reason, self._status.error, len(self._workers) - ready, self._status.restarts)
-
-    async def stop(self, timeout_s: float) -> StageStatus:
+    async def stop(self, timeout_s: float) -> Fields:
         """Lets the workers commit, kills those that have not done so in time, and returns the final status."""
-        self._may_exit_s = time.monotonic() + timeout_s + 3 * CLUSTER_TIMEOUT_S  # The caller needs the response.
-        self._begin_stop(timeout_s)
-        await asyncio.shield(self._supervising)
-        await self._cluster.send(self._state(0), [])
+        self._may_exit_s = time.monotonic() + timeout_s + 4 * CLUSTER_TIMEOUT_S  # The caller needs the response.
+        self._pool.stop(timeout_s)
+        await asyncio.shield(self._pool.supervising)
+        await self._send(self._report())
+        if self._phase is Phase.CANDIDATE:
+            await self._update_predecessor()  # The caller kills this actor next.
         return await self.status()
 
-    async def announce(self, slot: int, partition: int, offsets: Sequence[int]) -> int:
-        """Calls `CrashTracker.announce`. In this published signature, `offsets` are record ids and `partition` is 0."""
-        if (worker := self._workers.get(slot)) is not None:
-            worker.is_ready = True
-            if worker.silent_since_s is not None:
-                worker.silent_since_s = time.monotonic()
-        return self._crashes.announce(slot, offsets)
+    # Messages of the process that deploys
 
-    # Supervising
+    async def await_deployment(self) -> Fields:
+        """Works like `describe`, and shows that the call of `map_topic` still waits for the outcome."""
+        description = await self.describe()
+        if description["is_blocked"]:
+            self._candidacy.end_wait()
+        else:
+            self._candidacy.renew_wait(time.monotonic())
+        return description
 
-    def _begin_stop(self, timeout_s: float) -> None:
-        self._stop_deadline_s = min(self._stop_deadline_s or math.inf, time.monotonic() + timeout_s)
+    async def cancel_deployment(self) -> bool:
+        """Withdraws the deployment unless it has begun to replace its predecessor, and returns whether it does so."""
+        if self._phase is not Phase.CANDIDATE:
+            return False
+        self._candidacy.cancel()
         self._changed.set()
+        return True
+
+    async def supersede(self, deployment_id: str) -> None:
+        """Notes that `map_topic` has been called again."""
+        self._candidacy.supersede(deployment_id)
+        self._changed.set()
+
+    # Messages of other actors
+
+    async def update_successor(self, deployment_id: str, note: str, needs: list[str], failure: str) -> str:
+        """Receives the state of a later deployment, and returns the value of a `LoanResponse`.
+
+        Args:
+            deployment_id: The later deployment.
+            note: What the status of the stage should say about it, or "".
+            needs: The names of the resources for which it wants to borrow a worker. It repeats the request.
+            failure: Its error, or "".
+        """
+        can_help = not resources.needed_by(self._spec.actor_options).keys().isdisjoint(needs)
+        self._successors.update(time.monotonic(), deployment_id, note, can_help, self._pool.scheduled, failure)
+        self._changed.set()
+        limit = self._successors.worker_limit(time.monotonic())
+        if not can_help or limit is None:
+            return LoanResponse.REFUSED.value
+        return (LoanResponse.GRANTED if self._pool.scheduled <= limit else LoanResponse.PENDING).value
+
+    async def announce(self, worker_id: str, record_ids: Sequence[int]) -> int:
+        return self._pool.announce(worker_id, record_ids)
+
+    async def count_failure(self, worker_id: str, successes: int, record_id: int) -> int:
+        return self._pool.count_failure(worker_id, successes, record_id)
+
+    # The state
+
+    def _is_deployed(self) -> bool:
+        return self._phase is Phase.ACTIVE and self._pool.has_constructed and not self._has_failed_to_deploy
 
     def _fail(self, error: str) -> None:
-        if not self._has_failed:
-            log.error("The stage %r has failed: %s", self._spec.label, error)
-            self._status = replace(self._status, error=error)
-            self._has_failed = True
-            self._begin_stop(FAILURE_GRACE_S)
-
-    def _is_wanted(self, slot: int) -> bool:
-        return self._stop_deadline_s is None and slot in self._wanted_slots
-
-    async def _supervise(self) -> None:
-        while self._stop_deadline_s is None or self._slots:
-            self._changed.clear()
-            self._reconcile()
-            with suppress(TimeoutError):  # The periodic check is due.
-                await asyncio.wait_for(self._changed.wait(), CHECK_INTERVAL_S)
-
-    def _reconcile(self) -> None:
-        """Starts the missing workers, stops the surplus ones, and requests a report from each."""
-        # The workers of a deployment that has been replaced would fence those of its successor.
-        target = self._autoscaler.target if self._cluster.has_responded else 0
-        if len(self._wanted_slots) != target:
-            is_ready = {slot: slot in self._workers and self._workers[slot].is_ready for slot in self._wanted_slots}
-            self._wanted_slots = choose_slots(is_ready, target)
-        for slot in filter(self._is_wanted, self._wanted_slots):
-            if slot not in self._slots:
-                self._slots[slot] = asyncio.create_task(self._fill_slot(slot))
-                self._slots[slot].add_done_callback(partial(self._slot_ended, slot))
-        is_overdue = self._stop_deadline_s is not None and time.monotonic() >= self._stop_deadline_s
-        for slot, task in self._slots.items():
-            worker = self._workers.get(slot)
-            if self._is_wanted(slot) or (worker is not None and worker.may_have_work() and not is_overdue):
-                if worker is not None:
-                    self._check_worker(slot, worker)
-            else:
-                task.cancel()  # The worker has no work to lose, or has had its time to commit.
-
-    def _check_worker(self, slot: int, worker: _Worker) -> None:
-        if not self._is_wanted(slot) and worker.stopping_since_s is None:
-            worker.stopping_since_s = time.monotonic()
-            worker.actor.stop.remote()
-        if worker.polling is None or worker.polling.done():
-            worker.polling = asyncio.create_task(self._poll(worker))
-        timeout_s = self._spec.batch_timeout
-        if timeout_s is not None and worker.call_s() > timeout_s and not worker.kill_reason:
-            worker.kill_reason = f"A call has exceeded batch_timeout={timeout_s:g}, so its worker was replaced."
-            if worker.report is not None and worker.report.overdue_records:
-                self._crashes.announce(slot, worker.report.overdue_records)
-            ray.kill(worker.actor)
-
-    def _slot_ended(self, slot: int, task: asyncio.Task[None]) -> None:
-        del self._slots[slot]
-        _report_exception("Failed to start a worker", self._fail, task)
-        self._changed.set()
-
-    async def _fill_slot(self, slot: int) -> None:
-        """Runs a worker until it has stopped, and replaces it whenever it dies."""
-        actor_class: Any = ray.remote(StageWorkerActor).options(**self._spec.actor_options, max_concurrency=3)
-        failures = 0
-        while self._is_wanted(slot):
-            is_suspicious = self._crashes.is_suspicious(time.monotonic())
-            actor = actor_class.remote(self._spec, slot, ray.get_runtime_context().current_actor, is_suspicious)
-            worker = self._workers[slot] = _Worker(actor, private.actor_id_of(actor))
+        if not self._failure:
+            log.error("A deployment of the stage %r has failed: %s", self._spec.label, error)
+            self._has_failed_to_deploy = not self._is_deployed()
+            self._failure = error
+            self._pool.stop(FAILURE_GRACE_S)
             self._changed.set()
-            delay_s = 0.0
-            try:
-                failure = await actor.run.remote()
-                if failure is None:
-                    return
-                if isinstance(failure, StageFailed):
-                    return self._fail(str(failure))
-                delay_s = 2 * CHECK_INTERVAL_S  # The next entry shows whether the stage has been replaced.
-            except _DEATHS as error:
-                if isinstance(error, ray.exceptions.RayActorError) and error.actor_init_failed:
-                    raise
-                self._worker_died(slot, error)
-            finally:
-                del self._workers[slot]
-                self.failures.forget(worker.actor_id)
-                ray.kill(actor)
-            failures = 0 if worker.is_ready else failures + 1
-            await asyncio.sleep(delay_s + doubled(MIN_RESTART_DELAY_S, failures, MAX_RESTART_DELAY_S))
 
-    def _worker_died(self, slot: int, error: Exception) -> None:
-        worker = self._workers[slot]
-        when = "" if worker.is_ready else " while it was starting"
-        reason = worker.kill_reason or f"A worker has died{when}: {error}"
-        log.warning("The stage %r replaces worker %d. %s", self._spec.label, slot, reason)
-        self._crashes.worker_died(time.monotonic(), slot)
-        cause = worker.kill_reason or f"Its workers keep dying{when}. Check their memory and Ray's logs."
-        self._recent_deaths = [*self._recent_deaths[-1:], cause]
-        error_text = self._status.error if self._has_failed else reason
-        self._status = replace(self._status, restarts=self._status.restarts + 1, error=error_text)
+    def _error(self) -> str:
+        return self._failure or self._successors.failure or self._pool.error
+
+    def _judge(self) -> tuple[StageState, str]:
+        """Returns the state of the deployment, and the reason for it."""
+        if self._failure:
+            return "failed", self._failure.partition("\n")[0]
+        if self._pool.is_stopping:
+            return "stopped" if self._pool.supervising.done() else "stopping", ""
+        if self._cluster.problem:
+            return "retrying", self._cluster.problem
+        if self._phase is Phase.CANDIDATE and self._loan.state is LoanState.RETURNING:
+            return self._blockage.state, self._blockage.reason
+        state, reason = self._pool.judge()
+        reasons = [reason, self._successors.note(time.monotonic())]
+        if state == "running" and self._spec.ordered_calls:
+            reasons.append(explain_idle_workers(self._pool.ready, self._cluster.partitions))
+        return state, " ".join(filter(None, reasons))
+
+    def _report(self) -> StageReport:
+        state, reason = self._judge()
+        return stage_report(state, reason, self._error(), self._pool.pending, self._pool.restarts)
+
+    async def _send(self, report: StageReport) -> bool:
+        """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""
+        busy_actors = self._pool.busy_actors()[:MAX_SHORT_LIST]
+        activity = self._pool.activity.summarize(time.monotonic())
+        return await self._cluster.try_update(report=report, busy_actors=busy_actors, activity=activity)
+
+    # The loop
+
+    async def _run(self) -> None:
+        # The first request imports further modules. Later, an upgrade may have replaced their files.
+        await self._cluster.describe()
+        while True:
+            self._changed.clear()
+            await self._pool.check_resources()
+            self._check_start()
+            report = self._report()
+            is_sent = await self._send(report)
+            if self._phase in (Phase.CANDIDATE, Phase.STORING) and self._cluster.own_entry is not None:
+                self._begin_replacing()  # Ray has restarted the supervisor, or a response was lost.
+            match self._phase:
+                case Phase.CANDIDATE:
+                    await self._prepare(is_entry_fresh=is_sent)
+                case Phase.STORING:
+                    await self._store()
+                case Phase.REPLACING | Phase.ACTIVE:
+                    self._follow_entry(has_reported_end=is_sent and report.state in FINAL_STATES)
+                    await self._scale()
+            await wait_for_event(self._changed, CHECK_INTERVAL_S)
+
+    def _check_start(self) -> None:
+        """Fails a deployment whose workers keep dying, and notes for how long it has been blocked otherwise."""
+        pool = self._pool
+        # After a restart, the class may have worked for months, so the supervisor keeps trying.
+        if not pool.has_constructed and not self._is_restarted and pool.keeps_dying:
+            self._blockage.clear()
+            if pool.restarts >= MAX_FAILED_STARTS:
+                self._fail(
+                    f"{pool.restarts} workers have died before one had constructed the class. Check their memory and "
+                    f"Ray's logs, and deploy the stage again.\n{pool.error}"
+                )
+        else:
+            self._blockage.observe(time.monotonic(), *self._judge())
+
+    def _exit(self) -> None:
+        """Ends the actor, unless a caller of `stop` waits for its response. Such a caller ends the actor itself."""
+        if self._pool.supervising.done() and time.monotonic() >= self._may_exit_s:
+            stored_spec.forget(self._spec.deployment_id)
+            ray.kill(ray.get_runtime_context().current_actor)
+
+    # Before the deployment is stored
+
+    async def _prepare(self, is_entry_fresh: bool) -> None:
+        """Lets one worker construct the class while the predecessor runs, and decides whether to replace that."""
+        if self._pool.is_stopping and not self._failure:
+            self._candidacy.cancel()
+        decision = Decision.WAIT
+        if is_entry_fresh:
+            await self._cluster.describe()
+            decision = self._decide()
+        if decision is Decision.WITHDRAW or self._candidacy.is_cancelled:
+            self._candidacy.cancel()
+            self._pool.stop(0)
+            await self._update_predecessor()
+            self._exit()
+        elif decision is Decision.STORE:
+            await self._store()
+        elif self._failure:
+            if await self._update_predecessor() and not self._candidacy.is_awaited(time.monotonic()):
+                self._exit()  # The predecessor reports the failure from now on.
+        elif is_entry_fresh:
+            await self._find_resources()
+
+    def _decide(self) -> Decision:
+        entry = self._cluster.entry
+        stage = self._cluster.stage
+        if entry is None:
+            current_id = ""
+            current_state = None
+        elif stage is None:
+            return Decision.WAIT  # The cluster did not respond.
+        else:
+            current_id = entry.deployment.deployment_id
+            current_state = stage.state
+        is_ready = self._pool.has_constructed
+        return self._candidacy.decide(time.monotonic(), current_id, current_state, is_ready, bool(self._failure))
+
+    async def _find_resources(self) -> None:
+        """Starts the candidate's worker, and borrows the resources of an old worker for it if Ray has no others."""
+        pool = self._pool
+        loan = self._loan
+        # A worker that Ray is starting already uses its resources, so their use proves nothing for some time.
+        is_first_check = not pool.pending and not pool.restarts
+        if loan.state is LoanState.AVAILABLE and (is_first_check or pool.missing_resources):
+            needs = await asyncio.to_thread(_find_needs, self._spec)
+            if self._candidacy.is_cancelled:
+                return
+            if needs and self._legacy_names:  # Release 0.3 lends no worker, so it is replaced as it would have been.
+                await self._store()
+                return
+            if needs:
+                loan.request(time.monotonic(), needs)
+        was_requested = loan.state is LoanState.REQUESTED
+        response = await self._update_predecessor()
+        if was_requested and response is not LoanResponse.REFUSED:
+            pool.restart_waits()
+            self._blockage.clear()
+        loan.advance(time.monotonic(), response, self._blockage.has_lasted(time.monotonic()))
+        pool.resize(0 if loan.state is LoanState.RETURNING else 1)
+
+    async def _update_predecessor(self) -> LoanResponse | None:
+        """Sends the candidate's state to the supervisor of the entry. Returns None if that does not respond."""
+        if self._cluster.entry is None:
+            return None
+        current = self._cluster.entry.deployment
+        name = self._name._replace(name=current.name, deployment_id=current.deployment_id)
+        update: dict[str, Any] = {"deployment_id": self._spec.deployment_id, "note": "", "needs": [], "failure": ""}
+        if self._failure:
+            # A call of `map_topic` that still waits raises the error, so the running stage need not show it.
+            if not self._candidacy.is_awaited(time.monotonic()) and not self._candidacy.is_cancelled:
+                update["failure"] = self._failure
+        elif self._pool.is_stopping:
+            pass  # The update withdraws the note and the request.
+        elif self._loan.is_open:
+            update["note"] = "It has stopped a worker, because a new deployment needs the resources to start."
+            update["needs"] = self._loan.needs
+        elif self._blockage.has_lasted(time.monotonic()):
+            update["note"] = f"A new deployment is {self._blockage.state}. {self._blockage.reason}"
+        return await asyncio.to_thread(_send_update, name, update)
+
+    async def _store(self) -> None:
+        """Makes the deployment the stage's current one. A request that times out may still do so, and is repeated."""
+        self._phase = Phase.STORING
+        previous = self._cluster.entry
+        letters = self._old_letters if previous is None else []
+        try:
+            await self._cluster.update(deployment=deployment_of(self._spec), letters=letters)
+        except (ConfigError, AuthorizationError) as error:
+            self._phase = Phase.CANDIDATE
+            self._fail(f"The cluster rejects the deployment: {summary(error)}.\n{with_traceback(error)}")
+        except RayQueueError as error:
+            log.debug("Failed to store the stage %r: %s", self._spec.label, error)
+        else:
+            if previous is not None:
+                stored_spec.forget(previous.deployment.deployment_id)
+            self._begin_replacing()
+
+    # After the deployment has been stored
+
+    def _begin_replacing(self) -> None:
+        self._phase = Phase.REPLACING
+        self._loan = Loan()
+        self._pool.restart_waits()
+        self._blockage.clear()
+        self._replacing = start_task(self._replace_predecessors(), "Failed to end the old workers", self._fail)
         self._changed.set()
 
-    async def _poll(self, worker: _Worker) -> None:
-        worker.silent_since_s = time.monotonic()
-        with suppress(*_DEATHS):  # `_fill_slot` handles the death.
-            new = WorkerState.of(await worker.actor.report.remote(self._crashes.is_suspicious(time.monotonic())))
-            old = worker.report or WorkerState()
-            if new.ready_s > old.ready_s:
-                worker.utilization = max(0.0, 1 - (new.idle_s - old.idle_s) / (new.ready_s - old.ready_s))
-            if new.successes > old.successes or old.idle_s < STARTUP_S <= new.idle_s:
-                self._recent_deaths = []
-            if new.error != old.error and not self._has_failed:
-                self._status = replace(self._status, error=new.error)
-            self.failures.observe(worker.actor_id, new.successes)
-            worker.report = new
-            worker.is_ready = worker.is_ready or new.is_ready
-            worker.silent_since_s = None
+    async def _replace_predecessors(self) -> None:
+        """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
+        stops = await asyncio.to_thread(_plan_stops, self._name, self._legacy_names)
+        while stops and not await self._cluster.try_update():
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        if self._cluster.own_entry is not None:
+            await asyncio.gather(*(asyncio.to_thread(stop) for stop in stops))
+            self._pool.restart_waits()
+            self._pool.activate()
+            self._phase = Phase.ACTIVE
+            self._changed.set()
 
-    # The cluster
+    def _follow_entry(self, has_reported_end: bool) -> None:
+        """Applies what users have stored in the entry, and ends the deployment if the entry is no longer its own."""
+        entry = self._cluster.own_entry
+        if entry is None:
+            self._pool.stop(STOP_TIMEOUT_S)
+            self._exit()
+            return
+        self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
+        if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
+            self._fail(entry.report.error)
+        if entry.stop_timeout_ms is not None or entry.report.state == "stopped":
+            self._pool.stop((entry.stop_timeout_ms or 0) / 1000)
+            if has_reported_end:
+                self._exit()
 
     async def _scale(self) -> None:
-        """Reports the state every second, follows the stage's entry, and chooses the number of workers."""
-        # The first request imports further modules. Later, an upgrade may have replaced their files.
-        await self._read_progress()
-        cluster = self._cluster
-        while True:
-            self._missing_resources = await _find_missing_resources(self._workers, self._spec.actor_options)
-            workers = list(self._workers.values())
-            report = self._state(sum(worker.is_ready for worker in workers))
-            is_sent = await cluster.send(report, _busy_actors(workers))
-            self._changed.set()
-            if (entry := cluster.own_entry) is not None:
-                self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
-                if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
-                    self._fail(entry.report.error)
-            if (timeout_s := cluster.stop_timeout_s) is not None:
-                self._begin_stop(timeout_s)
-                has_ended = is_sent and report.state in FINAL_STATES and self._supervising.done()
-                if has_ended and time.monotonic() >= self._may_exit_s:
-                    stored_spec.forget(self._spec.deployment_id)
-                    ray.kill(ray.get_runtime_context().current_actor)
-            if not self._autoscaler.is_fixed and self._stop_deadline_s is None:
-                await self._read_progress()
-                if self._status.lag is not None:
-                    utilizations = [worker.utilization for worker in self._workers.values() if worker.is_ready]
-                    self._autoscaler.observe(time.monotonic(), utilizations, self._status.lag, self._partitions)
-            await asyncio.sleep(CHECK_INTERVAL_S)
-
-    async def _read_progress(self) -> None:
-        """Updates the lag and the numbers of records. The lag is unknown if the cluster does not respond."""
-        stage, self._partitions = await self._cluster.describe()
-        if stage is None or stage.source != self._spec.source:
-            self._status = replace(self._status, lag=None)
+        """Chooses the number of workers."""
+        if self._pool.is_stopping:
             return
-        own = self._status
-        self._status = replace(
-            status_from(stage), name=own.name, target=own.target, restarts=own.restarts, error=own.error
-        )
+        autoscaler = self._autoscaler
+        cluster = self._cluster
+        interval_s = PARTITIONS_CHECK_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
+        if time.monotonic() - cluster.described_s >= interval_s:
+            await cluster.describe()
+        if not autoscaler.is_fixed and cluster.stage is not None and cluster.stage.lag is not None:
+            useful = cluster.partitions if self._spec.ordered_calls else MAX_SCALED_WORKERS
+            autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage.lag, useful)
+        limit = self._successors.worker_limit(time.monotonic())
+        if limit is not None:
+            self._pool.resize(min(autoscaler.target, limit), STOP_TIMEOUT_S)
+        elif self._phase is Phase.ACTIVE or self._pool.has_constructed:
+            # A worker that starts after the activation aborts the transaction of its predecessor first.
+            self._pool.resize(autoscaler.target)
 
 
-def _report_exception(subject: str, fail: Callable[[str], None], task: asyncio.Task[None]) -> None:
-    if not task.cancelled() and (error := task.exception()) is not None:
-        fail(f"{subject}: {last_line(error)}\n{with_traceback(error)}")
+def _find_needs(spec: StageSpec) -> list[str]:
+    """Returns the resources in use that keep a worker from starting. There are none if it fits no node anyway."""
+    needed = resources.needed_by(spec.actor_options)
+    return resources.in_use(needed) if resources.fits_a_node(needed) else []
 
 
-def _judge_workers(
-    workers: list[_Worker], recent_deaths: list[str], missing_resources: str, stall_s: float
-) -> tuple[StageState, str]:
-    """Returns the state of a stage that should be running, and the reason for it."""
-    for worker in workers:
-        if worker.report is not None and worker.report.problem:
-            return "retrying", worker.report.problem
-    if len(recent_deaths) > 1:
-        return "retrying", recent_deaths[-1]
-    for worker in workers:
-        if worker.call_s() >= stall_s:
-            # A worker whose call holds the GIL cannot report which call that is.
-            place = worker.report.call_place if worker.report and worker.report.call_s >= stall_s else ""
-            call = f"The call that starts at {place}" if place else "A call"
-            return "stalled", (
-                f"{call} has been running for more than {stall_s:g} s. If it hangs, deploy the stage again with a "
-                "batch_timeout. If the work takes that long, pass a smaller batch_size or a higher "
-                "max_poll_interval_ms."
-            )
-    if any(worker.is_ready for worker in workers):
-        return "running", missing_resources
-    if any(time.monotonic() - worker.starting_since_s >= stall_s for worker in workers):
-        return "stalled", (
-            f"A worker has been starting for more than {stall_s:g} s. Check whether the constructor hangs. If the "
-            "model takes that long to load, pass a higher max_poll_interval_ms."
-        )
-    is_waiting = missing_resources and all(worker.is_unscheduled() for worker in workers)
-    return "waiting" if is_waiting else "starting", missing_resources
+def _send_update(name: SupervisorName, update: Fields) -> LoanResponse | None:
+    if (predecessor := SupervisorHandle.find(name)) is not None:
+        with suppress(*UNREACHABLE, UnsupportedVersion):  # The candidate then waits as it does without a loan.
+            return LoanResponse(predecessor.call("update_successor", CLUSTER_TIMEOUT_S, **update))
+    return None
 
 
-def _busy_actors(workers: list[_Worker]) -> list[str]:
-    """Returns the actors of the workers that cannot send their heartbeats."""
-    return [worker.actor_id for worker in workers if worker.silent_s() > CHECK_INTERVAL_S]
-
-
-async def _find_missing_resources(workers: Mapping[int, _Worker], options: Mapping[str, Any]) -> str:
-    """Returns why Ray has not started some of the workers, or "". Such workers do not count as starting yet."""
-    waiting = [worker for worker in workers.values() if worker.is_unscheduled()]
-    if not waiting:
-        return ""
-    waiting_s = time.monotonic() - min(worker.created_s for worker in waiting)
-    try:
-        reason = await asyncio.to_thread(_explain_wait, options, waiting_s)
-    except ray.exceptions.RayError as error:
-        log.warning("Failed to read the resources of the Ray cluster: %s", error)
-        return ""
-    if reason:
-        for worker in waiting:
-            worker.starting_since_s = time.monotonic()
-    return reason
-
-
-def _explain_wait(options: Mapping[str, Any], waiting_s: float) -> str:
-    amounts = {"CPU": options.get("num_cpus"), "GPU": options.get("num_gpus"), "memory": options.get("memory")}
-    needed = {name: amount for name, amount in {**amounts, **(options.get("resources") or {})}.items() if amount}
-    needs = ", ".join(f"{name}: {amount:g}" for name, amount in needed.items())
-    advice = "Add a node, or deploy the stage with smaller resources."
-    nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    if not any(all(node.get(name, 0) >= amount for name, amount in needed.items()) for node in nodes):
-        return f"No node of the Ray cluster has the resources of a worker ({needs}). {advice}"
-    if waiting_s < STARTUP_S:
-        return ""
-    available = ray.available_resources()
-    if all(available.get(name, 0) >= amount for name, amount in needed.items()):
-        return ""  # The node is slow, or Ray is installing the runtime environment.
-    return (
-        f"Ray has not started a worker for {STARTUP_S:g} s, and the resources for one ({needs}) are in use. 'ray "
-        f"status' shows the use. {advice}"
-    )
+def _plan_stops(own: SupervisorName, legacy_names: list[str]) -> list[Callable[[], object]]:
+    """Returns a function for each supervisor that a deployment must end, if the entry is still its own afterwards."""
+    stops: list[Callable[[], object]] = []
+    for other in find_others(own):
+        try:
+            if other.describe().has_stored:
+                stops.append(partial(other.stop, STOP_TIMEOUT_S))
+        except (*UNREACHABLE, UnsupportedVersion):
+            stops.append(other.kill)
+    for name in legacy_names:
+        if (legacy := LegacySupervisor.find(name)) is not None:
+            stops.append(legacy.kill if legacy.status() is None else partial(legacy.stop, STOP_TIMEOUT_S))
+    return stops

@@ -45,7 +45,8 @@ def test_installed_ray_has_every_private_function(ray_connection, warnings):
     ray.get(actor.ping.remote())
     (entry,) = [entry for entry in private.actor_table() if entry.name == "idle"]
     assert (entry.state, entry.restarts, entry.start_error) == ("ALIVE", 0, "")
-    assert not private.is_dead(actor)
+    assert private.has_process(actor) and not private.is_dead(actor)
+    assert private.available_resources_by_node()
     ray.kill(actor)
 
     assert private.job_and_actor_ids() == (ray.get_runtime_context().get_job_id(), "")

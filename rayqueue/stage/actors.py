@@ -1,0 +1,34 @@
+"""The Ray actors of a stage. The supervisor owns the workers, so they die with it.
+
+Ray stores a pickle that names an actor's class and each of its methods, and loads it with the installed release. These
+classes must therefore keep their module and their two methods. Everything behind them can change.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from rayqueue.stage.messages import Message, dispatch
+from rayqueue.stage.supervisor import Supervisor
+from rayqueue.stage.worker_service import WorkerService
+
+
+class StageSupervisor:
+    """Passes its messages to a `Supervisor`."""
+
+    def __init__(self, start: Message) -> None:
+        self._supervisor = dispatch(start, {"start": partial(Supervisor, StageWorkerActor)})
+
+    async def handle(self, message: Message) -> Any:
+        return await dispatch(message, self._supervisor.handlers)
+
+
+class StageWorkerActor:
+    """Passes its messages to a `WorkerService`. It has threads and no event loop, so user code can call `ray.get`."""
+
+    def __init__(self, start: Message) -> None:
+        self._service = dispatch(start, {"start": WorkerService})
+
+    def handle(self, message: Message) -> Any:
+        return dispatch(message, self._service.handlers)
