@@ -19,7 +19,7 @@ MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
 SUPERVISOR_TIMEOUT_MS = 20_000
 # Scaling needs no access to Ray, so it must not make the supervisor create any number of actors. The autoscaler stays
-# within the number of partitions.
+# within the number of partitions, or within this limit if the calls are not ordered.
 MAX_SCALED_WORKERS = 1_000
 # A deployment never leaves these states, even if Ray restarts its supervisor.
 FINAL_STATES = ("stopped", "failed")

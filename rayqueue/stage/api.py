@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
-from typing import Any, Literal
+from typing import Any, get_args
 
 import ray
 
@@ -36,7 +36,7 @@ from rayqueue.stage.cluster_client import StageClient
 from rayqueue.stage.deployment import deploy, release
 from rayqueue.stage.function import is_async
 from rayqueue.stage.messages import StatusResponse, from_fields
-from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.spec import OnTombstone, StageSpec
 from rayqueue.stage.status import StageStatus, status_from
 from rayqueue.stage.supervisor_handle import (
     UNREACHABLE,
@@ -59,7 +59,6 @@ _ACTOR_OPTIONS = (
 )
 # The options of `map_batches` whose job the supervisor does.
 _RESERVED_ACTOR_OPTIONS = ("max_concurrency", "max_restarts", "max_task_retries")
-_TOMBSTONE_CHOICES = ("forward", "skip", "error")
 _ENDING_STATES = ("stopping", "stopped")
 
 
@@ -94,7 +93,7 @@ def map_topic(
     batch_timeout: Duration | None = None,
     dead_letter_topic: str | None = None,
     keep_key_and_headers: bool = False,
-    on_tombstone: Literal["forward", "skip", "error"] | None = None,
+    on_tombstone: OnTombstone | None = None,
     value_format: ValueFormat | None = None,
     on_missing: OnMissing = "error",
     commit_interval: Duration = 0.1,
@@ -461,7 +460,7 @@ def _check_arguments(spec: StageSpec) -> None:
         )
     if spec.keep_key_and_headers and not spec.targets:
         raise ConfigError("keep_key_and_headers needs a target. Omit it for a sink.")
-    if spec.on_tombstone is not None and spec.on_tombstone not in _TOMBSTONE_CHOICES:
+    if spec.on_tombstone is not None and spec.on_tombstone not in get_args(OnTombstone):
         raise ConfigError(f"on_tombstone must be 'forward', 'skip' or 'error', not {spec.on_tombstone!r}.")
     if not spec.label:
         raise ConfigError("Pass name, or pass group_id for a stage that ends with this process.")

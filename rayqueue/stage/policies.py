@@ -13,7 +13,6 @@ from collections.abc import Mapping, Sequence
 from itertools import count, islice
 from typing import NamedTuple
 
-from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.health.stages import INACTIVE_STATES, StageState
 from rayqueue.protocol.stages import StageActivity
 from rayqueue.stage.messages import LoanResponse
@@ -320,7 +319,7 @@ class Blockage:
 
 class LoanState(enum.Enum):
     AVAILABLE = enum.auto()  # The candidate may ask for a loan.
-    REQUESTED = enum.auto()  # An old worker finishes its batch.
+    REQUESTED = enum.auto()  # An old worker finishes its batch. Its supervisor limits the time for that.
     GRANTED = enum.auto()  # That worker has ended, and is not replaced while the candidate repeats its request.
     RETURNING = enum.auto()  # The loan did not help. The candidate runs no worker, so that the old one can start.
     PAUSED = enum.auto()  # The candidate runs its worker only if Ray has other resources.
@@ -359,8 +358,8 @@ class Loan:
         match self.state:
             case LoanState.REQUESTED if response is LoanResponse.GRANTED:
                 self._enter(LoanState.GRANTED, now_s)
-            case LoanState.REQUESTED if response is LoanResponse.REFUSED or age_s >= STOP_TIMEOUT_S + LEASE_S:
-                self._enter(LoanState.PAUSED, now_s)
+            case LoanState.REQUESTED if response is LoanResponse.REFUSED:
+                self._enter(LoanState.AVAILABLE, now_s)
             case LoanState.REQUESTED if response is None and age_s >= LEASE_S:
                 self._enter(LoanState.PAUSED, now_s)
             case LoanState.GRANTED if is_blocked:
@@ -422,6 +421,8 @@ class Successors:
         if self.failure:
             reason = self.failure.partition("\n")[0]
             return f"A new deployment has failed, so the previous one continues. {reason}"
+        if self.worker_limit(now_s) is not None:
+            return "It stops one worker, because a new deployment needs the resources to start."
         for candidate in self._alive(now_s):
             if candidate.note:
                 return candidate.note

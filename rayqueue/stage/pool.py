@@ -73,6 +73,11 @@ class _Worker:
     peer_ids: frozenset[str] = frozenset()
     kill_reason: str = ""
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether it has a process, and can become ready at any moment."""
+        return self.unscheduled_since_s is None and not self.is_ready and not self.report.problem
+
     def silent_s(self) -> float:
         """Returns the time for which a ready worker has not responded. Its actor is alive, so a call holds the GIL."""
         if not self.is_ready or self.silent_since_s is None:
@@ -273,7 +278,7 @@ class WorkerPool:
             self._changed.clear()
             self._fill_slots()
             self._check_slots()
-            is_starting = self.scheduled > self.ready
+            is_starting = any(worker.is_starting for worker in self._workers.values())
             await wait_for_event(self._changed, STARTING_CHECK_INTERVAL_S if is_starting else CHECK_INTERVAL_S)
         self._on_progress()
 

@@ -181,8 +181,8 @@ class Supervisor:
         self._spec = spec_from_fields(spec)
         self._name = SupervisorName.of(self._spec)
         self._old_letters = [LetterRange(*letters) for letters in old_letters]
-        self._legacy_names = legacy_names
         self._is_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+        self._legacy_names = [] if self._is_restarted else legacy_names  # A name can have passed to another stage.
         self._changed = asyncio.Event()
         self._cluster = _ClusterView(self._spec)
         self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
@@ -472,13 +472,11 @@ class Supervisor:
             # A call of `map_topic` that still waits raises the error, so the running stage need not show it.
             if not self._candidacy.is_awaited(time.monotonic()) and not self._candidacy.is_cancelled:
                 update["failure"] = self._failure
-        elif self._pool.is_stopping:
-            pass  # The update withdraws the note and the request.
-        elif self._loan.is_open:
-            update["note"] = "It has stopped a worker, because a new deployment needs the resources to start."
-            update["needs"] = self._loan.needs
-        elif self._blockage.has_lasted(time.monotonic()):
-            update["note"] = f"A new deployment is {self._blockage.state}. {self._blockage.reason}"
+        elif not self._pool.is_stopping:
+            if self._loan.is_open:
+                update["needs"] = self._loan.needs
+            if self._blockage.has_lasted(time.monotonic()):
+                update["note"] = f"A new deployment is {self._blockage.state}. {self._blockage.reason}"
         return await asyncio.to_thread(_send_update, name, update)
 
     async def _store(self) -> None:

@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,7 @@ import ray
 
 import rayqueue
 from rayqueue import errors
+from rayqueue.stage.supervisor_handle import NAMESPACE, SupervisorName, find_supervisors
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import Env, unique_name
@@ -43,13 +44,17 @@ def numbers_topic(env: Env, partitions: int, count: int) -> str:
     return topic
 
 
-def start(env: Env, function: Any, source: str, target: str, **options: Any) -> rayqueue.Stage:
+def start(env: Env, function: Any, source: str, target: Any, **options: Any) -> rayqueue.Stage:
     options = {"group_id": unique_name("stage"), "num_cpus": 0, "bootstrap_servers": env.servers, **options}
     return rayqueue.map_topic(function, source, target, **options)
 
 
 def results(env: Env, topic: str) -> list[int]:
     return [message.value["n"] for message in env.read(topic)]
+
+
+def supervisors(name: str) -> list[SupervisorName]:
+    return [supervisor.name for supervisor in find_supervisors(lambda other: other.name == name)]
 
 
 def recording_class() -> type:
@@ -95,10 +100,18 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
         {"max_consecutive_failures": 0},
         {"max_batches_in_flight": 2},
         {"fn_args": [threading.Lock()]},
+        {"on_tombstone": "drop"},
+        {"batch_wait_timeout": -1},
+        {"retry_timeout": "soon"},
     ]
     for options in invalid:
         with pytest.raises(errors.ConfigError):
             start(env, len, source, target, **options)
+    for targets in ([], [target, target], {target}, [f"{number}{'x' * 200}" for number in range(6)]):
+        with pytest.raises(errors.ConfigError):
+            start(env, len, source, targets)
+    with pytest.raises(errors.ConfigError):
+        start(env, len, source, None, keep_key_and_headers=True)
     with pytest.raises(errors.ConfigError, match="Ray rejects"):
         start(env, len, source, target, accelerator_type=1)
     with pytest.raises(errors.UnknownTopicOrPartition):
@@ -149,17 +162,245 @@ def test_detached_stage_outlives_its_driver(env: Env, ray_address: str) -> None:
     assert Counter(results(env, target)) == dict.fromkeys(range(10), 2)
 
 
-def test_failed_stage_reports_its_reason(env: Env) -> None:
-    source, target = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS)
+def test_first_deployment_that_fails_raises_and_leaves_only_its_reason(env: Env) -> None:
+    source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
     env.admin.alter_topic_config(source, {"max.message.bytes": 60 << 20})
-    options = {"fn_constructor_args": ["/missing"], "dead_letter_topic": unique_name("dlq")}
-    with start(env, recording_class(), source, target, **options) as stage:
-        with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
-            stage.wait(TIMEOUT)
-        assert stage.status().state == "failed"
-    stored = env.admin.describe_stage(stage.status().group_id)
-    assert (stored.state, stored.records_in) == ("failed", 0)
+    options = {"name": name, "fn_constructor_args": ["/missing"], "dead_letter_topic": unique_name("dlq")}
+    with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
+        start(env, recording_class(), source, target, **options)
+    stored = env.admin.describe_stage(name)
+    assert (stored.state, stored.records_in, supervisors(name)) == ("failed", 0, [])
     assert "FileNotFoundError" in stored.reason and "Traceback" in stored.error
+    limit = env.admin.describe_topic_config(stored.dead_letter_topic)["max.message.bytes"]
+    assert limit.value == env.admin.describe_cluster_config()["socket.request.max.bytes"].value
+
+
+def test_broken_deployment_raises_and_leaves_the_working_one_alone(env: Env, tmp_path: Path) -> None:
+    source, target, name = numbers_topic(env, 1, 10), env.topic(schema=NUMBERS), unique_name("stage")
+    deploy = partial(start, env, recording_class(), source, target, name=name, group_id=None)
+    with deploy(fn_constructor_args=[str(tmp_path)]) as stage:
+        stage.wait(TIMEOUT, until_caught_up=True)
+        entry = env.admin.describe_group(name).stored_stage.entry
+        with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
+            deploy(fn_constructor_args=["/missing"])
+        env.write_table(source, pa.table({"n": [10]}), partition=0)
+        assert stage.wait(TIMEOUT, until_caught_up=True).records_out == 11
+        assert env.admin.describe_group(name).stored_stage.entry == entry
+        assert (len(supervisors(name)), len(list(tmp_path.iterdir()))) == (1, 1)
+
+
+def all_cpus() -> float:
+    """Returns the CPUs with which one worker leaves no room for another."""
+    return ray.cluster_resources()["CPU"]
+
+
+def gated_class() -> type:
+    """Returns a class whose constructor waits for a file, and then does what the file says. It negates its input."""
+
+    class Gated:
+        def __init__(self, gate: str) -> None:
+            Path(f"{gate}.reached").touch()
+            while not os.path.exists(gate):
+                time.sleep(0.05)
+            match Path(gate).read_text():
+                case "outage":
+                    raise ConnectionError("The model's server is down.")
+                case "broken":
+                    raise ValueError("The model is broken.")
+                case "crash":
+                    os.kill(os.getpid(), signal.SIGKILL)
+
+        def __call__(self, batch: Any) -> Any:
+            return {"n": [-number for number in batch["n"].to_pylist()]}
+
+    return Gated
+
+
+def set_gate(gate: Path, text: str) -> None:
+    gate.with_suffix(".new").write_text(text)
+    gate.with_suffix(".new").replace(gate)
+
+
+class Redeployment:
+    """A stage that copies its source, and the deployments of `gated_class` that try to replace it."""
+
+    def __init__(self, env: Env, directory: Path, num_cpus: float) -> None:
+        self.name = unique_name("stage")
+        self.gate = directory / "gate"
+        self._env = env
+        self._source = env.topic(schema=NUMBERS)
+        self._target = env.topic(schema=NUMBERS)
+        self._options = {"name": self.name, "group_id": None, "num_cpus": num_cpus}
+        self._records = 0
+        self.old = start(env, lambda batch: batch, self._source, self._target, **self._options)
+
+    def deploy(self, **options: Any) -> rayqueue.Stage:
+        options = {**self._options, "fn_constructor_args": [str(self.gate)], **options}
+        return start(self._env, gated_class(), self._source, self._target, **options)
+
+    def launch_script(self, ray_address: str, is_named: bool) -> subprocess.Popen[bytes]:
+        """Starts a process that calls `map_topic`, and returns when the new worker runs the constructor."""
+        options = {**self._options, "group_id": self.name, "name": self.name if is_named else None}
+        options |= {"fn_constructor_args": [str(self.gate)], "bootstrap_servers": self._env.servers}
+        call = partial(rayqueue.map_topic, gated_class(), self._source, self._target, **options)
+        code = f"import pickle, ray; ray.init({ray_address!r}); pickle.loads({ray.cloudpickle.dumps(call)!r})()"
+        script = subprocess.Popen([sys.executable, "-c", code])
+        wait_until(Path(f"{self.gate}.reached").exists, TIMEOUT, "the constructor")
+        return script
+
+    def working_version(self) -> str:
+        """Writes a record, and returns which version has processed it."""
+        self._records += 1
+        self._env.write_table(self._source, pa.table({"n": [self._records]}), partition=0)
+        wait_until(lambda: len(results(self._env, self._target)) >= self._records, TIMEOUT, "the result")
+        numbers = results(self._env, self._target)
+        assert list(map(abs, numbers)) == list(range(1, self._records + 1))
+        return "old" if numbers[-1] > 0 else "new"
+
+    def wait_for_one_supervisor(self) -> None:
+        def count() -> int:
+            return len(find_supervisors(lambda other: other.group_id == self.name))
+
+        wait_until(lambda: count() == 1, TIMEOUT, "the end of the other supervisor")
+
+    def close(self) -> None:
+        self.old.stop(timeout=0)
+
+
+def test_only_worker_makes_way_for_a_deployment_and_returns_after_its_failure(env: Env, tmp_path: Path) -> None:
+    with closing(Redeployment(env, tmp_path, all_cpus())) as stage:
+        set_gate(stage.gate, "broken")
+        with pytest.raises(errors.StageFailed, match="ValueError"):
+            stage.deploy()
+        assert stage.working_version() == "old"
+        set_gate(stage.gate, "works")
+        new = stage.deploy()
+        assert (stage.working_version(), len(supervisors(stage.name))) == ("new", 1)
+        assert new.status().restarts == 0
+
+
+@pytest.mark.soak
+def test_deployment_whose_workers_die_while_they_start_raises(env: Env, tmp_path: Path) -> None:
+    with closing(Redeployment(env, tmp_path, 0)) as stage:
+        set_gate(stage.gate, "crash")
+        with pytest.raises(errors.StageFailed):
+            stage.deploy()
+        assert (stage.working_version(), len(supervisors(stage.name))) == ("old", 1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("outcome", ["works", "broken"])
+def test_deployment_that_waits_for_a_service_returns_and_continues(env: Env, tmp_path: Path, outcome: str) -> None:
+    with closing(Redeployment(env, tmp_path, 0)) as stage:
+        set_gate(stage.gate, "outage")
+        new = stage.deploy()
+        assert (new.status().state, stage.working_version()) == ("retrying", "old")
+        wait_until(lambda: "ConnectionError" in env.admin.describe_stage(stage.name).reason, TIMEOUT, "the note")
+        set_gate(stage.gate, outcome)
+        stage.wait_for_one_supervisor()
+        if outcome == "works":
+            assert stage.working_version() == "new"
+        else:
+            with pytest.raises(errors.StageFailed, match="ValueError"):
+                new.wait(TIMEOUT)
+            status = stage.old.status()
+            assert (status.state, stage.working_version()) == ("running", "old")
+            assert "ValueError" in status.reason and "Traceback" in status.error
+
+
+@pytest.mark.soak
+def test_deployment_that_waits_for_a_service_returns_the_only_worker(env: Env, tmp_path: Path) -> None:
+    with closing(Redeployment(env, tmp_path, all_cpus())) as stage:
+        set_gate(stage.gate, "outage")
+        stage.deploy()
+        assert stage.working_version() == "old"
+
+
+@pytest.mark.soak
+def test_deployment_that_waits_for_resources_ends_with_a_later_command(env: Env, tmp_path: Path) -> None:
+    with closing(Redeployment(env, tmp_path, 0)) as stage:
+        set_gate(stage.gate, "works")
+        waiting = stage.deploy(resources={"missing": 1})
+        assert (waiting.status().state, stage.working_version()) == ("waiting", "old")
+        stage.deploy()
+        stage.wait_for_one_supervisor()
+        assert stage.working_version() == "new"
+        stage.deploy(resources={"missing": 1})
+        env.admin.stop_stage(stage.name)
+        wait_until(lambda: not supervisors(stage.name), TIMEOUT, "the end of all supervisors")
+        assert env.admin.describe_stage(stage.name).state == "stopped"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("end", "is_named", "outcome", "version"),
+    [
+        (signal.SIGINT, True, None, "old"),
+        (signal.SIGKILL, False, None, "old"),
+        (signal.SIGKILL, True, "broken", "old"),
+        (signal.SIGKILL, True, "works", "new"),
+    ],
+)
+def test_end_of_the_deploying_script_leaves_a_working_stage(
+    env: Env, ray_address: str, tmp_path: Path, end: int, is_named: bool, outcome: str | None, version: str
+) -> None:
+    with closing(Redeployment(env, tmp_path, all_cpus())) as stage:
+        with stage.launch_script(ray_address, is_named) as script:
+            script.send_signal(end)
+        if outcome is not None:
+            set_gate(stage.gate, outcome)
+        stage.wait_for_one_supervisor()
+        assert stage.working_version() == version
+
+
+def meeting_function(directory: Path, dying: bool = False) -> Callable[[pa.Table], pa.Table]:
+    """Returns a function that logs each call with its process. A call takes a while until two processes have called.
+
+    With `dying`, the first call of the second process kills that process.
+    """
+
+    def function(batch: pa.Table) -> pa.Table:
+        with (directory / "calls").open("a") as calls:
+            calls.write(f"{os.getpid()} {batch['n'][0].as_py()}\n")
+        callers = [line.split()[0] for line in (directory / "calls").read_text().splitlines()]
+        if dying and callers[0] != str(os.getpid()) and not (directory / "has-died").exists():
+            (directory / "has-died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        time.sleep(0.2 if len(set(callers)) < 2 else random.uniform(0, 0.01))
+        return batch
+
+    return function
+
+
+def logged_calls(directory: Path) -> list[tuple[int, ...]]:
+    """Returns the process and the first number of each call of `meeting_function`."""
+    return [tuple(map(int, line.split())) for line in (directory / "calls").read_text().splitlines()]
+
+
+def test_unordered_calls_scale_beyond_one_partition_and_keep_the_results_in_order(env: Env, tmp_path: Path) -> None:
+    source, target = numbers_topic(env, 1, 2000), env.topic(schema=NUMBERS)
+    options = {"ordered_calls": False, "concurrency": (1, 2), "batch_size": 4}
+    with start(env, meeting_function(tmp_path), source, target, **options) as stage:
+        status = stage.wait(TIMEOUT, until_caught_up=True)
+    assert results(env, target) == list(range(2000))
+    assert len({pid for pid, _ in logged_calls(tmp_path)}) == 2
+    assert (status.reason, status.restarts) == ("", 0)
+    assert 0 < status.busy_fraction <= 1 and 1 <= status.mean_batch_size <= 4
+
+
+def test_death_of_a_worker_that_runs_the_batch_of_another_repeats_only_that_call(env: Env, tmp_path: Path) -> None:
+    source, target = env.topic(schema=NUMBERS), env.topic(schema=NUMBERS)
+    options = {"ordered_calls": False, "batch_size": 1}
+    with start(env, meeting_function(tmp_path, dying=True), source, target, **options) as stage:
+        env.write_table(source, pa.table({"n": range(500)}), partition=0)
+        wait_until(lambda: stage.status().records_in, TIMEOUT, "the first worker to own the partition")
+        stage.scale(2)
+        stage.wait(TIMEOUT, until_caught_up=True)
+        wait_until(lambda: stage.status().restarts == 1, TIMEOUT, "the death")
+    assert results(env, target) == list(range(500))
+    calls = logged_calls(tmp_path)
+    lost = next(number for pid, number in calls if pid != calls[0][0])
+    assert Counter(number for _, number in calls) == Counter([*range(500), lost])
 
 
 def test_stage_is_replaced_scaled_and_deleted(env: Env, tmp_path: Path) -> None:
@@ -272,7 +513,7 @@ def test_supervisor_with_a_large_argument_is_restarted_after_its_driver_has_exit
     with rayqueue.get_stage(name) as stage:
         stage.wait(TIMEOUT, until_caught_up=True)
         (worker,) = env.admin.describe_group(name).members
-        supervisor = ray.get_actor(name, "rayqueue-stages")
+        supervisor = ray.get_actor(supervisors(name)[0].actor_name, NAMESPACE)
         os.kill(ray.get(supervisor.__ray_call__.remote(lambda _: os.getpid())), signal.SIGKILL)
 
         def has_left() -> bool:  # Its successor can join first, so the group may never be empty.

@@ -221,6 +221,14 @@ def plain_pickle(kind: type) -> Layouts:
         yield _field_layout(name, field.name, hasattr(kind, field.name), _pickled_type(hints[field.name], present_path))
 
 
+def dict_of_fields(name: str, kind: type) -> Layouts:
+    """Yields the layouts of a dataclass that is sent as a dict, and whose constructor fills in the missing fields."""
+    yield name, "fields by name"
+    hints = get_type_hints(kind)
+    for field, has_default in _portable_fields(kind).items():
+        yield _field_layout(name, field, has_default, _pickled_type(hints[field], stable_path))
+
+
 def pickled_attributes(instance: object) -> Layouts:
     """Yields the layouts of an object whose pickle has its stable name and a dict of attributes."""
     name = f"pickle {stable_path(type(instance))}"

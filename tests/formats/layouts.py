@@ -78,10 +78,14 @@ from rayqueue.server.storage import log as storage_log
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
 from rayqueue.stage import api as stage_api
-from rayqueue.stage import deployment as stage_deployment
+from rayqueue.stage import messages as stage_messages
+from rayqueue.stage import supervisor_handle
+from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import StageSupervisor, StageWorkerActor
+from rayqueue.stage.supervisor import Supervisor
+from rayqueue.stage.worker import WorkerReport
+from rayqueue.stage.worker_service import WorkerService
 from tests.formats import describe
 from tests.formats.describe import Layouts, encoding
 
@@ -299,16 +303,23 @@ def _cluster_on_ray() -> Layouts:
 
 
 def _stages_on_ray() -> Layouts:
-    yield from _constants("names of stages", stage_deployment, "NAMESPACE")
-    for kind in (StageSpec, StageStatus):
-        yield from describe.plain_pickle(kind)
+    yield from _constants("names of stages", supervisor_handle, "NAMESPACE")
+    yield "name of a stage's supervisor", supervisor_handle.SupervisorName("name", "group", "cluster", "id").actor_name
+    yield from describe.plain_pickle(StageStatus)  # A supervisor of release 0.3 returns it.
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
     # loads that pickle to restart the actor, and in each process that looks the actor up.
     for actor in (StageSupervisor, StageWorkerActor):
-        for name, method in _methods(actor).items():
-            is_called = name == "__init__" or not name.startswith("_")
-            text = describe.signature(method) if is_called else "importable"
-            yield f"method {describe.present_path(actor)}.{name}", text
+        yield f"class {describe.present_path(actor)}", ", ".join(_methods(actor))
+    version = f"stage messages, version {stage_messages.VERSION}"
+    yield f"{version}: envelope", repr(stage_messages.message("kind", argument=1))
+    for receiver, service in (("supervisor", Supervisor), ("worker", WorkerService)):
+        for name, method in _methods(service).items():
+            if name == "__init__" or not name.startswith("_"):
+                yield f"{version}: {name} of a {receiver}", describe.signature(method)
+    for kind in (StageSpec, WorkerReport, stage_messages.SupervisorState, stage_messages.StatusResponse):
+        yield from describe.dict_of_fields(f"{version}: {kind.__name__}", kind)
+    for values in (stage_messages.Phase, stage_messages.LoanResponse):
+        yield f"{version}: {values.__name__}", encoding(values)
 
 
 def _pickled_clients() -> Layouts:

@@ -30,10 +30,12 @@ DIGESTS = {
 # No process serves both of these RPCs, and release 0.2.0 has published their key.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
 # No supported release depends on these layouts. A layout of stored data never belongs here.
-RETIRED = {
+# Each entry is the start of their names. A stage of release 0.3 must be deployed again, so its actors cannot be loaded.
+RETIRED = (
+    "method rayqueue.stage.supervisor:",
+    "pickle rayqueue.stage.spec:StageSpec",
     "pickle rayqueue.stage.worker:WorkerReport",
-    "method rayqueue.stage.supervisor:StageWorkerActor.report",  # The method must stay, but no longer has that type.
-}
+)
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
 _DEFAULT = re.compile(r" = [^,)]+")
@@ -116,7 +118,7 @@ def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str])
 
 
 def _rule_broken_by_change(name: str, published: str, current: str | None, previous_rpc_version: int) -> Rule | None:
-    if current == published or name in RETIRED:
+    if current == published or name.startswith(RETIRED):
         return None
     # Only neighbouring releases exchange messages, so the versions before that of the previous release can go.
     if message := _RPC_MESSAGE.fullmatch(name):
@@ -157,7 +159,7 @@ def is_final(version: str) -> bool:
 
 def published_paths(releases: Sequence[PublishedRelease]) -> set[str]:
     """Returns the paths of the classes and functions that the pickles or the reference of any release can name."""
-    names = {name for release in releases for name in release.layouts} - RETIRED
+    names = {name for release in releases for name in release.layouts if not name.startswith(RETIRED)}
     return {path for name in names for path in _PATH.findall(name)}
 
 

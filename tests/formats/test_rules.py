@@ -20,7 +20,7 @@ from rayqueue.protocol import share
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.versions import ApiMessage, Since
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.supervisor import StageSupervisor
+from rayqueue.stage.status import StageStatus
 from tests.formats import describe, rules
 from tests.formats.__main__ import refresh
 from tests.formats.layouts import current_layouts, native_apis
@@ -188,7 +188,7 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
     monkeypatch.setattr(share, "DEAD_LETTER_TOPIC", "source")
     monkeypatch.setattr(parquet_columns, "_FIRST_RAW_FIELD_ID", 5)
     monkeypatch.setattr(StageSpec, "transactional_id", lambda spec, slot: spec.group_id)
-    monkeypatch.delattr(StageSupervisor, "_supervise")
+    monkeypatch.delattr(StageStatus, "is_blocked")
     monkeypatch.setattr(stable_names, "_MOVED", [entry for entry in stable_names._MOVED if "Voter" not in entry[2]])
     reduce = QueueHandle.__reduce__
     monkeypatch.setattr(QueueHandle, "__reduce__", lambda self: (*reduce(self)[:2], reduce(self)[2] | {"added": 0}))
@@ -197,7 +197,7 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),
         ("object store, version 1: typed Parquet columns", Rule.CHANGED),
         ("transactional id of a stage's worker", Rule.CHANGED),
-        ("method rayqueue.stage.supervisor:StageSupervisor._supervise", Rule.REMOVED),
+        ("pickle rayqueue.stage.status:StageStatus, field is_blocked", Rule.CHANGED),
         ("portable rayqueue.server.raft.messages:Voter", Rule.REMOVED),
         ("pickle rayqueue.client.share.queue_handle:QueueHandle, field added", Rule.NO_DEFAULT),
     }

@@ -12,8 +12,8 @@ from rayqueue.stage.spec import StageSpec
 
 
 def test_stage_that_appears_between_two_lookups_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deployment.Supervisor, "find", lambda _: None)
+    monkeypatch.setattr(deployment, "_running_group", lambda *_: "")
     rival = StageDescription("embed", "embed", "texts", "vectors", "starting", 0, 0, 0, 0, 0, "")
     client = Mock(**{"find.return_value": None, "find_named.return_value": rival})
-    spec, previous = deployment._find_previous(StageSpec(len, "texts", "vectors", group_id="", name="embed"), client)
+    spec, previous = deployment._find_previous(StageSpec(len, "texts", ("vectors",), group_id="", name="embed"), client)
     assert (spec.group_id, previous) == ("embed", rival)

@@ -1,77 +1,162 @@
-"""The supervisor's reaction to errors that a test cannot make Ray raise. The workers' actors are mocks."""
+"""The supervisor's reaction to events that a test cannot make Ray or the cluster produce. Both are fakes."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from typing import Any
 from unittest import mock
 
 import pytest
 import ray
 
-from rayqueue.protocol.stages import StageReport, UpdateStageRequest
+from rayqueue.errors import RequestTimeout
+from rayqueue.health.stages import StageDescription
+from rayqueue.protocol.stages import StageEntry, UpdateStageRequest
 from rayqueue.server.groups.stages import updated_entry
+from rayqueue.stage import pool, supervisor
 from rayqueue.stage.cluster_client import deployment_of
+from rayqueue.stage.messages import Fields, Message, fields_of
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import StageSupervisor, _EntryFollower
-from rayqueue.stage.worker import WorkerState
+from rayqueue.stage.supervisor import Supervisor
+from rayqueue.stage.worker import WorkerReport
 from tests.acceptance.support import TIMEOUT
 
-SPEC = StageSpec(len, "source", "target", "group", deployment_id="deployment")
+SPEC = StageSpec(len, "source", ("target",), "group", deployment_id="deployment")
+OUT_OF_MEMORY = ray.exceptions.OutOfMemoryError("The node is low on memory.")
 
 
-def test_worker_that_the_memory_monitor_kills_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    killed = ray.exceptions.OutOfMemoryError("The node is low on memory.")
+class FakeCluster:
+    """Replaces `StageClient`, and applies the coordinator's rules to one entry.
+
+    Attributes:
+        after_update: Is called with each request that has been applied. It can raise an error.
+    """
+
+    def __init__(self) -> None:
+        self.entry: StageEntry | None = None
+        self.after_update: Callable[[UpdateStageRequest], None] = lambda _: None
+        self.requests: list[UpdateStageRequest] = []
+
+    def update(self, request: UpdateStageRequest, _: float = 0) -> StageEntry | None:
+        self.entry = updated_entry(self.entry, request, 0)
+        self.requests.append(request)
+        self.after_update(request)
+        return self.entry
+
+    def find(self, group_id: str, _: float) -> StageDescription | None:
+        if self.entry is None:
+            return None
+        return StageDescription(group_id, "", "source", "target", "running", 1, 0, 0, 0, 0, "")
+
+    def partition_count(self, _: str) -> int:
+        return 1
+
+
+class FakeWorkers:
+    """Responds for all workers, which are idle.
+
+    Attributes:
+        deaths: The errors with which the next workers die while they start.
+    """
+
+    def __init__(self) -> None:
+        self.deaths: list[Exception] = []
+        self._polls = 0
+
+    def remote(self, message: Message) -> asyncio.Future[Any]:
+        response = asyncio.get_running_loop().create_future()
+        if message["kind"] == "run" and self.deaths:
+            response.set_exception(self.deaths.pop())
+            self._polls = -1
+        elif message["kind"] == "poll":
+            self._polls += 1
+            report = WorkerReport()
+            if self._polls > 1 and not self.deaths:
+                report = WorkerReport(True, message["arguments"]["is_active"], self._polls, self._polls)
+            response.set_result(fields_of(report))
+        return response
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    fake = FakeCluster()
+    monkeypatch.setattr(supervisor, "StageClient", lambda _: fake)
+    return fake
+
+
+@pytest.fixture(autouse=True)
+def workers(monkeypatch: pytest.MonkeyPatch) -> FakeWorkers:
+    fake = FakeWorkers()
     remote = mock.Mock()
-    actor = remote.return_value.options.return_value.remote.return_value
-    actor.report.remote = mock.AsyncMock(return_value=WorkerState())
+    remote.return_value.options.return_value.remote.return_value.handle = fake
     monkeypatch.setattr(ray, "remote", remote)
     monkeypatch.setattr(ray, "kill", mock.Mock())
-    monkeypatch.setattr(ray, "get_runtime_context", mock.Mock())
-    monkeypatch.setattr(ray, "nodes", list)
-    entry = updated_entry(None, UpdateStageRequest("group", deployment_of(SPEC)), 0)
-    cluster = mock.Mock(update=mock.Mock(return_value=entry), find=mock.Mock(return_value=None))
-    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: cluster)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: mock.Mock(was_current_actor_reconstructed=False))
+    monkeypatch.setattr(pool.private, "has_process", lambda _: True)
+    monkeypatch.setattr(supervisor.stored_spec, "forget", mock.Mock())
+    monkeypatch.setattr(supervisor, "find_others", lambda _: [])
+    monkeypatch.setattr(supervisor, "_find_needs", lambda _: [])
+    monkeypatch.setattr(supervisor, "_send_update", lambda *_: None)
+    for module in (pool, supervisor):
+        monkeypatch.setattr(module, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "STARTING_CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(pool, "MIN_RESTART_DELAY_S", 0.001)
+    return fake
 
-    async def main() -> StageStatus:
-        async def run() -> None:
-            if actor.run.remote.call_count == 1:
-                raise killed
-            await asyncio.Event().wait()
 
-        actor.run.remote.side_effect = run
-        supervisor = StageSupervisor(SPEC)
-        while actor.run.remote.call_count < 2 and (await supervisor.status()).state != "failed":
+def deploy(spec: StageSpec = SPEC, then: Callable[[Supervisor], Awaitable[None]] | None = None) -> Fields:
+    """Runs a supervisor until it is deployed or has failed, and returns its status."""
+
+    async def main() -> Fields:
+        running = Supervisor(object, fields_of(spec), "", [], [])
+        while not (progress := await running.await_deployment())["is_deployed"] and not progress["failure"]:
             await asyncio.sleep(0.01)
-        return await supervisor.stop(0)
+        if then is not None:
+            await then(running)
+        return (await running.status())["status"]
 
-    status = asyncio.run(asyncio.wait_for(main(), TIMEOUT))
-    assert (status.state, status.restarts) == ("stopped", 1)
-
-
-@pytest.mark.parametrize("is_deleted", [False, True], ids=["replaced", "deleted"])
-def test_restarted_supervisor_does_not_take_its_stage_back(monkeypatch: pytest.MonkeyPatch, is_deleted: bool) -> None:
-    successor = deployment_of(replace(SPEC, deployment_id="successor"))
-    entry = None if is_deleted else updated_entry(None, UpdateStageRequest("group", successor), 0)
-    cluster = mock.Mock(update=lambda request, _: updated_entry(entry, request, 0))
-    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: cluster)
-    follower = _EntryFollower(SPEC)
-    assert not follower.is_replaced
-    assert asyncio.run(follower.send(StageReport("running"), []))
-    assert follower.is_replaced
-    assert follower.entry == entry
+    return asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 
-def test_unexpected_error_while_reporting_fails_the_stage(monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = mock.Mock(update=mock.Mock(side_effect=KeyError), find=mock.Mock(return_value=None))
-    monkeypatch.setattr(ray, "get_runtime_context", mock.Mock())
-    monkeypatch.setattr("rayqueue.stage.supervisor.StageClient", lambda _: broken)
+def test_worker_that_the_memory_monitor_kills_is_replaced(cluster: FakeCluster, workers: FakeWorkers) -> None:
+    workers.deaths = [OUT_OF_MEMORY]
+    status = deploy()
+    assert (status["state"], status["restarts"]) == ("running", 1)
 
-    async def main() -> StageStatus:
-        supervisor = StageSupervisor(SPEC)
-        while (status := await supervisor.status()).state != "failed":
+
+def test_deployment_whose_workers_keep_dying_leaves_the_entry_alone(cluster: FakeCluster, workers: FakeWorkers) -> None:
+    before = cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id="old"))))
+    workers.deaths = [OUT_OF_MEMORY] * 100
+    status = deploy()
+    assert status["state"] == "failed" and "low on memory" in status["error"]
+    assert cluster.entry == before
+
+
+def test_deployment_continues_if_the_response_to_its_storing_is_lost(cluster: FakeCluster) -> None:
+    def lose_response(request: UpdateStageRequest) -> None:
+        if request.deployment is not None:
+            raise RequestTimeout("The response is lost.")
+
+    cluster.after_update = lose_response
+    assert deploy()["state"] == "running"
+
+
+def test_unexpected_error_while_reporting_fails_the_stage(cluster: FakeCluster) -> None:
+    cluster.after_update = mock.Mock(side_effect=KeyError)
+    assert "KeyError" in deploy()["error"]
+
+
+def test_idle_stage_sends_its_activity_and_repeats_the_same_report(cluster: FakeCluster) -> None:
+    async def wait_for_reports(running: Supervisor) -> None:
+        while (await running.status())["status"]["workers"] < 2:
             await asyncio.sleep(0.01)
-        return status
+        cluster.requests.clear()
+        while len(cluster.requests) < 10:
+            await asyncio.sleep(0.01)
 
-    assert "KeyError" in asyncio.run(asyncio.wait_for(main(), TIMEOUT)).error
+    status = deploy(replace(SPEC, min_workers=2, max_workers=2), wait_for_reports)
+    (report,) = {request.report for request in cluster.requests[1:]}  # The first one can have been under way.
+    assert report.state == "running" and "ordered_calls=False" in report.reason
+    assert cluster.requests[-1].activity.busy_fraction == status["busy_fraction"] == 0
