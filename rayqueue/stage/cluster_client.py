@@ -12,7 +12,14 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import StageNotFound
 from rayqueue.health.stages import StageDescription
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
-from rayqueue.protocol.stages import MAX_TRACEBACK_CHARACTERS, Deployment, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import (
+    MAX_TRACEBACK_CHARACTERS,
+    Deployment,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+    join_targets,
+)
 from rayqueue.stage.spec import StageSpec
 
 
@@ -75,7 +82,7 @@ class StageClient:
 
 def deployment_of(spec: StageSpec) -> Deployment:
     """Returns the part of a spec that the cluster stores."""
-    topics = spec.source, spec.target, spec.dead_letter_topic or ""
+    topics = spec.source, join_targets(spec.targets), spec.dead_letter_topic or ""
     return Deployment(spec.deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
 
 

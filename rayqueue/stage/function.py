@@ -1,4 +1,4 @@
-"""Runs the user's function on another thread than the worker's loop, which can therefore commit while a call hangs.
+"""Runs the user's function on another thread than the worker's loop, which can therefore continue while a call hangs.
 
 A class is constructed on the thread that calls it, and an `async` class inside its event loop. The thread is a daemon,
 because Python cannot end a call that hangs.
@@ -15,9 +15,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import pyarrow as pa
-
-from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
 from rayqueue.errors import RayQueueError
 from rayqueue.stage.spec import StageSpec
 
@@ -40,6 +37,8 @@ _EQUIVALENT_ERRORS: dict[type, set[tuple[str, str]]] = {
     },
     TimeoutError: {("requests", "Timeout"), ("httpx", "TimeoutException")},
 }
+# Every database driver has its own classes with these names (PEP 249). The second one reports a closed connection.
+_DATABASE_ERRORS = ("OperationalError", "InterfaceError")
 _UNREACHABLE_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 
 
@@ -75,18 +74,20 @@ def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[B
 def _matches(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
     if isinstance(error, tuple(retry_exceptions)):
         return True
-    if ConnectionError in retry_exceptions and isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
-        return True
     names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(error).__mro__}
+    if ConnectionError in retry_exceptions:
+        if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
+            return True
+        if any(name in _DATABASE_ERRORS for _, name in names):
+            return True
     return any(names & _EQUIVALENT_ERRORS.get(kind, set()) for kind in retry_exceptions)
 
 
 class UserFunction:
-    """The function of a stage, or the instance of its class. No method waits for the user's code."""
+    """The function of a stage, or the instance of its class. Only `invoke` waits for the user's code."""
 
     def __init__(self, spec: StageSpec) -> None:
         self._spec = spec
-        self._convert = BATCH_CONVERTERS[spec.batch_format]
         self._function: Any = spec.fn
         self._is_async = is_async(spec.fn)
         self._loop = asyncio.new_event_loop()
@@ -96,14 +97,7 @@ class UserFunction:
 
     def construct(self, on_end: OnEnd) -> None:
         """Constructs the class, if the stage has one."""
-        self._submit(partial(_report, self._construct, on_end))
-
-    def call(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
-        """Starts a call. A function that is not `async` runs one call at a time."""
-        if self._is_async:
-            self._submit(partial(self._start_task, table, add_result, on_end))
-        else:
-            self._submit(partial(_report, partial(self._call, table, add_result), on_end))
+        self.submit(partial(_report, self._construct, on_end))
 
     def close(self) -> None:
         """Ends the thread after the current call, and cancels the calls of an `async` function."""
@@ -112,13 +106,23 @@ class UserFunction:
         else:
             self._jobs.put(None)
 
-    def _submit(self, job: Callable[[], None]) -> None:
+    def submit(self, job: Callable[[], None]) -> None:
+        """Runs a job on the function's thread. The job must not raise an exception."""
         if self._is_async:
             self._loop.call_soon_threadsafe(job)
         else:
             self._jobs.put(job)
 
     # The remaining methods run on the function's thread.
+
+    def invoke(self, batch: Any, add_result: AddResult, on_end: OnEnd) -> None:
+        """Calls the function. The call of an `async` function continues in the background."""
+        if self._is_async:
+            task = self._loop.create_task(self._call_async(batch, add_result, on_end))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        else:
+            _report(partial(self._call, batch, add_result), on_end)
 
     def _serve(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
@@ -133,24 +137,19 @@ class UserFunction:
         if inspect.isclass(spec.fn):
             self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
 
-    def _invoke(self, table: pa.Table) -> Any:
-        return self._function(self._convert(table), *self._spec.fn_args, **self._spec.fn_kwargs)
+    def _apply(self, batch: Any) -> Any:
+        return self._function(batch, *self._spec.fn_args, **self._spec.fn_kwargs)
 
-    def _call(self, table: pa.Table, add_result: AddResult) -> None:
-        result = self._invoke(table)
+    def _call(self, batch: Any, add_result: AddResult) -> None:
+        result = self._apply(batch)
         if inspect.isawaitable(result) or isinstance(result, AsyncIterator):  # A lambda can wrap an `async` function.
             self._loop.run_until_complete(_await_result(result, add_result))
         else:
             _add_parts(result, add_result)
 
-    def _start_task(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
-        task = self._loop.create_task(self._call_async(table, add_result, on_end))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _call_async(self, table: pa.Table, add_result: AddResult, on_end: OnEnd) -> None:
+    async def _call_async(self, batch: Any, add_result: AddResult, on_end: OnEnd) -> None:
         try:
-            await _await_result(self._invoke(table), add_result)
+            await _await_result(self._apply(batch), add_result)
         except BaseException as error:  # The user's code can also raise `SystemExit` or `CancelledError`.
             on_end(error)
         else:

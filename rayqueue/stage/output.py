@@ -1,51 +1,42 @@
-"""Validates the results of a stage's function, and writes them with the dead letters and the offsets."""
+"""Writes the checkpoints of a stage's worker, each in one transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sized
-from dataclasses import dataclass, field
+import logging
+from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Any
 
 import numpy as np
-import pyarrow as pa
 
-from rayqueue.client.producer.accumulator import ProducerTopic
-from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue._internal.error_text import summary
+from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
+from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
+from rayqueue.errors import (
+    CommitOutcomeUnknown,
+    PartitionNotOwned,
+    RayQueueError,
+    RecordTooLarge,
+    StaleMemberEpoch,
+    TransactionAbortable,
+    UnknownMember,
+    UnknownSchemaVersion,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.batch_header import HAS_TOMBSTONES
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
-from rayqueue.stage.batch import Batch
+from rayqueue.protocol.dead_letters import RecordContent
+from rayqueue.stage.calls import Result
+from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
+from rayqueue.stage.input import StageInput
 from rayqueue.stage.spec import StageSpec
-from rayqueue.types import ConsumerGroupMetadata, TopicPartition
+from rayqueue.stage.waiting import ClusterWait, Stopped
 
+log = logging.getLogger("rayqueue.stage")
 
-class InvalidResult(Exception):
-    """The function has returned something that no record can be blamed for, so the deployment must change."""
-
-
-@dataclass
-class PendingOutput:
-    """What the next transaction writes. It stays in memory until then, so no transaction is open during a call.
-
-    Attributes:
-        results: The converted results, each with the partition of the source that it belongs to.
-        letters: The failed records. A text in place of the content is the reason why that is missing.
-        size: The memory of both, in bytes.
-    """
-
-    results: list[tuple[int, pa.RecordBatch]] = field(default_factory=list)
-    letters: list[tuple[Failure, RecordContent | str]] = field(default_factory=list)
-    size: int = 0
-
-    def add_results(self, partition: int, results: list[pa.RecordBatch]) -> None:
-        for result in results:
-            self.results.append((partition, result))
-            self.size += result.get_total_buffer_size()
-
-    def add_letter(self, failure: Failure, content: RecordContent | str) -> None:
-        self.letters.append((failure, content))
-        self.size += 0 if isinstance(content, str) else len(content.value or b"")
+# The group rejects the offsets of a member that has lost their partitions with these errors.
+_OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
 
 
 class OutputProducer(InternalProducer):
@@ -54,116 +45,107 @@ class OutputProducer(InternalProducer):
     def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
         super().__init__(config)
         self._spec = spec
-        self._checked_names: set[str] = set()
+        self._checked_names: set[tuple[str, str]] = set()
 
-    def find_target(self) -> ProducerTopic:
-        """Returns the target, after looking it up if necessary."""
-        target: ProducerTopic = self.call_core(self.core.find_topic, self._spec.target)[0]
+    def find_target(self, name: str) -> ProducerTopic:
+        """Returns a topic, after looking it up if necessary."""
+        target: ProducerTopic = self.call_core(self.core.find_topic, name)[0]
         return target
 
-    def find_target_columns(self, wanted: Collection[str]) -> Collection[str]:
-        """Returns the target's columns. The first time that a wanted one is missing, it fetches the schema again."""
-        target = self.find_target()
-        missing = {name for name in wanted if name not in target.schema.declared} - self._checked_names
+    def find_target_columns(self, name: str, wanted: Collection[str]) -> Collection[str]:
+        """Returns a target's columns. The first time that a wanted one is missing, it fetches the schema again."""
+        target = self.find_target(name)
+        missing = {(name, column) for column in wanted if column not in target.schema.declared} - self._checked_names
         if missing and target.typed:
-            self.refresh_topic(target.name)
+            self.refresh_topic(name)
             if len(self._checked_names) > MAX_COLUMNS:  # The names in a failed result can come from its records.
                 self._checked_names = set()
             self._checked_names |= missing
         return target.schema.declared
 
-    def write(self, output: PendingOutput, offsets: list[TopicPartition], group: ConsumerGroupMetadata) -> None:
-        """Begins a transaction, and adds the output and the offsets. The call can be repeated after an abort.
+    def accepts_column(self, column: str) -> bool:
+        """Returns whether any target has a column."""
+        return any(column in self.find_target_columns(name, [column]) for name in self._spec.targets)
 
-        Rows without keys go to a partition that depends only on their source, so that they keep their order.
-        """
+    def check_letter(self, letter: RecordContent) -> None:
+        """Raises `RecordTooLarge` if the dead-letter topic would reject a letter."""
+        assert self._spec.dead_letter_topic is not None
+        topic = self.find_target(self._spec.dead_letter_topic)
+        check = partial(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
+        try:
+            check()
+        except RecordTooLarge:
+            self.refresh_topic(topic.name)
+            check()
+
+    def write(self, checkpoint: Checkpoint) -> None:
+        """Begins a transaction, and adds the results and the letters. The call can be repeated after an abort."""
         self.begin_transaction()
         self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
-        for source_partition, result in output.results:
-            target = self.find_target()
-            batches = self.core.route_table(target, result, None, source_partition % target.partition_count)
-            self.append_table(target.name, batches)
-        for failure, content in output.letters:
-            self._send_letter(failure, content)
-        self.send_offsets_to_transaction(offsets, group)
+        for result in checkpoint.results:
+            self.append_table(result.topic, self._route(result, checkpoint.home_partition))
+        for letter in checkpoint.letters:
+            assert self._spec.dead_letter_topic is not None
+            self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
 
-    def _send_letter(self, failure: Failure, content: RecordContent | str) -> None:
-        assert self._spec.dead_letter_topic is not None
-        send = partial(self.produce, self._spec.dead_letter_topic)
+    def _route(self, result: Result, home_partition: int) -> list[TopicBatch]:
+        """Rows without keys go to a partition that depends only on their source, so that they keep their order."""
+        target = self.find_target(result.topic)
+        rows = result.rows
         try:
-            letter = build_dead_letter(failure, content)
-            send(letter.value, letter.key, headers=letter.headers)
-        except RecordTooLarge as reason:
-            send(None, headers=build_dead_letter(failure, str(reason)).headers)
+            keys = target.keys_of(rows)
+        except UnknownSchemaVersion:  # Another worker has converted the rows.
+            self.refresh_topic(target.name)
+            keys = target.keys_of(rows)
+        if not target.partitioner.uses_keys:
+            keys = None
+        if target.partition_function is not None or (keys is not None and not keys.null_count):
+            return self.core.route_table(target, rows, None)
+        if target.typed and target.layout_of(rows).attributes & HAS_TOMBSTONES:
+            target.check_tombstone_is_routable()
+        sources = result.source_partitions
+        partitions = np.where(sources < 0, home_partition, sources) % target.partition_count
+        if keys is not None:
+            by_key = partitions_of_keys(keys, target.partition_count)
+            partitions = np.where(by_key == UNASSIGNED, partitions, by_key)
+        if (partitions == partitions[0]).all():
+            return self.core.split_table(target, rows, int(partitions[0]))
+        return self.core.split_table(target, rows, partitions)
 
 
-class ResultBuilder:
-    """Converts what one call returns to the columns of the target. It can run on the thread of the call."""
+def commit(
+    checkpoint: Checkpoint, producer: OutputProducer, stage_input: StageInput, wait: ClusterWait
+) -> CommitOutcome:
+    """Makes one attempt to commit a checkpoint with the progress of its input.
 
-    def __init__(self, producer: OutputProducer, target: ProducerTopic, batch: Batch) -> None:
-        self._producer = producer
-        self._target = target
-        self._batch = batch
-        self._results: list[pa.RecordBatch] = []
-        self._rows = 0
-
-    def add(self, part: Any) -> None:
-        """Adds None or a table.
-
-        Raises:
-            InvalidResult: The value is no table, or has the wrong columns.
-            RayQueueError: A value does not fit its column, or a row is too large.
-        """
-        if _is_empty(part):
-            return
-        if isinstance(part, Mapping):
-            part = {name: _as_array(column) for name, column in part.items()}
-        inherited = self._batch.keys_and_headers
-        if inherited is not None:
-            inherited = inherited.slice(self._rows)
-        producer = self._producer
-        # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
-        producer.find_target_columns(_column_names(part))
+    Raises:
+        RayQueueError: No further attempt can succeed.
+    """
+    try:
         try:
-            result = producer.call_core(producer.core.convert_table, self._target, part, None, inherited)
-        except SchemaMismatch as error:
-            if error.has_wrong_columns:
-                raise InvalidResult(str(error)) from error
-            raise
-        if result.num_rows:
-            # Arrow may share the memory of a NumPy array that the function fills again in its next call.
-            self._results.append(pa.concat_batches([result]))
-            self._rows += result.num_rows
-
-    def finish(self) -> list[pa.RecordBatch]:
-        """Returns the results, or raises `InvalidResult` if they cannot inherit the keys and the headers."""
-        if self._batch.keys_and_headers is not None and self._rows not in (0, len(self._batch)):
-            raise InvalidResult(
-                f"keep_key_and_headers needs one row for each record, but the function has returned {self._rows} rows "
-                f"for {len(self._batch)} records. Omit that option, and return the key and the headers as columns."
-            )
-        return self._results
-
-
-def _is_empty(part: Any) -> bool:
-    """Returns whether a result has no rows. A table that was built from no rows often lacks its columns too."""
-    if isinstance(part, np.ndarray | str | bytes):
-        return False
-    return part is None or (isinstance(part, Sized) and len(part) == 0)
+            producer.write(checkpoint)
+            stage_input.add_progress(checkpoint, producer)
+            wait.retry(producer.commit_transaction)
+        except RayQueueError as error:
+            if not _is_transient(error):
+                raise
+            wait.retry(producer.abort_transaction)
+            if isinstance(error.__cause__, _OWNERSHIP_ERRORS):
+                log.warning("A worker of a stage continues from its last commit after this error: %s", error)
+                wait.problem = ""
+                return CommitOutcome.REJECTED
+            wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", error)
+            return CommitOutcome.ABORTED
+    except (CommitOutcomeUnknown, Stopped):
+        return CommitOutcome.UNKNOWN
+    wait.problem = ""
+    stage_input.on_committed(checkpoint)
+    return CommitOutcome.COMMITTED
 
 
-def _column_names(part: Any) -> set[str]:
-    """Returns the names in a table, a DataFrame, a dict of columns or a list of dicts. Any other value has none."""
-    if isinstance(part, Mapping):
-        return set(part)
-    if isinstance(part, list | tuple):
-        return {name for row in part if isinstance(row, Mapping) for name in row}
-    if isinstance(part, pa.Table | pa.RecordBatch):
-        return set(part.column_names)
-    columns = getattr(part, "columns", None)
-    return {name for name in columns if isinstance(name, str)} if isinstance(columns, Iterable) else set()
-
-
-def _as_array(column: Any) -> Any:
-    """Converts a list to an array of its objects. As in Ray Data, a function may return either kind of column."""
-    return np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
+def _is_transient(error: RayQueueError) -> bool:
+    """Returns whether another transaction can succeed."""
+    if isinstance(error, TransactionAbortable):
+        # The leader has rejected a record, or the target was deleted. The same would happen again.
+        return not isinstance(error.__cause__, ValueError | UnknownTopicOrPartition)
+    return error.retriable

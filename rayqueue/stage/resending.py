@@ -1,4 +1,4 @@
-"""Turns the dead letters that a user has resent into batches for the stage's function.
+"""Turns the dead letters that a user has resent into records for the stage's function.
 
 The entry of the stage stores the requested range of each partition of the dead-letter topic. The worker that owns
 partition 0 of the source takes a part of a range, and commits its position with the results, in the metadata of that
@@ -32,24 +32,39 @@ from rayqueue.format.log.projection import projection
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.stages import LetterRange, StageEntry, UpdateStageRequest
-from rayqueue.stage.batch import Batch
-from rayqueue.stage.source import StageInput, decoding_settings
+from rayqueue.stage.calls import CallFailed, Cause
+from rayqueue.stage.input import ReadRecords
+from rayqueue.stage.records import Records
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.topic_columns import TopicColumns, decoding_settings
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TopicPartition
 
 log = logging.getLogger("rayqueue.stage")
 
 # The id of a dead-letter topic in hexadecimal digits, a partition and an offset.
 ResendPosition = tuple[str, int, int]
-# A batch, and the error if its only letter cannot be converted to the function's columns.
-ResentBatch = tuple[Batch, Exception | None]
+# The lane of the resent letters. Their positions are their offsets in the dead-letter topic.
+RESENT_LANE = -1
+_ORIGIN = "the dead-letter topic"
 
 
 class ResentLetters(NamedTuple):
-    """Consecutive letters of one partition of the dead-letter topic, and the position after them."""
+    """Consecutive letters of one partition of the dead-letter topic.
 
-    batches: list[ResentBatch]
-    end: ResendPosition
+    Attributes:
+        requested: The range that contains them.
+        letters: The letters by their offsets.
+        parts: Their records.
+        end: The offset after them.
+    """
+
+    requested: LetterRange
+    letters: dict[int, DeadLetter]
+    parts: list[ReadRecords]
+    end: int
+
+    def position_at(self, offset: int) -> ResendPosition:
+        return self.requested.topic_id.hex(), self.requested.partition, offset
 
 
 class Resender:
@@ -57,13 +72,13 @@ class Resender:
 
     Args:
         spec: The stage.
-        stage_input: Selects the columns for the function.
+        columns: Selects the columns for the function.
         member: The worker's consumer, whose connections the requests use.
     """
 
-    def __init__(self, spec: StageSpec, stage_input: StageInput, member: InternalConsumer) -> None:
+    def __init__(self, spec: StageSpec, columns: TopicColumns, member: InternalConsumer) -> None:
         self._spec = spec
-        self._input = stage_input
+        self._columns = columns
         self._member = member
         self._admin = AdminCore(member.core.metadata)
         self._stored_position: ResendPosition | None = None
@@ -94,7 +109,7 @@ class Resender:
             end = requested.end
         else:
             letters, end = self._read(topic.name, requested)
-        return ResentLetters(self._convert(letters), (requested.topic_id.hex(), requested.partition, end))
+        return ResentLetters(requested, {letter.offset: letter for letter in letters}, self._convert(letters), end)
 
     def _look_up(self, topic: str) -> TopicInfo:
         metadata = self._member.core.metadata
@@ -111,34 +126,35 @@ class Resender:
             letters = list(islice(own, limit))
         return letters, letters[-1].offset + 1 if len(letters) == limit else requested.end
 
-    def _convert(self, letters: list[DeadLetter]) -> list[ResentBatch]:
+    def _convert(self, letters: list[DeadLetter]) -> list[ReadRecords]:
         if not letters:
             return []
         source = self._look_up(self._spec.source)
-        batch_size = self._spec.batch_size
-        options = ConsumerOptions(create_layout=self._input.create_layout)
-        batches: list[ResentBatch] = []
+        options = ConsumerOptions(create_layout=self._columns.create_layout)
+        parts: list[ReadRecords] = []
         with closing(RangeReader(decoding_settings(self._spec), options=options)) as reader:
             for _, run in groupby(letters, _partition_of):
-                while part := tuple(islice(run, batch_size)):
-                    batches += self._convert_or_divide(reader, source, part)
-        return batches
+                parts += self._convert_or_divide(reader, source, tuple(run))
+        return parts
 
     def _convert_or_divide(
         self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]
-    ) -> list[ResentBatch]:
+    ) -> list[ReadRecords]:
         try:
-            return [(batch, None) for batch in self._to_batches(reader, source, letters)]
+            return list(self._to_records(reader, source, letters))
         except (InvalidRecord, RecordTooLarge, SchemaMismatch, UndecodableValue) as error:
             if len(letters) == 1:
-                return [(Batch.unreadable(_partition_of(letters[0]), _offset_of(letters[0]), letters), error)]
+                record = Records.unreadable(RESENT_LANE, _ORIGIN, letters[0].offset)
+                return [ReadRecords(record, CallFailed.of(Cause.RECORD, error))]
         middle = len(letters) // 2
         first = self._convert_or_divide(reader, source, letters[:middle])
         return first + self._convert_or_divide(reader, source, letters[middle:])
 
-    def _to_batches(self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]) -> Iterator[Batch]:
+    def _to_records(
+        self, reader: RangeReader, source: TopicInfo, letters: tuple[DeadLetter, ...]
+    ) -> Iterator[ReadRecords]:
         """Converts letters as if a Kafka client had produced them to the source, and a worker had read them."""
-        layout = self._input.create_layout(source)
+        layout = self._columns.create_layout(source)
         records = as_records(letters, [_timestamp_of(letter) for letter in letters])
         if source.typed:
             current = layout.schemas.current
@@ -149,12 +165,18 @@ class Resender:
         rows = PartitionRows(layout, _partition_of(letters[0]), TIMESTAMP_CREATE_TIME, [records], offsets)
         start = 0
         for decoded in reader.decode(rows):
-            table = TableBuilder().build([decoded], self._input.columns)
-            yield self._input.batch(table, letters[start : start + table.num_rows])
+            table = TableBuilder().build([decoded], self._columns.selected)
+            positions = np.array([letter.offset for letter in letters[start : start + table.num_rows]], np.int64)
+            yield from self._columns.until_tombstone(self._columns.records(table, RESENT_LANE, _ORIGIN, positions))
             start += table.num_rows
 
 
 # Any writer of the dead-letter topic can forge the headers, so their numbers may exceed the types of the columns.
+
+
+def source_of(letter: DeadLetter) -> tuple[int, int]:
+    """Returns the partition and the offset of a letter's record."""
+    return _partition_of(letter), _offset_of(letter)
 
 
 def _partition_of(letter: DeadLetter) -> int:

@@ -1,339 +1,574 @@
-"""Decides which batch a worker passes to the function next, and whom a failure is blamed on. It does no I/O.
+"""Decides which records a worker passes to the function next, and which ones it gives up. It does no I/O.
 
-Calls can finish in any order, but each lane releases its batches in order. A batch that keeps failing is divided until
-the records that fail are alone.
+The schedule holds the records of each lane as a list of *runs*. A call takes one run from each of several lanes. Calls
+can end in any order. The results of a call cannot be divided, so they are released when all of its runs are the first
+of their lanes.
 
-An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
-other records can show which is true, so the worker reads ahead and tries them. A batch gets a *strike* when it fails
-again although a call that started after an earlier failure has succeeded. An outage gives no strikes, so it uses up
-no attempts. If records succeed after they have failed, the environment was at fault then. That voids the
-strikes of the batches that have not failed since.
+Two calls must never wait for each other. A run therefore joins other lanes only if all earlier runs of its lane have
+started, and afterwards it joins only runs from that first call. The calls thus have the same order in all lanes.
+
+A call that fails is divided, first by lane and then within a lane, until the records that fail are alone. A lane with
+such records is *blocked*. Its later records are called without those of other lanes, so that it delays only itself.
 """
 
 from __future__ import annotations
 
+import enum
+import itertools
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass, field
-from itertools import pairwise
-
-import pyarrow as pa
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from rayqueue._internal.backoff import doubled
-from rayqueue.stage.batch import Batch
+from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Outcome, Result
+from rayqueue.stage.outages import OutageDetector
+from rayqueue.stage.records import Lane, Records
+from rayqueue.stage.spec import StageSpec
 
+MAX_BATCH_BYTES = 32 << 20
 MAX_RETRY_DELAY_S = 10.0
+# An error of the environment is retried for a long time, so it has this first delay even if `retry_delay` is lower.
+MIN_OUTAGE_DELAY_S = 0.01
 # A batch is divided after this many workers have died on it. A single record fails after twice as many.
 DEATHS_TO_ISOLATE = 2
-# A worker holds at most this many batches and bytes in addition to those of the calls that it may run at once.
-READ_AHEAD_BATCHES = 256
-READ_AHEAD_BYTES = 64 << 20
-# If more batches than this have failed since the last success, a new outage is more likely than that all are bad.
-PLAUSIBLE_BAD_BATCHES = 10
-# A record is given up with this many strikes, or with one if no other record is left to try.
-STRIKES_TO_BLAME = 4
-# A service that has just recovered often fails again, so a record needs twice as many strikes for this time.
-RECOVERY_S = 30.0
+# The lanes that wait for a slow or a failed call are not read further if they hold this many runs or bytes together.
+MAX_DELAYED_RUNS = 1_000
+MAX_DELAYED_BYTES = 64 << 20
+
+# The group of the runs that no call has had yet.
+_UNTRIED = 0
+
+
+class RunState(enum.Enum):
+    PENDING = enum.auto()
+    RUNNING = enum.auto()
+    SUCCEEDED = enum.auto()
+    GIVEN_UP = enum.auto()
+
+
+class Trouble(enum.IntEnum):
+    """How far the search for failing records has come in a run. The parts of a run inherit it."""
+
+    NONE = enum.auto()
+    FAILED = enum.auto()  # A call with the records has failed.
+    UNREACHABLE = enum.auto()  # That was an error of the environment.
+    DELAYED = enum.auto()  # Its retries are used up. Later records can pass, to show whether the environment works.
+    WAITING = enum.auto()  # The run is one record, which is retried until it succeeds or `retry_timeout` has passed.
+
+
+@dataclass(eq=False)
+class Run:
+    """Consecutive records of one lane that are called together.
+
+    Attributes:
+        due_s: The earliest time of its next call. For untried records, it is the time at which they were read.
+        retries: How often it is still tried again before it is divided.
+        group: Only runs of one group can share a call.
+        attempts: The number of calls with only these records.
+        deaths: The number of workers that have died on one of its records, as far as the worker knows.
+        waiting_since_s: The time at which it became `WAITING`, by the clock of the `OutageDetector`.
+        call: The call that is running or has succeeded.
+        error: The error of its last call.
+    """
+
+    records: Records
+    due_s: float
+    retries: int
+    state: RunState = RunState.PENDING
+    trouble: Trouble = Trouble.NONE
+    group: int = _UNTRIED
+    attempts: int = 0
+    deaths: int = 0
+    waiting_since_s: float = math.inf
+    call: Call | None = field(default=None, repr=False)
+    error: CallFailed | None = None
+
+    @property
+    def is_untried(self) -> bool:
+        return self.state is RunState.PENDING and self.group == _UNTRIED
+
+    @property
+    def blocks_lane(self) -> bool:
+        return self.trouble is not Trouble.NONE and self.state is not RunState.SUCCEEDED
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the environment can keep it unfinished for a long time."""
+        return self.trouble >= Trouble.DELAYED and self.state in (RunState.PENDING, RunState.RUNNING)
 
 
 @dataclass(eq=False)
 class Call:
-    """A batch with the history of its attempts. It is finished when it has `results` or an `error`.
+    """One call of the function.
 
     Attributes:
-        retries: How often it is still tried again after an error that is not the environment's.
-        is_part: Whether it is a part of a batch that has failed.
-        attempts: The number of attempts with exactly these records.
-        due_s: The earliest time of its next attempt.
-        started_s: The time at which its last attempt started.
-        has_returned: Whether that attempt has ended. The thread of the call sets it, before the loop learns of that.
-        sequence: The number of that attempt among all attempts of the worker, or 0.
-        failed_sequence: The number of attempts that had started when it first failed with an error of the environment,
-            or when it got its last strike. It is None if it has had no such error.
-        has_failed_alone: Whether an attempt with exactly these records has had such an error.
-        failed_period: The number of calls that had succeeded at its last such error.
-        strikes: The number of strikes, including those of the batches that it was a part of.
-        deaths: The number of workers that have died on one of its records, as far as the worker knows.
-        error: The error for which its only record was given up.
+        number: Its place among all calls of the worker, from 1.
+        outcome: Its results if it has succeeded.
+        size: Their memory, in bytes.
     """
 
-    batch: Batch
-    retries: int
-    is_part: bool = False
-    attempts: int = 0
-    due_s: float = -math.inf
-    started_s: float = math.inf
-    has_returned: bool = False
-    sequence: int = 0
-    failed_sequence: int | None = None
-    has_failed_alone: bool = False
-    failed_period: int = 0
-    strikes: int = 0
-    deaths: int = 0
-    results: list[pa.RecordBatch] | None = field(default=None, repr=False)
-    error: BaseException | None = None
+    runs: list[Run]
+    number: int
+    started_s: float
+    outcome: CallSucceeded | None = None
+    size: int = 0
 
     @property
-    def is_finished(self) -> bool:
-        return self.results is not None or self.error is not None
+    def results(self) -> Sequence[Result]:
+        return () if self.outcome is None else self.outcome.results
 
     @property
-    def size(self) -> int:
-        """The memory of its records and its results, in bytes."""
-        return self.batch.table.nbytes + sum(result.nbytes for result in self.results or ())
+    def deaths(self) -> int:
+        return max(run.deaths for run in self.runs)
+
+
+class Candidate(NamedTuple):
+    """Rows of a pending run that the rules of its lane allow in the next call.
+
+    Attributes:
+        can_share: Whether all earlier runs of the lane have started without a failure.
+    """
+
+    run: Run
+    rows: range
+    can_share: bool
+
+
+class Demand(NamedTuple):
+    """Whether the worker should read further records, and from which lanes it must not."""
+
+    wants_records: bool
+    paused: frozenset[Lane]
 
 
 class CallSchedule:
-    """The batches that a worker has read and has not released. All times are monotonic and in seconds.
+    """The records that a worker has read and has not released. All times are monotonic and in seconds.
 
     Args:
-        max_in_flight: The number of calls that may run at once.
-        max_retries: How often a batch is tried again before it is divided, or before its only record is given up.
-        retry_delay_s: The time before the first retry.
-
-    Attributes:
-        running: The calls that have started and not ended, oldest first. Other threads may read the tuple.
+        spec: The stage.
+        forwards_tombstones: Whether tombstones go to the targets. They follow the results of their keys, so a call
+            must end before a record whose key it deletes.
     """
 
-    def __init__(self, max_in_flight: int, max_retries: int, retry_delay_s: float) -> None:
-        self.running: tuple[Call, ...] = ()
-        self._max_in_flight = max_in_flight
-        self._max_retries = max_retries
-        self._retry_delay_s = retry_delay_s
-        self._lanes: dict[int, list[Call]] = {}  # No list is empty.
-        self._sequence = 0
-        self._successes = 0
-        self._success_sequence = 0  # The highest number among the attempts that have succeeded.
-        self._recovered_s = -math.inf  # The time at which records that had failed were last processed.
-        # The remaining attributes describe the errors of the environment since the last success.
-        self._failing: set[Call] = set()
-        self._failed_rounds = 0  # Calls that run at the same time count as one round.
-        self._round_sequence = 0
+    def __init__(self, spec: StageSpec, forwards_tombstones: bool = False) -> None:
+        self._spec = spec
+        self._forwards_tombstones = forwards_tombstones
+        self._is_sequential = spec.ordered_calls and spec.max_batches_in_flight == 1
+        self._lanes: dict[Lane, list[Run]] = {}  # No list is empty.
+        self._groups = itertools.count(_UNTRIED + 1)
+        self._started_calls = 0
+        self._outages = OutageDetector()
+        self._probes = 0  # The number of calls that have failed while the worker was probing.
         self._next_probe_s = -math.inf
-        self._awaits_read = False
 
-    # Adding and removing batches
+    # Adding and removing records
 
-    def add(self, batch: Batch, error: BaseException | None = None) -> None:
-        """Appends a batch to its lane. With an error, its only record is given up without a call."""
-        self._lanes.setdefault(batch.lane, []).append(Call(batch, self._max_retries, error=error))
+    def add(self, records: Records, now_s: float, error: CallFailed | None = None) -> None:
+        """Appends records to their lane. With an error, the only record is given up without a call."""
+        runs = self._lanes.setdefault(records.lane, [])
+        if error is not None:
+            runs.append(Run(records, now_s, 0, RunState.GIVEN_UP, Trouble.FAILED, attempts=1, error=error))
+        elif runs and self._can_extend(runs[-1], records):
+            runs[-1].records = runs[-1].records.followed_by(records)
+        else:
+            runs.append(Run(records, now_s, self._spec.max_retries))
 
-    def next_finished(self) -> Call | None:
-        """Returns a finished call that is the first of its lane, or None."""
-        return next((calls[0] for calls in self._lanes.values() if calls[0].is_finished), None)
+    def _can_extend(self, run: Run, records: Records) -> bool:
+        return run.is_untried and len(run.records) < self._spec.batch_size and run.records.has_columns_of(records)
 
-    def remove(self, call: Call) -> None:
-        """Releases a result of `next_finished`."""
-        calls = self._lanes[call.batch.lane]
-        calls.remove(call)
-        if not calls:
-            del self._lanes[call.batch.lane]
+    def release_next(self) -> Call | None:
+        """Removes and returns a successful call whose runs are all the first of their lanes, or returns None."""
+        for runs in self._lanes.values():
+            call = runs[0].call
+            if runs[0].state is RunState.SUCCEEDED and call is not None and all(map(self.is_first, call.runs)):
+                for run in call.runs:
+                    self.remove(run)
+                return call
+        return None
 
-    def drop(self, lane: int) -> None:
-        """Forgets the batches of a lane. The outcomes of its running calls will be ignored."""
-        self._failing.difference_update(self._lanes.pop(lane, ()))
-        if not self._failing:
-            self._failed_rounds = 0
+    def next_given_up(self) -> Run | None:
+        """Returns a run that has been given up and is the first of its lane, or None."""
+        for runs in self._lanes.values():
+            if runs[0].state is RunState.GIVEN_UP:
+                return runs[0]
+        return None
 
-    def positions(self) -> dict[int, int]:
-        """Returns the offset of the first record that has not been released, for each lane that has one."""
-        return {lane: calls[0].batch.position for lane, calls in self._lanes.items()}
+    def is_first(self, run: Run) -> bool:
+        runs = self._lanes.get(run.records.lane)
+        return runs is not None and runs[0] is run
+
+    def remove(self, run: Run) -> None:
+        """Removes the first run of a lane."""
+        runs = self._lanes[run.records.lane]
+        assert runs[0] is run
+        run.call = None  # The memory of the records must not wait for the collector of reference cycles.
+        del runs[0]
+        if not runs:
+            del self._lanes[run.records.lane]
+
+    def drop(self, lanes: Collection[Lane]) -> None:
+        """Forgets the records of some lanes. Their calls are void, so the other records in those are called again."""
+        void_calls: dict[Call, None] = {}
+        for lane in lanes:
+            for run in self._lanes.pop(lane, ()):
+                if run.call is not None:
+                    void_calls[run.call] = None
+        for call in void_calls:
+            self._repeat(call.runs)
+
+    def positions(self) -> dict[Lane, int]:
+        """Returns the position of the first record that has not been released, for each lane that has one."""
+        return {lane: runs[0].records.start for lane, runs in self._lanes.items()}
+
+    def _all_runs(self) -> Iterator[Run]:
+        return itertools.chain.from_iterable(self._lanes.values())
+
+    # Reading
+
+    def demand(self) -> Demand:
+        """Returns what to read so that the next two batches are ready, and the memory stays bounded."""
+        paused = set()
+        delayed = []
+        untried = []
+        for lane, runs in self._lanes.items():
+            is_blocked = any(run.blocks_lane for run in runs)
+            if is_blocked or any(run.state is RunState.SUCCEEDED for run in runs):
+                delayed.append(lane)
+            if not is_blocked:
+                untried += [run.records for run in runs if run.is_untried]
+            elif self._has_untried_batch(runs):
+                paused.add(lane)
+        if self._exceeds_limits(delayed):
+            paused.update(delayed)
+        has_enough = sum(map(len, untried)) >= 2 * self._spec.batch_size or _size(untried) >= MAX_BATCH_BYTES
+        return Demand(not has_enough, frozenset(paused))
+
+    def _has_untried_batch(self, runs: list[Run]) -> bool:
+        """Returns whether a blocked lane has enough records that could show whether the environment works."""
+        untried = [run.records for run in runs if run.is_untried]
+        if self._spec.keeps_key_order:
+            blocked_keys = _keys_of(run for run in runs if run.blocks_lane)
+            untried = [records for records in untried if not records.key_set <= blocked_keys]
+        return self._is_full(sum(map(len, untried)), _size(untried))
+
+    def _exceeds_limits(self, lanes: list[Lane]) -> bool:
+        count = 0
+        size = 0
+        for lane in lanes:
+            for run in self._lanes[lane]:
+                # No results are added during an outage, and those that are held must not prevent the next probe.
+                if run.state is RunState.RUNNING or (run.state is RunState.SUCCEEDED and self._outages.is_outage):
+                    continue
+                count += 1
+                size += run.records.size
+                if run.call is not None:
+                    size += run.call.size // len(run.call.runs)
+        return count >= MAX_DELAYED_RUNS or size >= MAX_DELAYED_BYTES
+
+    def _is_full(self, count: int, size: int) -> bool:
+        return count >= self._spec.batch_size or size >= MAX_BATCH_BYTES
 
     # Choosing the next call
 
-    @property
-    def is_outage(self) -> bool:
-        """Whether the calls keep failing, and the records cannot be blamed. One call at a time then probes."""
-        return self._failed_rounds >= 2 and self._may_be_environment()
+    def plan(self, now_s: float) -> list[Candidate]:
+        """Returns the records for the call that should start now. The list is empty if there are none."""
+        due = [candidate for candidate in self._candidates() if candidate.run.due_s <= now_s]
+        waiting = [candidate for candidate in due if candidate.run.trouble is Trouble.WAITING]
+        others = [candidate for candidate in due if candidate.run.trouble is not Trouble.WAITING]
+        retry = [min(waiting, key=_due_s)] if waiting else []
+        if self._outages.is_probing:
+            unaffected = [candidate for candidate in others if candidate.can_share and candidate.run.is_untried]
+            return self._oldest_batch(unaffected, now_s) or self._probe(retry, others, now_s)
+        # Records that keep failing get every second call at most, and after a recovery they get all of them.
+        if retry and not self._outages.failures:
+            return retry
+        return self._oldest_batch(others, now_s) or retry
 
-    def _may_be_environment(self) -> bool:
-        return len(self._failing) > PLAUSIBLE_BAD_BATCHES or any(call.strikes == 0 for call in self._failing)
+    def _probe(self, retry: list[Candidate], others: list[Candidate], now_s: float) -> list[Candidate]:
+        """Alternates between a retry, which detects a recovery, and a lane's last records, which detect bad ones."""
+        if now_s < self._next_probe_s or any(run.state is RunState.RUNNING for run in self._all_runs()):
+            return []
+        last_by_lane = {candidate.run.records.lane: candidate for candidate in others}
+        if not last_by_lane or (retry and self._probes % 2):
+            return retry
+        lasts = list(last_by_lane.values())
+        return self._fill([lasts[self._probes // 2 % len(lasts)]])
 
-    def next_call(self, now_s: float) -> Call | None:
-        """Returns the call that should start now, or None."""
-        if not self._has_capacity():
-            return None
-        due = (call for call in self._candidates() if call.due_s <= now_s)
-        if self.is_outage:
-            if self.running or self._awaits_read or now_s < self._next_probe_s:
-                return None
-            # Repeating the first batch detects a recovery, and trying another one detects a bad record.
-            if self._failed_rounds % 2 == 0:
-                return min(due, key=lambda call: call.sequence, default=None)
-            return next(due, None)
-        # However short the delay is, the retries of a batch must not keep the other records from being tried.
-        retry = None
-        for call in due:
-            if call not in self._failing or not call.has_failed_alone:
-                return None if call.deaths and self.running else call
-            retry = retry or call
-        is_held_back = self._awaits_read or (retry is not None and retry.deaths and self.running)
-        return None if is_held_back else retry
+    def _oldest_batch(self, candidates: list[Candidate], now_s: float) -> list[Candidate]:
+        """Returns the batch whose records have waited longest. It takes the first candidate of each lane."""
+        first_by_lane: dict[Lane, Candidate] = {}
+        for candidate in candidates:
+            first_by_lane.setdefault(candidate.run.records.lane, candidate)
+        groups: dict[object, list[Candidate]] = {}
+        for candidate in sorted(first_by_lane.values(), key=_due_s):
+            is_shared = candidate.can_share and not self._spec.batch_by_partition
+            groups.setdefault(candidate.run.group if is_shared else candidate.run, []).append(candidate)
+        for group in groups.values():
+            if self._is_ready(group, now_s):
+                return self._fill(group)
+        return []
 
-    def next_due_s(self) -> float:
-        """Returns the time at which a retry becomes due. It is infinite if the end of a call must come first."""
-        if not self._has_capacity() or (self.running and self.is_outage):
-            return math.inf
-        if self.running and any(call.deaths for call in self._candidates()):
-            return math.inf
-        due_s = min((call.due_s for call in self._candidates()), default=math.inf)
-        return max(due_s, self._next_probe_s) if self.is_outage else due_s
-
-    def offer_records(self) -> bool:
-        """Returns whether the worker should read further records, when `next_call` has returned None.
-
-        A batch that has failed with an error of the environment is retried only after the next call of this method.
-        """
-        self._awaits_read = False
-        if not self._has_capacity():
-            return False
-        held = [call for calls in self._lanes.values() for call in calls]
-        if len(held) <= self._max_in_flight:
+    def _is_ready(self, group: list[Candidate], now_s: float) -> bool:
+        oldest = group[0].run
+        if not oldest.is_untried or now_s >= oldest.due_s + self._spec.batch_wait_timeout:
             return True
-        if self.is_outage:
-            if any(call.sequence == 0 for call in self._candidates()):
-                return False  # That batch is the next probe.
-            # No results are added during an outage, and those that are held must not prevent the next probe.
-            held = [call for call in held if not call.is_finished]
-        extra = held[self._max_in_flight :]
-        return len(extra) < READ_AHEAD_BATCHES and sum(call.size for call in extra) < READ_AHEAD_BYTES
+        records = [candidate.run.records for candidate in group]
+        return self._is_full(sum(map(len, records)), _size(records))
 
-    def _has_capacity(self) -> bool:
-        """A batch on which a worker has died runs alone, so that another death blames the right records."""
-        return len(self.running) < self._max_in_flight and not any(call.deaths for call in self.running)
+    def _fill(self, group: list[Candidate]) -> list[Candidate]:
+        """Returns as many of the candidates' rows as fit into one batch, and at least one."""
+        first = group[0].run.records
+        rows_left = self._spec.batch_size
+        bytes_left = MAX_BATCH_BYTES
+        batch: list[Candidate] = []
+        for candidate in group:
+            records = candidate.run.records
+            row_size = max(1, records.size // len(records))
+            rows = candidate.rows[: min(rows_left, max(0 if batch else 1, bytes_left // row_size))]
+            if not rows:
+                break
+            if not records.has_columns_of(first):
+                continue
+            if self._forwards_tombstones:
+                rows = range(rows.start, records.end_before_reinsertion(rows))
+            batch.append(candidate._replace(rows=rows))
+            rows_left -= len(rows)
+            bytes_left -= len(rows) * row_size
+        return batch
 
-    def _candidates(self) -> Iterator[Call]:
-        """Yields the waiting calls. With one call at a time, only an error of the environment lets later ones pass."""
-        for calls in self._lanes.values():
-            for call in calls:
-                if call.is_finished or call in self.running:
-                    continue
-                yield call
-                if self._max_in_flight == 1 and call.failed_sequence is None:
-                    break
+    def _candidates(self) -> Iterator[Candidate]:
+        for runs in self._lanes.values():
+            if any(run.state is RunState.PENDING for run in runs):
+                yield from self._candidates_in(runs)
 
-    def admit(self, call: Call, deaths: int) -> bool:
-        """Records how many workers have died on the records of the next call, and returns whether it can start."""
-        call.deaths = deaths
-        count = len(call.batch)
-        if count == 1 and deaths >= 2 * DEATHS_TO_ISOLATE:
-            message = f"{deaths} workers have died or exceeded batch_timeout while they processed the record."
-            call.attempts = deaths
-            self._give_up(call, RuntimeError(message))
-            return False
-        if count > 1 and deaths >= DEATHS_TO_ISOLATE:
-            self._divide(call, list(range(count + 1)), call.retries)
-            return False
-        return not (deaths and self.running)
+    def _candidates_in(self, runs: list[Run]) -> Iterator[Candidate]:
+        can_share = True
+        is_blocked = False
+        unfinished_keys: set[bytes | None] = set()  # It stays empty unless the stage keeps the order of keys.
+        for run in runs:
+            if run.state is RunState.SUCCEEDED:
+                continue
+            if run.state is RunState.PENDING:
+                rows = self._callable_rows(run.records, unfinished_keys, is_blocked)
+                if rows:
+                    yield Candidate(run, rows, can_share)
+                if rows and self._is_sequential and not run.is_delayed:
+                    return
+                if not rows and not is_blocked:  # The lane continues when a running call has ended.
+                    return
+            elif run.error is not None and run.error.cause is Cause.DEPLOYMENT:
+                return
+            is_blocked = is_blocked or run.blocks_lane
+            can_share = can_share and run.state is RunState.RUNNING and not is_blocked
+            if self._spec.keeps_key_order and run is not runs[-1]:
+                unfinished_keys |= run.records.key_set - {None}
 
-    def start(self, call: Call, now_s: float) -> None:
-        self._sequence += 1
-        call.sequence = self._sequence
-        call.started_s = now_s
-        call.has_returned = False
-        call.attempts += 1
-        self.running = (*self.running, call)
+    def _callable_rows(self, records: Records, unfinished_keys: set[bytes | None], is_blocked: bool) -> range:
+        """Returns the first consecutive rows whose keys have no earlier record that is unfinished."""
+        count = len(records)
+        if not unfinished_keys or records.key_set.isdisjoint(unfinished_keys):
+            return range(count)
+        if not is_blocked:  # Waiting for the running call is better than many small calls.
+            rows = range(min(count, self._spec.batch_size))
+            return rows if unfinished_keys.isdisjoint(records.keys[: rows.stop]) else range(0)
+        if records.key_set <= unfinished_keys:
+            return range(0)
+        start = 0
+        while records.keys[start] in unfinished_keys:
+            start += 1
+        end = start
+        while end < count and records.keys[end] not in unfinished_keys:
+            end += 1
+        return range(start, end)
+
+    def next_due_s(self, now_s: float) -> float:
+        """Returns the next time after `now_s` at which `plan` can change without any other event."""
+        times = [self._next_probe_s]
+        for run in self._all_runs():
+            if run.state is RunState.PENDING:
+                times.append(run.due_s + self._spec.batch_wait_timeout if run.is_untried else run.due_s)
+        return min((time_s for time_s in times if time_s > now_s), default=math.inf)
+
+    def start(self, plan: list[Candidate], now_s: float) -> Call:
+        """Starts the call that `plan` has just returned."""
+        self._started_calls += 1
+        call = Call([], self._started_calls, now_s)
+        for run, rows, _ in plan:
+            bounds = sorted({0, rows.start, rows.stop, len(run.records)})
+            chosen = self._divide(run, bounds)[bounds.index(rows.start)]
+            chosen.state = RunState.RUNNING
+            chosen.call = call
+            call.runs.append(chosen)
+        return call
 
     # The outcomes of calls
 
-    def end(self, call: Call) -> None:
-        """Records that a call no longer runs. If the schedule `holds` it, the caller then passes its outcome."""
-        self.running = tuple(other for other in self.running if other is not call)
-
-    def holds(self, call: Call) -> bool:
-        """Returns False if the lane of a call has been dropped since the call started."""
-        return call in self._lanes.get(call.batch.lane, ())
-
-    def succeed(self, call: Call, results: list[pa.RecordBatch]) -> None:
-        call.results = results
-        self._successes += 1
-        self._success_sequence = max(self._success_sequence, call.sequence)
-        if call.has_failed_alone:
-            self._recovered_s = call.started_s
-            for waiting in self._unfinished():
-                if waiting.failed_sequence is not None and waiting.failed_period <= call.failed_period:
-                    waiting.failed_sequence = None
-                    waiting.strikes = 0
-                    waiting.attempts = 0
-                    waiting.due_s = -math.inf
-        elif self.is_outage:
-            for waiting in self._failing:  # Their next attempts show whether the environment has recovered.
-                waiting.due_s = -math.inf
-        self._failing.clear()
-        self._failed_rounds = 0
-
-    def fail(self, call: Call, error: BaseException, now_s: float) -> None:
-        """Handles an error that a record has caused. The halves of a batch get no retries, so the search is quick."""
-        self._failing.discard(call)
-        if call.retries > 0:
-            call.due_s = now_s + self.delay_s(self._max_retries - call.retries)
-            call.retries -= 1
-        elif len(call.batch) > 1:
-            self._halve(call, retries=0)
+    def end(self, call: Call, outcome: Outcome | None, now_s: float) -> None:
+        """Handles the outcome of a call. None means that the worker that ran it has died."""
+        if any(run.call is not call for run in call.runs):
+            return  # One of its lanes has been dropped.
+        clock_s = self._outages.clock_s(now_s)
+        if isinstance(outcome, CallSucceeded):
+            self._succeed(call, outcome, now_s)
         else:
-            call.attempts = max(call.attempts, self._max_retries + 1)
-            self._give_up(call, error)
+            self._repeat(call.runs)
+        if isinstance(outcome, CallFailed):
+            self._fail(call.runs, outcome, now_s, clock_s)
+        elif isinstance(outcome, CallSuspected):
+            self._suspect(call.runs, outcome.deaths)
+        self._detach_from_delayed_lanes()
 
-    def fail_in_environment(self, call: Call, error: BaseException, now_s: float) -> None:
-        """Handles an error that is the environment's, unless other records succeed in the meantime."""
-        if call.failed_sequence is None:
-            call.failed_sequence = self._sequence
-        elif self._success_sequence > call.failed_sequence:
-            call.strikes += 1
-            call.failed_sequence = self._sequence
-        call.has_failed_alone = True
-        call.failed_period = self._successes
-        call.due_s = now_s + self.delay_s(max(0, call.attempts - 1))
-        self._failing.add(call)
-        self._awaits_read = True
-        if call.sequence > self._round_sequence:
-            self._next_probe_s = now_s + self.delay_s(self._failed_rounds)
-            self._failed_rounds += 1
-            self._round_sequence = self._sequence
-        is_exhausted = call.attempts > self._max_retries
-        if len(call.batch) > 1:
-            if is_exhausted or call.is_part:
-                self._halve(call, call.retries)
-        elif is_exhausted and self._is_to_blame(call, now_s):
-            self._give_up(call, error)
+    def _repeat(self, runs: Iterable[Run]) -> None:
+        """Makes runs of one call pending, in a group of their own."""
+        group = next(self._groups)
+        for run in runs:
+            run.state = RunState.PENDING
+            run.group = group
+            run.call = None
 
-    def _is_to_blame(self, call: Call, now_s: float) -> bool:
-        if now_s - self._recovered_s < RECOVERY_S:
-            return call.strikes >= 2 * STRIKES_TO_BLAME
-        return call.strikes >= STRIKES_TO_BLAME or self._are_only_suspects_left()
+    def _succeed(self, call: Call, outcome: CallSucceeded, now_s: float) -> None:
+        call.outcome = outcome
+        call.size = sum(result.size for result in outcome.results)
+        for run in call.runs:
+            run.state = RunState.SUCCEEDED
+            if not outcome.results:  # Nothing ties the lanes together.
+                run.call = replace(call, runs=[run])
+        if not outcome.was_called:
+            return
+        if self._outages.is_probing:  # The outage is probably over, so the records continue in their order.
+            for run in self._all_runs():
+                if run.is_delayed:
+                    run.due_s = now_s
+        self._outages.on_success(call.number)
+        self._probes = 0
 
-    def _are_only_suspects_left(self) -> bool:
-        """Returns whether all unfinished records have a strike, and no record is left that could give them more."""
-        if self._may_be_environment():
-            return False
-        return all(call in self._failing and call.attempts and len(call.batch) == 1 for call in self._unfinished())
+    def _detach_from_delayed_lanes(self) -> None:
+        """Discards the results that would make other lanes wait for a delayed one. Only concurrent calls have such."""
+        for runs in self._lanes.values():
+            is_delayed = False
+            for run in runs:
+                if is_delayed and run.state is RunState.SUCCEEDED and run.call is not None and len(run.call.runs) > 1:
+                    self._repeat(run.call.runs)
+                is_delayed = is_delayed or run.is_delayed
 
-    def _unfinished(self) -> Iterator[Call]:
-        return (call for calls in self._lanes.values() for call in calls if not call.is_finished)
+    def _fail(self, runs: list[Run], error: CallFailed, now_s: float, clock_s: float) -> None:
+        is_environment = error.cause is Cause.ENVIRONMENT
+        if is_environment:
+            if self._outages.is_probing:
+                self._next_probe_s = now_s + self._outage_delay_s(self._probes)
+                self._probes += 1
+            self._outages.on_failure(self._started_calls, any(run.trouble < Trouble.UNREACHABLE for run in runs))
+        for run in runs:
+            run.error = error
+            run.trouble = max(run.trouble, Trouble.UNREACHABLE) if is_environment else Trouble.FAILED
+            run.due_s = now_s
+        if error.cause is Cause.DEPLOYMENT:
+            for run in runs:
+                run.state = RunState.GIVEN_UP
+        elif len(runs) == 1:
+            self._fail_alone(runs[0], is_environment, now_s, clock_s)
+        else:
+            self._repeat(runs[len(runs) // 2 :])
+            for run in runs:
+                run.due_s += self.delay_s(0) if is_environment else 0.0
+
+    def _fail_alone(self, run: Run, is_environment: bool, now_s: float, clock_s: float) -> None:
+        """Retries a run, halves it or gives it up. The halves get no retries, so the search is quick."""
+        run.attempts += 1
+        count = len(run.records)
+        if run.retries > 0:
+            run.due_s = now_s + self.delay_s(self._spec.max_retries - run.retries)
+            run.retries -= 1
+        elif count > 1:
+            run.trouble = Trouble.DELAYED if is_environment else Trouble.FAILED
+            self._divide(run, [0, count // 2, count])
+        elif is_environment:
+            self._wait_or_give_up(run, now_s, clock_s)
+        else:
+            run.attempts = max(run.attempts, self._spec.max_retries + 1)
+            run.state = RunState.GIVEN_UP
+
+    def _wait_or_give_up(self, run: Run, now_s: float, clock_s: float) -> None:
+        if run.trouble is not Trouble.WAITING:
+            run.trouble = Trouble.WAITING
+            run.waiting_since_s = clock_s
+            self._outages.on_lone_failure()
+        elif not self._outages.is_outage and clock_s - run.waiting_since_s >= self._spec.retry_timeout:
+            run.state = RunState.GIVEN_UP
+        run.due_s = now_s + self._outage_delay_s(run.attempts - 1)
+
+    def _suspect(self, runs: list[Run], deaths: int) -> None:
+        """Handles records on which workers have died. Each death costs a start, so all are separated at once."""
+        is_single = len(runs) == 1 and len(runs[0].records) == 1
+        for run in runs:
+            run.trouble = max(run.trouble, Trouble.FAILED)
+            run.deaths = deaths if is_single else min(deaths, DEATHS_TO_ISOLATE)
+            if is_single and deaths >= 2 * DEATHS_TO_ISOLATE:
+                message = f"{deaths} workers have died or exceeded batch_timeout while they processed the record."
+                run.error = CallFailed.of(Cause.RECORD, RuntimeError(message))
+                run.attempts = deaths
+                run.state = RunState.GIVEN_UP
+            elif deaths >= DEATHS_TO_ISOLATE:
+                for part in self._divide(run, range(len(run.records) + 1)):
+                    self._repeat([part])
+
+    def _divide(self, run: Run, bounds: Sequence[int]) -> list[Run]:
+        """Replaces a pending run with its parts between the bounds, and returns them."""
+        if len(bounds) == 2:
+            return [run]
+        parts = []
+        for start, end in itertools.pairwise(bounds):
+            part = replace(run, records=run.records.slice(start, end), attempts=0)
+            if not run.is_untried:
+                part.group = next(self._groups)
+            parts.append(part)
+        runs = self._lanes[run.records.lane]
+        index = runs.index(run)
+        runs[index : index + 1] = parts
+        return parts
 
     def delay_s(self, failures: int) -> float:
-        """Returns the time before a retry of the user's code that follows a number of earlier retries."""
-        return doubled(self._retry_delay_s, failures, max(self._retry_delay_s, MAX_RETRY_DELAY_S))
+        """Returns the time before a retry that follows a number of earlier retries."""
+        return retry_delay_s(self._spec.retry_delay, failures)
 
-    def _give_up(self, call: Call, error: BaseException) -> None:
-        call.error = error
-        self._failing.discard(call)
+    def _outage_delay_s(self, failures: int) -> float:
+        return retry_delay_s(max(self._spec.retry_delay, MIN_OUTAGE_DELAY_S), failures)
 
-    def _halve(self, call: Call, retries: int) -> None:
-        count = len(call.batch)
-        self._divide(call, [0, count // 2, count], retries)
+    # Reporting
 
-    def _divide(self, call: Call, bounds: list[int], retries: int) -> None:
-        parts = []
-        for start, end in pairwise(bounds):
-            part = Call(call.batch.slice(start, end), retries, is_part=True, sequence=call.sequence, deaths=call.deaths)
-            part.failed_sequence = call.failed_sequence
-            part.failed_period = call.failed_period
-            part.strikes = call.strikes
-            parts.append(part)
-        calls = self._lanes[call.batch.lane]
-        index = calls.index(call)
-        calls[index : index + 1] = parts
-        if call in self._failing:
-            self._failing.remove(call)
-            self._failing.update(parts)
+    def problem(self) -> str:
+        """Returns why the environment keeps records from being processed, or ""."""
+        if self._outages.is_outage and self._outages.failures > 1:
+            for run in self._all_runs():
+                if run.blocks_lane and run.error is not None and run.error.cause is Cause.ENVIRONMENT:
+                    return f"The calls of its function fail with {run.error.reason}."
+        for run in self._all_runs():
+            if run.is_delayed and run.trouble is Trouble.WAITING and run.error is not None:
+                return (
+                    f"The record at {run.records.place} fails with {run.error.reason}. It delays the later results of "
+                    "its partition. Such records are given up when they have failed for retry_timeout "
+                    f"({self._spec.retry_timeout:g} s) while others succeed."
+                )
+        return ""
+
+
+def retry_delay_s(first_delay_s: float, failures: int) -> float:
+    """Returns the time before a retry of the user's code that follows a number of earlier retries."""
+    return doubled(first_delay_s, failures, max(first_delay_s, MAX_RETRY_DELAY_S))
+
+
+def _due_s(candidate: Candidate) -> float:
+    return candidate.run.due_s
+
+
+def _size(parts: Iterable[Records]) -> int:
+    return sum(records.size for records in parts)
+
+
+def _keys_of(runs: Iterable[Run]) -> set[bytes | None]:
+    """Returns the keys in some runs. Records without a key have no order, so the set lacks None."""
+    keys: set[bytes | None] = set()
+    for run in runs:
+        keys |= run.records.key_set
+    return keys - {None}

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from rayqueue.data.topic_range import OnMissing
+
+OnTombstone = Literal["forward", "skip", "error"]
 
 
 @dataclass(frozen=True)
@@ -14,6 +16,8 @@ class StageSpec:
     """`map_topic` describes the fields that are not listed here.
 
     Attributes:
+        targets: The topics that the stage writes. A sink has none.
+        returns_by_topic: Whether the function returns a dict with the results for each target.
         min_workers: The lower limit of `concurrency`.
         max_workers: Its upper limit.
         connection: The settings with which any client reaches the cluster.
@@ -22,7 +26,6 @@ class StageSpec:
         actor_options: The options of each worker's actor.
         deployment_id: A random string that identifies the call of `map_topic`.
         cluster_id: The id of the rayqueue cluster.
-        has_entry: Whether the group coordinator has stored the deployment. Only the actors of release 0.3 read it.
         source_id: The id of the source at the time of the deployment.
         schema_version: The version of its schema at that time, or None if it is untyped.
         decoded_schema: The serialized columns that `value_format` gave at that time, or None if there were none.
@@ -30,7 +33,7 @@ class StageSpec:
 
     fn: Callable[..., Any]
     source: str
-    target: str
+    targets: tuple[str, ...]
     group_id: str
     name: str = ""
     batch_size: int = 1024
@@ -56,9 +59,14 @@ class StageSpec:
     max_consecutive_failures: int | None = 100
     max_batches_in_flight: int = 1
     keep_key_and_headers: bool = False
+    returns_by_topic: bool = False
+    batch_wait_timeout: float = 0.0
+    ordered_calls: bool = True
+    batch_by_partition: bool = False
+    retry_timeout: float = 900.0
+    on_tombstone: OnTombstone | None = None
     deployment_id: str = ""
     cluster_id: str = ""
-    has_entry: bool = True
     source_id: bytes = b""
     schema_version: int | None = None
     decoded_schema: bytes | None = None
@@ -67,6 +75,11 @@ class StageSpec:
     def label(self) -> str:
         """The name of the stage in messages and commands."""
         return self.name or self.group_id
+
+    @property
+    def keeps_key_order(self) -> bool:
+        """Whether a record must wait for the earlier ones of its key. A retried upsert would undo a newer one."""
+        return self.ordered_calls and not self.targets
 
     def transactional_id(self, slot: int) -> str:
         """Returns the id of a worker's producer. A replacement has the same id, so it fences its predecessor."""

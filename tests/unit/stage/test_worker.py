@@ -1,4 +1,4 @@
-"""The loop of a stage's worker, on threads of this process."""
+"""A stage's worker, on threads of this process."""
 
 from __future__ import annotations
 
@@ -26,12 +26,13 @@ from rayqueue.data.connection import connect
 from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.stage.cluster_client import StageClient, deployment_of
 from rayqueue.stage.output import OutputProducer
-from rayqueue.stage.source import find_decoded_schema
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.topic_columns import find_decoded_schema
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env, unique_name
 from tests.decoding.support import frame as framed
+from tests.stage_links import Links
 
 NUMBERS = pa.schema({"n": pa.int64()})
 
@@ -44,11 +45,14 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
 
 def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions: int = 1, **fields: Any) -> StageSpec:
     source = fields.pop("source", None) or env.topic(partitions, schema=NUMBERS)
-    target = fields.pop("target", None) or env.topic(partitions, schema=NUMBERS)
+    if "targets" in fields:
+        targets = fields.pop("targets")
+    else:
+        targets = (fields.pop("target", None) or env.topic(partitions, schema=NUMBERS),)
     for partition in range(partitions if count else 0):
         env.write_table(source, pa.table({"n": range(partition, count, partitions)}), partition=partition)
     fields = {"connection": {"bootstrap_servers": env.servers}, "batch_size": 8, "retry_delay": 0.0, **fields}
-    return StageSpec(function, source, target, unique_name("stage"), **fields)
+    return StageSpec(function, source, targets, unique_name("stage"), **fields)
 
 
 def with_entry(spec: StageSpec) -> StageSpec:
@@ -59,14 +63,15 @@ def with_entry(spec: StageSpec) -> StageSpec:
 
 @contextmanager
 def running(spec: StageSpec, slot: int = 0, deaths: Callable[..., int] | None = None) -> Iterator[Future[None]]:
-    worker = StageWorker(spec, slot, deaths or (lambda *_: 0))
-    worker.announces_batches = deaths is not None
+    worker = StageWorker(spec, slot, Links(deaths or (lambda _: 0)))
+    worker.configure(announces_batches=deaths is not None, peers=())
     with running_worker(worker) as run:
         yield run
 
 
 @contextmanager
 def running_worker(worker: StageWorker) -> Iterator[Future[None]]:
+    worker.activate()
     with ThreadPoolExecutor(1) as pool:
         try:
             yield pool.submit(worker.run)
@@ -94,7 +99,7 @@ def wait_for_progress(env: Env, spec: StageSpec, run: Future[None], count: int) 
 def wait_for_records(env: Env, spec: StageSpec, run: Future[None], count: int) -> list[int]:
     """Returns the output after `wait_for_progress`."""
     wait_for_progress(env, spec, run, count)
-    return [message.value["n"] for message in env.read(spec.target)]
+    return [message.value["n"] for message in env.read(spec.targets[0])]
 
 
 def fail_on(*numbers: int) -> Callable[[pa.Table], pa.Table]:
@@ -124,7 +129,7 @@ def test_function_can_change_the_number_of_rows(
     spec = new_spec(env, function, batch_format=batch_format)
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 20) == expected
-    assert progress(env, spec) == [StageProgress(spec.target, "", 20, len(expected))]
+    assert progress(env, spec) == [StageProgress(spec.targets[0], "", 20, len(expected))]
 
 
 @pytest.mark.slow
@@ -157,7 +162,7 @@ def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
     assert "ValueError: Cannot process 13" in stage.error
     with running(StageSpec(**{**vars(spec), "fn": fail_on()})) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
-    assert progress(env, spec) == [StageProgress(spec.target, "", 20, 20)]
+    assert progress(env, spec) == [StageProgress(spec.targets[0], "", 20, 20)]
 
 
 @pytest.mark.slow
@@ -168,7 +173,7 @@ def test_stage_that_cannot_continue_fails_without_using_up_a_record(env: Env, ca
             raise FileNotFoundError
 
     spec = new_spec(env, fail_on())
-    changes = {"fn": Broken} if cause == "constructor" else {"target": "missing"}
+    changes = {"fn": Broken} if cause == "constructor" else {"targets": ("missing",)}
     with running(StageSpec(**{**vars(spec), **changes})) as run, pytest.raises(errors.StageFailed):
         run.result(TIMEOUT)
     with running(spec) as run:
@@ -231,7 +236,7 @@ def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> Non
         return batch
 
     spec = new_spec(env, function, dead_letter_topic=env.topic(), retry_delay=0.001, max_retries=1)
-    worker = StageWorker(spec, 0, lambda *_: 0)
+    worker = StageWorker(spec, 0, Links())
     with running_worker(worker) as run:
         assert "RuntimeError" in wait_until(lambda: worker.report().problem, TIMEOUT, "the report")
         is_up.set()
@@ -247,7 +252,7 @@ def test_connection_error_of_one_record_makes_it_a_dead_letter(env: Env) -> None
             raise ConnectionRefusedError
         return batch
 
-    spec = new_spec(env, function, dead_letter_topic=env.topic())
+    spec = new_spec(env, function, dead_letter_topic=env.topic(), retry_timeout=0.2)
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 20) == [number for number in range(20) if number != 11]
 
@@ -288,7 +293,7 @@ def test_result_with_the_wrong_form_stops_the_stage_without_a_dead_letter(env: E
 @pytest.mark.parametrize(("in_other_workers", "letters"), [(0, 3), (2, 1), (3, 0)])
 def test_stage_stops_after_consecutive_failures(env: Env, in_other_workers: int, letters: int) -> None:
     spec = new_spec(env, fail_on(*range(9, 20)), dead_letter_topic=env.topic(), max_consecutive_failures=3)
-    with running_worker(StageWorker(spec, 0, lambda *_: 0, lambda *_: in_other_workers + 1)) as run:
+    with running_worker(StageWorker(spec, 0, Links(streak=in_other_workers + 1))) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     assert len(env.read(spec.dead_letter_topic)) == letters
     assert env.admin.describe_stage(spec.group_id).records_in == 9 + letters
@@ -313,7 +318,7 @@ def test_results_are_committed_while_the_next_call_hangs(env: Env) -> None:
         return batch
 
     spec = new_spec(env, function, batch_timeout=0.001)
-    worker = StageWorker(spec, 0, lambda *_: 0)
+    worker = StageWorker(spec, 0, Links())
     with running_worker(worker) as run:
         assert wait_for_records(env, spec, run, 8) == list(range(8))
         assert list(wait_until(lambda: worker.report().overdue_records, TIMEOUT, "the report")) == list(range(8, 16))
@@ -335,7 +340,7 @@ def test_aborted_transaction_repeats_no_call(env: Env, monkeypatch: pytest.Monke
     spec = new_spec(env, lambda batch: calls.append(batch.num_rows) or batch)
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
-    assert sum(calls) == 20 < len(env.read(spec.target, isolation_level="read_uncommitted"))
+    assert sum(calls) == 20 < len(env.read(spec.targets[0], isolation_level="read_uncommitted"))
 
 
 @pytest.mark.slow
@@ -435,10 +440,10 @@ def test_new_field_reaches_the_function_if_the_target_has_gained_it_since_the_de
         spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
     with running(spec) as run:
         wait_for_progress(env, spec, run, 1)
-        env.admin.alter_topic_schema(spec.target, add={"added": pa.int64()})
+        env.admin.alter_topic_schema(spec.targets[0], add={"added": pa.int64()})
         env.default_producer.produce(source, b'{"n": 1, "added": 2}').result(TIMEOUT)
         wait_for_progress(env, spec, run, 2)
-    assert [result.value for result in env.read(spec.target)] == [{"n": 0, "added": None}, {"n": 1, "added": 2}]
+    assert [result.value for result in env.read(spec.targets[0])] == [{"n": 0, "added": None}, {"n": 1, "added": 2}]
 
 
 @pytest.mark.slow
@@ -477,7 +482,7 @@ def test_function_receives_decoded_keys_and_results_inherit_their_bytes(env: Env
         spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
     with running(spec) as run:
         wait_for_progress(env, spec, run, 1)
-    assert [(result.key, result.value) for result in env.read(spec.target)] == [(b'{"id": 5}', {"n": 6})]
+    assert [(result.key, result.value) for result in env.read(spec.targets[0])] == [(b'{"id": 5}', {"n": 6})]
 
 
 @pytest.mark.slow
@@ -562,7 +567,7 @@ def test_results_cannot_inherit_keys_if_rows_are_missing(env: Env) -> None:
     spec = new_spec(env, lambda batch: batch.slice(1), keep_key_and_headers=True, dead_letter_topic=env.topic())
     with running(spec) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
-    assert env.read(spec.target) == env.read(spec.dead_letter_topic) == []
+    assert env.read(spec.targets[0]) == env.read(spec.dead_letter_topic) == []
 
 
 # Resending
@@ -665,7 +670,7 @@ def test_call_that_has_returned_does_not_age_while_a_commit_waits(env: Env, monk
 
     monkeypatch.setattr(OutputProducer, "write", write_slowly)
     spec = new_spec(env, function, commit_interval=0.5)
-    worker = StageWorker(spec, 0, lambda *_: 0)
+    worker = StageWorker(spec, 0, Links())
     with running_worker(worker) as run:
         assert is_committing.wait(TIMEOUT)
         wait_until(lambda: worker.report().call_s == 0, TIMEOUT / 2, "the end of the call")

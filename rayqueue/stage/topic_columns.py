@@ -1,47 +1,52 @@
-"""The input of a stage, whose columns stay as they were when the stage was deployed."""
+"""The columns that a stage reads from a topic. They stay as they were when the stage was deployed."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
-from rayqueue.client.admin.queues import DeadLetter
-from rayqueue.client.conversion.record_layout import KEY, key_column_of
 from rayqueue.client.conversion.tables import LEADING_COLUMNS, Decoding, TopicLayout, select_fields
 from rayqueue.client.decoding.event_types import adds_alternatives, keep_alternatives
 from rayqueue.config.clients import ConsumerConfig, DeserializingConfig
 from rayqueue.data.connection import ConnectionSettings, MetadataClient
-from rayqueue.data.reader import RangeReader
-from rayqueue.data.record_consumer import RecordConsumer
+from rayqueue.data.reader import RangeReader, check_selection
 from rayqueue.data.topic_range import resolve_range
-from rayqueue.errors import OffsetOutOfRange, RequestTimeout, SchemaMismatch
-from rayqueue.format.json.json_columns import encode_json
+from rayqueue.errors import SchemaMismatch
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.record_text.printed_records import table_records
-from rayqueue.stage.batch import Batch
+from rayqueue.stage.calls import CallFailed
+from rayqueue.stage.input import ReadRecords
+from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Lane, Positions, Records
 from rayqueue.stage.spec import StageSpec
-from rayqueue.types import TopicPartition
+from rayqueue.stage.tombstones import CHOICES, TombstonePolicy
 
 log = logging.getLogger("rayqueue.stage")
 
-READ_RECORD_TIMEOUT_S = 30.0
 # The first column of a decoded table has the number of the default columns under this metadata key.
 _DEFAULT_COLUMNS_KEY = b"rayqueue:default_columns"
+_DECODED_METADATA = (TOMBSTONE, KEY, HEADERS)
 
 
 def decoding_settings(spec: StageSpec) -> dict[str, Any]:
     """Returns the settings with which a consumer without a group converts records as the workers do."""
     names = {field.name for field in fields(DeserializingConfig)}
     return {**spec.connection, **{name: value for name, value in spec.consumer_settings.items() if name in names}}
+
+
+def check_columns(spec: StageSpec, source: TopicInfo) -> None:
+    """Raises `SchemaMismatch` if the source lacks one of the selected columns."""
+    columns = spec.columns
+    if columns is not None and not source.typed:
+        columns = tuple(name for name in columns if name != TOMBSTONE)  # The stage computes it for an untyped topic.
+    check_selection(source, columns, spec.consumer_settings)
 
 
 def find_decoded_schema(spec: StageSpec, client: MetadataClient, connection: ConnectionSettings) -> bytes | None:
@@ -58,7 +63,7 @@ def find_decoded_schema(spec: StageSpec, client: MetadataClient, connection: Con
 
 
 class _DecodedLayout(TopicLayout):
-    """Contains all metadata columns, whose names depend on the decoded ones. The raw key and the headers are last."""
+    """Contains all metadata columns, whose names depend on the decoded ones. It ends with `_DECODED_METADATA`."""
 
     @cached_property
     def table_schema(self) -> pa.Schema:
@@ -66,27 +71,30 @@ class _DecodedLayout(TopicLayout):
         default = super().table_schema
         extra = [field for field in self.extra_fields() if field.name not in default.names]
         raw_key = names.key if self.decoded_key is None else self.decoded_columns.raw_key
-        extra.sort(key=lambda field: (field.name == names.headers, field.name == raw_key))
+        last = [names.tombstone, raw_key, names.headers]
+        extra.sort(key=lambda field: last.index(field.name) if field.name in last else -1)
         first, *others = default
         return pa.schema([first.with_metadata({_DEFAULT_COLUMNS_KEY: str(len(default))}), *others, *extra])
 
 
-class StageInput:
-    """Turns the tables of a consumer into batches for the function. The consumer must use `create_layout`.
+class TopicColumns:
+    """Turns the tables of a consumer into `Records`. The consumer must use `create_layout`.
 
     Args:
         spec: The stage.
         source: The current metadata of the source.
-        find_target_columns: Receives the names of new decoded fields, and returns the columns of the target. A field
-            with such a name is passed on, because the results need it. A sample of plain JSON can miss a rare one.
+        tombstones: What the stage does with tombstones.
+        is_target_column: Returns whether a target has a column. A new decoded field with such a name is passed on,
+            because the results need it. A sample of plain JSON can miss a rare one.
 
     Attributes:
-        columns: The columns that the consumer must return, or None for its default ones.
+        selected: The columns that the consumer must return, or None for its default ones.
     """
 
     def __init__(
-        self, spec: StageSpec, source: TopicInfo, find_target_columns: Callable[[Collection[str]], Collection[str]]
+        self, spec: StageSpec, source: TopicInfo, tombstones: TombstonePolicy, is_target_column: Callable[[str], bool]
     ) -> None:
+        self.tombstones = tombstones
         self._spec = spec
         config = ConsumerConfig.parse(decoding_settings(spec))
         self._allow_pickle = config.allow_pickle
@@ -98,16 +106,36 @@ class StageInput:
         self._leading_count = LEADING_COLUMNS + (config.key_format is not None)
         self._rescued_count = 2 if config.on_bad_value == "rescue" else 0
         self._decoded = None if spec.decoded_schema is None else pa.ipc.read_schema(pa.py_buffer(spec.decoded_schema))
-        self._find_target_columns = find_target_columns
+        self._is_target_column = is_target_column
         self._omitted: set[str] = set()
-        self.columns: tuple[str, ...] | None = None
+        self._is_typed = source.typed
+        self._needed = self._needed_metadata()
+        self.selected: tuple[str, ...] | None = None
         if not self._is_decoded:
             layout = self.create_layout(source)
-            names = layout.metadata_columns
+            self._names = layout.metadata_columns
             self._visible = list(spec.columns or layout.table_schema.names)
-            self._inherited = [names.key, names.headers] if spec.keep_key_and_headers else []
-            positions = [names.topic, names.partition, names.offset]
-            self.columns = tuple(dict.fromkeys([*positions, *self._visible, *self._inherited]))
+            self.selected = self._select_stored()
+
+    def _needed_metadata(self) -> list[str]:
+        """Returns the columns of `Records.metadata` other than the partition."""
+        spec = self._spec
+        needed = []
+        if self.tombstones is not TombstonePolicy.PASS_TO_FUNCTION:
+            needed.append(TOMBSTONE)
+        if spec.keep_key_and_headers or spec.keeps_key_order or self.tombstones is TombstonePolicy.FORWARD:
+            needed.append(KEY)
+        if spec.keep_key_and_headers:
+            needed.append(HEADERS)
+        return needed
+
+    def _select_stored(self) -> tuple[str, ...]:
+        names = self._names
+        selected = [names.topic, names.partition, names.offset, *self._visible]
+        selected += [getattr(names, name) for name in self._needed]
+        if not self._is_typed:  # The column `tombstone` is computed from the key and the value.
+            selected = [*(name for name in selected if name != TOMBSTONE), KEY, "value"]
+        return tuple(dict.fromkeys(selected))
 
     def create_layout(self, topic: TopicInfo, decoding: Decoding | None = None, **_: Any) -> TopicLayout:
         """Implements `ConsumerOptions.create_layout`."""
@@ -116,23 +144,45 @@ class StageInput:
         version = self._version if topic.typed and topic.topic_id == self._source_id else None
         return TopicLayout(topic, self._allow_pickle, version)
 
-    def batches(self, table: pa.Table) -> Iterator[Batch]:
+    def records_by_partition(self, table: pa.Table) -> Iterator[ReadRecords]:
         """Divides a table into its runs of one partition."""
         if not table.num_rows:
             return
         partitions = table.column(1).to_numpy()
+        whole = self.records(table, 0, "", table.column(2).to_numpy())
         bounds = [0, *(np.flatnonzero(np.diff(partitions)) + 1).tolist(), len(partitions)]
         for start, end in pairwise(bounds):
-            yield self.batch(table.slice(start, end - start))
+            partition = int(partitions[start])
+            origin = f"{self._spec.source}-{partition}"
+            yield from self.until_tombstone(replace(whole.slice(start, end), lane=partition, origin=origin))
 
-    def batch(self, table: pa.Table, letters: tuple[DeadLetter, ...] = ()) -> Batch:
-        """Converts a table with records of one partition."""
-        inherited = None
-        if self._spec.keep_key_and_headers:
-            key_and_headers = table.columns[-2:] if self._is_decoded else table.select(self._inherited).columns
-            inherited = pa.table(key_and_headers, names=["key", "headers"])
-        visible = self._select_decoded(table) if self._is_decoded else table.select(self._visible)
-        return Batch(table.column(1)[0].as_py(), table.column(2).to_numpy(), visible, inherited, letters)
+    def records(self, table: pa.Table, lane: Lane, origin: str, positions: Positions) -> Records:
+        """Converts a table of the consumer."""
+        if self._is_decoded:
+            available = dict(zip(_DECODED_METADATA, table.columns[-len(_DECODED_METADATA) :], strict=True))
+            visible = self._select_decoded(table)
+        else:
+            if not self._is_typed:  # As in Kafka, a record without a key deletes nothing.
+                table = table.append_column(TOMBSTONE, pc.and_(table["value"].is_null(), table[KEY].is_valid()))
+            available = {name: table[getattr(self._names, name)] for name in self._needed}
+            visible = table.select(self._visible)
+        metadata = pa.table({PARTITION: table.column(1), **{name: available[name] for name in self._needed}})
+        partition_column = table.field(1).name if table.field(1).name in visible.column_names else ""
+        return Records(lane, origin, positions, visible, metadata, visible.nbytes + metadata.nbytes, partition_column)
+
+    def until_tombstone(self, records: Records) -> Iterator[ReadRecords]:
+        """Yields the records. If a tombstone must stop the stage, they end with it."""
+        row = -1
+        if self.tombstones is TombstonePolicy.STOP and pc.any(records.metadata[TOMBSTONE]).as_py():
+            row = records.metadata[TOMBSTONE].to_pylist().index(True)
+        if row < 0:
+            yield ReadRecords(records)
+            return
+        if row > 0:
+            yield ReadRecords(records.slice(0, row))
+        tombstone = records.slice(row, row + 1)
+        reason = f"The record at {tombstone.place} is a tombstone, which deletes its key"
+        yield ReadRecords(tombstone, CallFailed.of_deployment(reason, CHOICES))
 
     def _select_decoded(self, table: pa.Table) -> pa.Table:
         """Selects the columns of the deployment. A field that this worker has not seen in any record is null."""
@@ -168,45 +218,10 @@ class StageInput:
     def _fixed_names(self, current: list[str], deployed: list[str]) -> list[str]:
         end = len(current) - self._rescued_count
         added = [name for name in current[self._leading_count : end] if name not in deployed]
-        target_columns = self._find_target_columns(added) if added else ()
-        passed = [name for name in added if name in target_columns]
+        passed = [name for name in added if self._is_target_column(name)]
         omitted = set(added) - set(passed) - self._omitted
         if omitted and self._spec.columns is None:
             self._omitted |= omitted
             message = "The stage %r omits the fields %s, which its source did not have when it was deployed."
             log.warning(message, self._spec.label, ", ".join(sorted(omitted)))
         return [*current[: self._leading_count], *deployed, *passed, *current[end:]]
-
-
-class RecordReader:
-    """Reads single records of the source again for their dead letters, because a batch can lack some of their parts."""
-
-    def __init__(self, source: str, connection: Mapping[str, Any]) -> None:
-        self._source = source
-        self._settings = {**connection, "auto_offset_reset": "none", "isolation_level": "read_uncommitted"}
-        self._consumer: RecordConsumer | None = None
-
-    def close(self) -> None:
-        if self._consumer is not None:
-            self._consumer.close()
-
-    def read(self, partition: int, offset: int) -> tuple[RecordContent | str, int | None]:
-        """Returns a record or the reason why it is missing, and its time in milliseconds. A typed value is JSON."""
-        consumer = self._consumer = self._consumer or RecordConsumer(self._settings)
-        consumer.assign([TopicPartition(self._source, partition, offset)])
-        try:
-            table = consumer.consume_arrow(1, READ_RECORD_TIMEOUT_S)
-        except OffsetOutOfRange as error:
-            return str(error), None
-        finally:
-            consumer.unassign()
-        record = next(table_records(table), None)
-        if record is None:
-            raise RequestTimeout(f"Failed to read offset {offset} of {self._source}-{partition} again in time.")
-        if record.offset != offset:
-            return "Compaction has removed the record.", None
-        key = record.key if key_column_of(table.schema) is None else table.columns[KEY][0].as_py()
-        value = record.whole_value
-        if value is not None and not isinstance(value, bytes):
-            value = encode_json(value)
-        return RecordContent(key, value, record.headers or []), record.timestamp

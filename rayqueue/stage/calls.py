@@ -1,0 +1,109 @@
+"""The request for one call of a stage's function, and its outcome. Both can travel between workers."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue._internal.error_text import summary, with_traceback
+from rayqueue.protocol.dead_letters import error_report
+from rayqueue.stage.records import Batch
+
+# The source partition of a result that cannot be attributed to a record.
+UNKNOWN_PARTITION = -1
+
+
+@dataclass(frozen=True)
+class CallRequest:
+    """Asks a worker to call the function.
+
+    Attributes:
+        deaths: The number of workers that have died on one of the records, as far as their owner knows.
+    """
+
+    batch: Batch
+    deaths: int = 0
+
+
+@dataclass(frozen=True)
+class Result:
+    """Rows for one target, as its log stores them.
+
+    Attributes:
+        source_partitions: For each row, the partition of the source that it follows, or `UNKNOWN_PARTITION`.
+    """
+
+    topic: str
+    rows: pa.RecordBatch
+    source_partitions: npt.NDArray[np.int64]
+
+    @property
+    def size(self) -> int:
+        """The memory of the rows, in bytes."""
+        return int(self.rows.get_total_buffer_size())
+
+
+@dataclass(frozen=True)
+class CallSucceeded:
+    """The function has returned, and its results fit their targets.
+
+    Attributes:
+        was_called: False if the batch had only tombstones. The outcome then shows nothing about the function.
+    """
+
+    results: tuple[Result, ...] = ()
+    was_called: bool = True
+
+
+class Cause(enum.Enum):
+    """The party that an error suggests is at fault."""
+
+    RECORD = enum.auto()
+    ENVIRONMENT = enum.auto()
+    DEPLOYMENT = enum.auto()
+
+
+@dataclass(frozen=True)
+class CallFailed:
+    """The description of an error. It does not contain the exception, which another worker may be unable to load.
+
+    Attributes:
+        reason: One line without a full stop.
+        traceback: The error as Python prints it.
+        report: The text for a dead letter.
+        advice: What the user must do about a failure of the deployment.
+    """
+
+    cause: Cause
+    reason: str
+    traceback: str
+    report: str
+    advice: str = ""
+
+    @staticmethod
+    def of(cause: Cause, error: BaseException) -> CallFailed:
+        return CallFailed(cause, summary(error), with_traceback(error), error_report(error))
+
+    @staticmethod
+    def of_deployment(reason: str, advice: str, error: BaseException | None = None) -> CallFailed:
+        traceback = "" if error is None else with_traceback(error)
+        return CallFailed(Cause.DEPLOYMENT, reason, traceback, reason, advice)
+
+
+@dataclass(frozen=True)
+class CallSuspected:
+    """The function was not called, because more workers have died on the records than the request states."""
+
+    deaths: int
+
+
+@dataclass(frozen=True)
+class CallDeclined:
+    """The function was not called, because the worker that received the request is busy or is ending."""
+
+
+Outcome = CallSucceeded | CallFailed | CallSuspected | CallDeclined

@@ -1,0 +1,68 @@
+"""`Checkpoint`, the work that one transaction of a stage's worker commits."""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+
+from rayqueue.protocol.dead_letters import RecordContent
+from rayqueue.stage.calls import Result
+from rayqueue.stage.records import Lane, Records
+
+
+@dataclass
+class Counts:
+    """What a checkpoint adds to the figures of a lane. `records_in` includes the dead letters."""
+
+    records_in: int = 0
+    records_out: int = 0
+    dead_letters: int = 0
+
+
+@dataclass
+class Checkpoint:
+    """Results with the progress that they belong to. They stay in memory, so no transaction waits for a call.
+
+    Attributes:
+        results: The results in the order in which they are written.
+        letters: The dead letters.
+        counts: The figures of each lane. The results of a call with several lanes count for the first one.
+        errors: Why the stage stops at the position of a lane.
+        positions: The position of the next record to process, for each lane in which anything has changed.
+        home_partition: The source partition that results follow if they have neither a key nor a known partition. It
+            changes only in a rebalance.
+        size: The memory of the results and the letters, in bytes.
+    """
+
+    results: list[Result] = field(default_factory=list)
+    letters: list[RecordContent] = field(default_factory=list)
+    counts: dict[Lane, Counts] = field(default_factory=dict)
+    errors: dict[Lane, str] = field(default_factory=dict)
+    positions: dict[Lane, int] = field(default_factory=dict)
+    home_partition: int = 0
+    size: int = 0
+
+    def add_results(self, sources: list[Records], results: list[Result]) -> None:
+        """Adds the results of one call with its records."""
+        for records in sources:
+            self._counts_of(records).records_in += len(records)
+        for result in results:
+            self.results.append(result)
+            self._counts_of(sources[0]).records_out += result.rows.num_rows
+            self.size += result.size
+
+    def add_letter(self, record: Records, letter: RecordContent) -> None:
+        self.letters.append(letter)
+        self._counts_of(record).records_in += 1
+        self._counts_of(record).dead_letters += 1
+        self.size += len(letter.value or b"")
+
+    def _counts_of(self, records: Records) -> Counts:
+        return self.counts.setdefault(records.lane, Counts())
+
+
+class CommitOutcome(enum.Enum):
+    COMMITTED = enum.auto()
+    ABORTED = enum.auto()  # Nothing was written, and the same checkpoint can be tried again.
+    REJECTED = enum.auto()  # Nothing was written, because the worker no longer owns one of the lanes.
+    UNKNOWN = enum.auto()  # Only the stored positions show the outcome, to the next worker.

@@ -1,0 +1,96 @@
+"""The interface between a stage's worker and the origin of its records.
+
+An input divides its records into lanes, and owns each lane in at most one worker. It stores the position of each lane
+in the transaction that has the results, and that transaction must fail if the worker no longer owns the lane. A topic
+does this with its consumer group (KIP-447). An input from another system can write its positions as records (KIP-618).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from rayqueue.producer import Producer
+from rayqueue.protocol.dead_letters import RecordContent
+from rayqueue.stage.calls import CallFailed
+from rayqueue.stage.checkpoint import Checkpoint
+from rayqueue.stage.records import Lane, Records
+
+
+class InputFailed(Exception):
+    """The input cannot continue until the user has followed the advice in `failure`."""
+
+    def __init__(self, failure: CallFailed) -> None:
+        super().__init__(failure.reason)
+        self.failure = failure
+
+
+class ReadRecords(NamedTuple):
+    """Records of one lane. With an error, it is one record that must not reach the function."""
+
+    records: Records
+    error: CallFailed | None = None
+
+
+class ReadResult(NamedTuple):
+    """The result of `StageInput.read`.
+
+    Attributes:
+        parts: The next records. Those of each lane are in their order.
+        positions: The position after all records that have been read, for each owned lane whose position is known. A
+            lane that has ended is omitted once its last position has been committed.
+    """
+
+    parts: Sequence[ReadRecords]
+    positions: Mapping[Lane, int]
+
+
+class OwnershipListener(Protocol):
+    """Receives the changes of ownership during `StageInput.read`.
+
+    Both methods return only when no commit for the lanes can follow. The input must not acquire a lane before that.
+    """
+
+    def on_revoked(self, lanes: Collection[Lane]) -> None:
+        """Commits the finished work of lanes that the input still owns, and forgets them."""
+
+    def on_lost(self) -> None:
+        """Discards all work that is not committed, because another worker may own some of the lanes."""
+
+
+class StageInput(Protocol):
+    """The records of one worker. One thread calls `read` and `rewind`, and another one writes."""
+
+    @property
+    def forwards_tombstones(self) -> bool:
+        """Whether the tombstones in its records go to the targets."""
+
+    @property
+    def problem(self) -> str:
+        """Why it keeps retrying, or "". Any thread may read it."""
+
+    def start(self, listener: OwnershipListener) -> None:
+        """Begins to acquire lanes. Until then, the input does not affect any other worker."""
+
+    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult:
+        """Returns records as soon as there are some. With `max_records=0`, it only takes part in rebalances.
+
+        Raises:
+            InputFailed: The input cannot continue.
+            RayQueueError: If the error is retriable, the call has had no effect and is repeated.
+        """
+
+    def rewind(self) -> None:
+        """Continues all lanes at their committed positions."""
+
+    def build_letter(self, record: Records, error: CallFailed, attempts: int) -> RecordContent:
+        """Returns the dead letter of a record that has been read and is not committed."""
+
+    def add_progress(self, checkpoint: Checkpoint, producer: Producer) -> None:
+        """Adds the positions and the figures of a checkpoint to the producer's open transaction."""
+
+    def on_committed(self, checkpoint: Checkpoint) -> None:
+        """Records that the transaction of the last `add_progress` has been committed."""
+
+    def close(self) -> None:
+        """Gives up all lanes without a commit."""

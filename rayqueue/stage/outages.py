@@ -1,0 +1,60 @@
+"""Distinguishes the outage of a service from records that cannot reach it. It does no I/O.
+
+An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
+other records can show which is true. A record is therefore blamed by a clock that stands still during an outage.
+"""
+
+from __future__ import annotations
+
+# The worker slows down during an outage after this many records have failed alone.
+RECORDS_BEFORE_PROBING = 10
+# If more records than this fail alone without a success between them, an outage is more likely than that all are bad.
+PLAUSIBLE_BAD_RECORDS = 100
+
+
+class OutageDetector:
+    """Follows the errors of the environment in one worker. Calls are numbered in the order of their start, from 1.
+
+    Attributes:
+        failures: The number of calls that have failed since the last success.
+    """
+
+    def __init__(self) -> None:
+        self.failures = 0
+        self._lone_failures = 0  # The records that have failed alone for the first time since the last success.
+        self._latest_success = 0  # The highest number of a call that has succeeded.
+        self._latest_new_failure = -1  # The number of calls that had started when records last began to fail.
+        self._clock_s = 0.0
+        self._updated_s = 0.0
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether records have begun to fail and no later call has succeeded, or too many fail."""
+        return self._latest_success <= self._latest_new_failure or self._lone_failures > PLAUSIBLE_BAD_RECORDS
+
+    @property
+    def is_probing(self) -> bool:
+        """Whether the outage is so certain that the worker should try only one call from time to time."""
+        return self.is_outage and self._lone_failures > RECORDS_BEFORE_PROBING
+
+    def clock_s(self, now_s: float) -> float:
+        """Returns the time in which the environment has been working. Call it before each outcome is recorded."""
+        if not self.is_outage:
+            self._clock_s += now_s - self._updated_s
+        self._updated_s = now_s
+        return self._clock_s
+
+    def on_success(self, number: int) -> None:
+        self._latest_success = max(self._latest_success, number)
+        self._lone_failures = 0
+        self.failures = 0
+
+    def on_failure(self, started_calls: int, has_new_records: bool) -> None:
+        """Records a failed call. `has_new_records` means that one of its records had no such error before."""
+        self.failures += 1
+        if has_new_records:
+            self._latest_new_failure = started_calls
+
+    def on_lone_failure(self) -> None:
+        """Records that a record has failed alone for the first time."""
+        self._lone_failures += 1
