@@ -388,6 +388,7 @@ def test_unordered_calls_scale_beyond_one_partition_and_keep_the_results_in_orde
     assert 0 < status.busy_fraction <= 1 and 1 <= status.mean_batch_size <= 4
 
 
+@pytest.mark.soak
 def test_death_of_a_worker_that_runs_the_batch_of_another_repeats_only_that_call(env: Env, tmp_path: Path) -> None:
     source, target = env.topic(schema=NUMBERS), env.topic(schema=NUMBERS)
     options = {"ordered_calls": False, "batch_size": 1}
