@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import http.client
 import socket
+import sqlite3
 
 import aiohttp
 import pytest
@@ -26,6 +27,7 @@ DEFAULT = (ConnectionError, TimeoutError)
         requests.ConnectionError(),
         requests.ReadTimeout(),
         aiohttp.ServerDisconnectedError(),
+        sqlite3.OperationalError("database is locked"),
         ExceptionGroup("tasks", [ValueError(), TimeoutError()]),
     ],
 )
@@ -36,7 +38,10 @@ def test_default_covers_the_errors_of_the_network_and_their_consequences(error: 
     assert not is_environment_error(consequence, ())
 
 
-@pytest.mark.parametrize("error", [ValueError(), FileNotFoundError(), requests.HTTPError(), errors.SchemaMismatch()])
+@pytest.mark.parametrize(
+    "error",
+    [ValueError(), sqlite3.IntegrityError(), FileNotFoundError(), requests.HTTPError(), errors.SchemaMismatch()],
+)
 def test_other_errors_are_the_records(error: Exception) -> None:
     assert not is_environment_error(error, DEFAULT)
 

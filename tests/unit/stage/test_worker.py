@@ -8,8 +8,6 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing, contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -23,92 +21,25 @@ import requests
 from rayqueue import errors
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.data.connection import connect
-from rayqueue.protocol.stages import UpdateStageRequest
-from rayqueue.stage.cluster_client import StageClient, deployment_of
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.topic_columns import find_decoded_schema
 from rayqueue.stage.worker import StageWorker
-from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT, Env, unique_name
+from rayqueue.testing import wait_until
+from tests.acceptance.support import TIMEOUT, Env
 from tests.decoding.support import frame as framed
-from tests.stage_links import Links
-
-NUMBERS = pa.schema({"n": pa.int64()})
-
-
-@pytest.fixture(scope="module")
-def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
-    with InProcessCluster(tmp_path_factory.mktemp("cluster")) as cluster, closing(Env(cluster)) as env:
-        yield env
-
-
-def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions: int = 1, **fields: Any) -> StageSpec:
-    source = fields.pop("source", None) or env.topic(partitions, schema=NUMBERS)
-    if "targets" in fields:
-        targets = fields.pop("targets")
-    else:
-        targets = (fields.pop("target", None) or env.topic(partitions, schema=NUMBERS),)
-    for partition in range(partitions if count else 0):
-        env.write_table(source, pa.table({"n": range(partition, count, partitions)}), partition=partition)
-    fields = {"connection": {"bootstrap_servers": env.servers}, "batch_size": 8, "retry_delay": 0.0, **fields}
-    return StageSpec(function, source, targets, unique_name("stage"), **fields)
-
-
-def with_entry(spec: StageSpec) -> StageSpec:
-    with closing(StageClient(spec.connection)) as client:
-        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec)))
-    return spec
-
-
-@contextmanager
-def running(spec: StageSpec, slot: int = 0, deaths: Callable[..., int] | None = None) -> Iterator[Future[None]]:
-    worker = StageWorker(spec, slot, Links(deaths or (lambda _: 0)))
-    worker.configure(announces_batches=deaths is not None, peers=())
-    with running_worker(worker) as run:
-        yield run
-
-
-@contextmanager
-def running_worker(worker: StageWorker) -> Iterator[Future[None]]:
-    worker.activate()
-    with ThreadPoolExecutor(1) as pool:
-        try:
-            yield pool.submit(worker.run)
-        finally:
-            worker.stop()
-
-
-def progress(env: Env, spec: StageSpec) -> list[StageProgress]:
-    if spec.group_id not in [group.group for group in env.admin.list_groups()]:
-        return []
-    offsets = env.admin.describe_group(spec.group_id).offsets
-    return list(filter(None, (StageProgress.decode(offset.metadata) for offset in offsets)))
-
-
-def wait_for_progress(env: Env, spec: StageSpec, run: Future[None], count: int) -> None:
-    """Waits until the stage has committed `count` input records and resent letters."""
-
-    def committed() -> int:
-        return sum(figures.records_in + figures.resent for figures in progress(env, spec))
-
-    wait_until(lambda: run.done() or committed() >= count, TIMEOUT, "the stage")
-    assert not run.done(), run.exception()
-
-
-def wait_for_records(env: Env, spec: StageSpec, run: Future[None], count: int) -> list[int]:
-    """Returns the output after `wait_for_progress`."""
-    wait_for_progress(env, spec, run, count)
-    return [message.value["n"] for message in env.read(spec.targets[0])]
-
-
-def fail_on(*numbers: int) -> Callable[[pa.Table], pa.Table]:
-    def function(batch: pa.Table) -> pa.Table:
-        if failing := set(numbers) & set(batch["n"].to_pylist()):
-            raise ValueError(f"Cannot process {min(failing)}")
-        return batch
-
-    return function
+from tests.unit.stage.support import (
+    NUMBERS,
+    Links,
+    fail_on,
+    new_spec,
+    progress,
+    running,
+    running_worker,
+    wait_for_progress,
+    wait_for_records,
+    with_entry,
+)
 
 
 @pytest.mark.slow
