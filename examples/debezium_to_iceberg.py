@@ -60,6 +60,7 @@ def deploy(source: str, target: str, **connection: Any) -> rayqueue.Stage:
         name=target,
         value_format="registry",
         columns=["offset", "schema_id", "op", "source", "before", "after"],
+        on_tombstone="skip",  # The tombstone after a delete adds nothing.
         fn_constructor_args=[target, connection],
         num_cpus=0.5,
         **connection,
@@ -74,8 +75,7 @@ class FlattenChanges:
         self.admin = rayqueue.AdminClient(**connection)
         self.types: dict[int, dict[str, str]] = {}  # By schema id.
 
-    def __call__(self, batch: pa.Table) -> Iterator[pa.Table]:
-        events = batch.filter(pc.is_valid(batch["op"]))  # The tombstone after a delete adds nothing.
+    def __call__(self, events: pa.Table) -> Iterator[pa.Table]:
         start = 0
         for schema_id, run in groupby(events["schema_id"].to_pylist()):
             count = len(list(run))
