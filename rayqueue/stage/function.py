@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import gc
 import inspect
 import queue
 import threading
@@ -56,6 +57,18 @@ def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[B
 
     HTTP libraries raise their own classes, and some suppress the context. The chain still contains the socket's error.
     """
+    for current in _with_causes(error):
+        if _matches(current, retry_exceptions) or (isinstance(current, RayQueueError) and current.retriable):
+            return True
+    return False
+
+
+def is_database_error(error: BaseException) -> bool:
+    """Returns whether an exception, or one that has led to it, shows that a database connection does not work."""
+    return any(map(_is_from_database, _with_causes(error)))
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
     pending = [error]
     seen = set()
     while pending:
@@ -63,41 +76,37 @@ def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[B
         if id(current) in seen:
             continue
         seen.add(id(current))
-        if _matches(current, retry_exceptions) or (isinstance(current, RayQueueError) and current.retriable):
-            return True
+        yield current
         pending += [cause for cause in (current.__cause__, current.__context__) if cause is not None]
         if isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
-    return False
+
+
+def _is_from_database(error: BaseException) -> bool:
+    return any(kind.__name__ in _DATABASE_ERRORS for kind in type(error).__mro__)
 
 
 def _matches(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
     if isinstance(error, tuple(retry_exceptions)):
         return True
+    is_unreachable = isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS
+    if ConnectionError in retry_exceptions and (is_unreachable or _is_from_database(error)):
+        return True
     names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(error).__mro__}
-    if ConnectionError in retry_exceptions:
-        if isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS:
-            return True
-        if any(name in _DATABASE_ERRORS for _, name in names):
-            return True
     return any(names & _EQUIVALENT_ERRORS.get(kind, set()) for kind in retry_exceptions)
 
 
 class UserFunction:
-    """The function of a stage, or the instance of its class. Only `invoke` waits for the user's code."""
+    """The function of a stage, or the instance of its class."""
 
     def __init__(self, spec: StageSpec) -> None:
         self._spec = spec
-        self._function: Any = spec.fn
+        self._function: Any = None if inspect.isclass(spec.fn) else spec.fn
         self._is_async = is_async(spec.fn)
         self._loop = asyncio.new_event_loop()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._tasks: set[asyncio.Task[None]] = set()
         threading.Thread(target=self._serve, name="rayqueue-stage-function", daemon=True).start()
-
-    def construct(self, on_end: OnEnd) -> None:
-        """Constructs the class, if the stage has one."""
-        self.submit(partial(_report, self._construct, on_end))
 
     def close(self) -> None:
         """Ends the thread after the current call, and cancels the calls of an `async` function."""
@@ -115,6 +124,23 @@ class UserFunction:
 
     # The remaining methods run on the function's thread.
 
+    @property
+    def is_constructed(self) -> bool:
+        return self._function is not None
+
+    def construct(self) -> BaseException | None:
+        """Constructs the class, if the stage has one, and returns the constructor's exception or None."""
+        spec = self._spec
+        if inspect.isclass(spec.fn):
+            if self._function is not None:  # Two instances of a model may not fit into the memory.
+                self._function = None
+                gc.collect()
+            try:
+                self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
+            except BaseException as error:
+                return error
+        return None
+
     def invoke(self, batch: Any, add_result: AddResult, on_end: OnEnd) -> None:
         """Calls the function. The call of an `async` function continues in the background."""
         if self._is_async:
@@ -122,7 +148,12 @@ class UserFunction:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         else:
-            _report(partial(self._call, batch, add_result), on_end)
+            try:
+                self._call(batch, add_result)
+            except BaseException as error:  # The user's code can also raise `SystemExit`.
+                on_end(error)
+            else:
+                on_end(None)
 
     def _serve(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
@@ -131,11 +162,6 @@ class UserFunction:
             else:
                 while (job := self._jobs.get()) is not None:
                     job()
-
-    def _construct(self) -> None:
-        spec = self._spec
-        if inspect.isclass(spec.fn):
-            self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
 
     def _apply(self, batch: Any) -> Any:
         return self._function(batch, *self._spec.fn_args, **self._spec.fn_kwargs)
@@ -154,15 +180,6 @@ class UserFunction:
             on_end(error)
         else:
             on_end(None)
-
-
-def _report(job: Callable[[], None], on_end: OnEnd) -> None:
-    try:
-        job()
-    except BaseException as error:
-        on_end(error)
-    else:
-        on_end(None)
 
 
 async def _await_result(result: Any, add_result: AddResult) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from rayqueue._internal.error_text import summary
+from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
 from rayqueue.errors import (
@@ -134,7 +134,7 @@ def commit(
                 log.warning("A worker of a stage continues from its last commit after this error: %s", error)
                 wait.problem = ""
                 return CommitOutcome.REJECTED
-            wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", error)
+            wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", with_traceback(error))
             return CommitOutcome.ABORTED
     except (CommitOutcomeUnknown, Stopped):
         return CommitOutcome.UNKNOWN

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
+from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import summary
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
 from rayqueue.errors import RayQueueError
 from rayqueue.stage.calls import CallFailed, CallRequest, CallSucceeded, CallSuspected, Cause, Outcome
-from rayqueue.stage.function import UserFunction, is_environment_error
+from rayqueue.stage.function import UserFunction, is_database_error, is_environment_error
 from rayqueue.stage.records import Batch
 from rayqueue.stage.results import InvalidResult, ResultBuilder
 from rayqueue.stage.spec import StageSpec
 
 OnOutcome = Callable[[Outcome], None]
+
+# A class is constructed again after all calls have failed with an error of a database for this time. The time doubles.
+MIN_RECONNECT_DELAY_S = 2.0
+MAX_RECONNECT_DELAY_S = 300.0
 
 
 @dataclass(eq=False)
@@ -75,12 +82,32 @@ class CallMeter:
             return CallFigures(self._calls, self._records, total_s / self._slots, next(iter(self._running), None))
 
 
+@dataclass
+class _DatabaseOutage:
+    """Most database connections never recover from a restart of their server, so the constructor must open new ones.
+
+    Attributes:
+        reconnect_s: The time at which to construct the class again. It is infinite until a call fails.
+    """
+
+    reconnect_s: float = math.inf
+    reconnections: int = 0
+
+    def on_failure(self) -> None:
+        delay_s = doubled(MIN_RECONNECT_DELAY_S, self.reconnections, MAX_RECONNECT_DELAY_S)
+        self.reconnect_s = min(self.reconnect_s, time.monotonic() + delay_s)
+
+    def on_reconnection(self) -> None:
+        self.reconnect_s = math.inf
+        self.reconnections += 1
+
+
 class CallRunner:
     """Turns a `CallRequest` into an `Outcome`, on the thread of the function.
 
     Args:
         spec: The stage.
-        function: The constructed function.
+        function: The function.
         create_builder: Returns the object that receives the results of a batch.
         announce: Reports the records of the running calls, and returns how many workers have died on one of them.
 
@@ -102,12 +129,38 @@ class CallRunner:
         self._create_builder = create_builder
         self._announce = announce
         self._has_announced = False
+        self._database_outage = _DatabaseOutage()
+
+    def construct(self) -> CallFailed | None:
+        """Waits for the constructor of the class, and returns why it has failed, or None."""
+        failure: Future[CallFailed | None] = Future()
+        self._function.submit(lambda: failure.set_result(self._construct()))
+        return failure.result()
 
     def start(self, request: CallRequest, on_outcome: OnOutcome) -> None:
         """Starts a call without waiting for it. Any thread may call this method."""
         self._function.submit(partial(self._begin, request, on_outcome))
 
+    def _construct(self) -> CallFailed | None:
+        if (error := self._function.construct()) is None:
+            return None
+        reason = f"Failed to construct {self._spec.fn.__name__}: {summary(error)}"
+        if is_environment_error(error, self._spec.retry_exceptions):
+            return replace(CallFailed.of(Cause.ENVIRONMENT, error), reason=reason)
+        return CallFailed.of_deployment(reason, "Fix the class, and deploy the stage again.", error)
+
+    def _reconnect(self) -> CallFailed | None:
+        """Constructs the class again if that is due, and returns why it has failed, or None."""
+        if time.monotonic() >= self._database_outage.reconnect_s and not self.meter.batches():
+            self._database_outage.on_reconnection()
+        elif self._function.is_constructed:
+            return None
+        return self._construct()
+
     def _begin(self, request: CallRequest, on_outcome: OnOutcome) -> None:
+        if (failure := self._reconnect()) is not None:
+            on_outcome(failure)
+            return
         try:
             deaths = self._count_deaths(request)
             results = self._create_builder(request.batch)
@@ -149,7 +202,11 @@ class CallRunner:
         outcome: Outcome
         if error is not None:
             outcome = self._judge(error)
+            if outcome.cause is Cause.ENVIRONMENT and is_database_error(error):
+                self._database_outage.on_failure()
         else:
+            if results.table.num_rows:
+                self._database_outage = _DatabaseOutage()
             try:
                 outcome = CallSucceeded(results.finish(), was_called=results.table.num_rows > 0)
             except Exception as result_error:

@@ -49,7 +49,7 @@ class ClusterWait:
             except RayQueueError as error:
                 if not (error.retriable or isinstance(error, ClusterNotRunning)):
                     raise
-                self.report(f"It is waiting for the cluster: {summary(error)}.", error)
+                self.report(f"It is waiting for the cluster: {summary(error)}.", with_traceback(error))
             else:
                 if failures:
                     self.problem = ""
@@ -57,8 +57,8 @@ class ClusterWait:
             self.pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RETRY_DELAY_S))
             failures += 1
 
-    def report(self, problem: str, error: BaseException) -> None:
-        self.error = with_traceback(error)
+    def report(self, problem: str, traceback: str) -> None:
+        self.error = traceback
         self.problem = problem
         log.warning("The stage %r tries again. %s", self._label, problem)
 

@@ -17,13 +17,12 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
-from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.data.connection import connect
 from rayqueue.errors import ProducerFenced, RecordTooLarge, StageFailed
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage import output
-from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Outcome
-from rayqueue.stage.function import UserFunction, is_environment_error
+from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
+from rayqueue.stage.function import UserFunction
 from rayqueue.stage.input import InputFailed, StageInput
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.records import Batch, Lane, record_id
@@ -330,22 +329,14 @@ class StageWorker:
 
     def _construct(self) -> None:
         """Waits for the constructor. An error of the environment is retried, because a worker can start at any time."""
-        spec = self._spec
         failures = 0
-        outcomes: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
-        while True:
-            self._function.construct(outcomes.put)
-            if (error := outcomes.get()) is None:
-                self._input_wait.problem = ""
-                return
-            cause = f"Failed to construct {spec.fn.__name__}: {summary(error)}."
-            if not is_environment_error(error, spec.retry_exceptions):
-                raise StageFailed(
-                    f"{cause} Fix the class, and deploy the stage again.\n{with_traceback(error)}"
-                ) from error
-            self._input_wait.report(cause, error)
-            self._input_wait.pause(retry_delay_s(spec.retry_delay, failures))
+        while (failure := self._runner.construct()) is not None:
+            if failure.cause is not Cause.ENVIRONMENT:
+                raise _stage_failed(failure)
+            self._input_wait.report(f"{failure.reason}.", failure.traceback)
+            self._input_wait.pause(retry_delay_s(self._spec.retry_delay, failures))
             failures += 1
+        self._input_wait.problem = ""
 
     # The loop
 

@@ -208,6 +208,31 @@ def test_sink_upserts_and_deletes_through_an_outage_of_its_database(env: Env, tm
 
 
 @pytest.mark.slow
+def test_class_is_constructed_again_if_its_database_connection_stays_closed(
+    env: Env, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayqueue.stage.runner.MIN_RECONNECT_DELAY_S", 0.01)
+    connections = iter(["breaks", "is refused", "works"])
+    stored = []
+
+    class Sink:
+        def __init__(self) -> None:
+            self.connection = next(connections)
+            if self.connection == "is refused":
+                raise sqlite3.OperationalError("The server is starting.")
+
+        def __call__(self, batch: pa.Table) -> None:
+            if self.connection == "breaks" and stored:
+                raise sqlite3.InterfaceError("The connection is closed.")
+            stored.extend(batch["n"].to_pylist())
+
+    spec = new_spec(env, Sink, targets=(), dead_letter_topic=env.topic())
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 20)
+    assert (sorted(stored), env.read(spec.dead_letter_topic)) == (list(range(20)), [])
+
+
+@pytest.mark.slow
 def test_sink_receives_no_record_before_the_earlier_ones_of_its_key(env: Env) -> None:
     source = env.topic(schema=SCORES, key_column="user")
     env.write_table(source, pa.table({"user": list("abababab"), "score": range(8)}))
