@@ -158,7 +158,7 @@ class Resender:
         records = as_records(letters, [_timestamp_of(letter) for letter in letters])
         if source.typed:
             current = layout.schemas.current
-            stored = JsonCodec(current).to_batch(records, TopicConfig.parse(source.configs))
+            stored = JsonCodec(current).to_batch(records, TopicConfig.parse(source.configs), limits_values=False)
             to_deployed = projection(current, current.attributes_of(stored), layout.schema, layout.stored_columns)
             records = to_deployed.apply(stored)
         offsets = np.array([_offset_of(letter) for letter in letters], np.int64)

@@ -135,8 +135,8 @@ class _ClusterView:
             return False
         return True
 
-    async def describe(self) -> None:
-        """Updates `stage` and `partitions`."""
+    async def describe(self) -> StageDescription | None:
+        """Updates `stage` and `partitions`, and returns the former."""
         self.described_s = time.monotonic()
         try:
             client = await self._connect()
@@ -146,6 +146,7 @@ class _ClusterView:
             self.stage = None
         else:
             self.partitions = client.partition_count(self._spec.source)
+        return self.stage
 
     async def _connect(self) -> StageClient:
         async with self._connecting:
@@ -229,7 +230,7 @@ class Supervisor:
     async def status(self) -> Fields:
         """Returns a `StatusResponse`. The lag is unknown if the cluster does not respond."""
         spec = self._spec
-        await self._cluster.describe()
+        stage = await self._cluster.describe()
         ready = self._pool.ready
         report = self._report()
         entry = self._cluster.own_entry
@@ -237,8 +238,8 @@ class Supervisor:
             await self._send(report)
         state: Any = report.state
         status = StageStatus(spec.name, spec.group_id, spec.source, "", state)
-        if self._cluster.stage is not None and self._cluster.stage.source == spec.source:
-            status = status_from(self._cluster.stage)
+        if stage is not None and stage.source == spec.source:
+            status = status_from(stage)
         activity = None if self._pool.is_stopping else self._pool.activity.summarize(time.monotonic())
         status = replace(
             status,

@@ -160,7 +160,7 @@ class Application:
 
     # Stages
 
-    def start_stage(self, name: str, installation: str) -> None:
+    def start_stage(self, name: str, installation: str, num_cpus: float = 0) -> None:
         """Starts a stage that copies the load to the topic `name`. Its actors import rayqueue from `installation`."""
 
         def copy(batch: pa.Table) -> pa.Table:
@@ -171,19 +171,21 @@ class Application:
             copy,
             TOPIC,
             name,
-            group_id=name,
             name=name,
-            num_cpus=0,
+            num_cpus=num_cpus,
             commit_interval=1.0,
             ray_remote_args={"runtime_env": {"env_vars": {"PYTHONPATH": installation}}},
             cluster=self._cluster,
         )
 
     def stage_status(self, name: str) -> dict[str, Any]:
-        return rayqueue.get_stage(name).status().to_dict()
+        """Asks the cluster, because `get_stage` does not work between releases 0.3 and 0.4."""
+        with rayqueue.AdminClient(cluster=self._cluster) as admin:
+            return admin.describe_stage(name).to_dict()
 
     def stop_stage(self, name: str) -> dict[str, Any]:
-        return rayqueue.get_stage(name).stop().to_dict()
+        with rayqueue.AdminClient(cluster=self._cluster) as admin:
+            return admin.stop_stage(name).to_dict()
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,8 +17,8 @@ import ray
 import rayqueue
 from rayqueue.cluster import finalize_upgrade
 from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.ray_api import named_actors
-from rayqueue.stage.deployment import NAMESPACE as STAGE_NAMESPACE
+from rayqueue.ray_api import named_actors, private
+from rayqueue.stage import supervisor_handle
 from rayqueue.testing import wait_until
 from tests.acceptance.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
 from tests.deployment import application
@@ -105,9 +105,10 @@ def new(tmp_path_factory) -> Build:
 def data_dir(tmp_path, ray_address, monkeypatch) -> Iterator[Path]:
     monkeypatch.setenv("RAY_ADDRESS", ray_address)  # The builds run in subprocesses.
     yield tmp_path / "data"
-    for actor in ray.util.list_named_actors(all_namespaces=True):
-        if actor["namespace"] == STAGE_NAMESPACE and actor["name"] in (OLD_STAGE, NEW_STAGE):
-            ray.kill(ray.get_actor(actor["name"], STAGE_NAMESPACE))
+    for name in supervisor_handle.actor_names():
+        if any(stage in name for stage in (OLD_STAGE, NEW_STAGE)):
+            with private.ignoring_missing_actor_classes():
+                ray.kill(ray.get_actor(name, supervisor_handle.NAMESPACE))
     rayqueue.shutdown(NAME)
 
 
@@ -132,8 +133,9 @@ def process_of(actor: Any, installation: Installation) -> Process:
     return Process(pid, release)
 
 
-def supervisor_of(stage: str, installation: Installation) -> Process:
-    return process_of(ray.get_actor(stage, STAGE_NAMESPACE), installation)
+def legacy_supervisors(stage: str) -> list[private.ActorEntry]:
+    """Returns the supervisor that release 0.3 has created for a stage, unless it has ended."""
+    return [actor for actor in private.actor_table() if actor.name == stage and actor.state != "DEAD"]
 
 
 def read_topic(topic: str) -> list[rayqueue.Message]:
@@ -233,7 +235,7 @@ class Workload:
         assert set(self._entries("member")) == set(stored)
         assert sorted(item for _, item in set(self._entries("worker"))) == sorted(put)
 
-        # Each release stops the stage that the other one has deployed.
+        # Each release stops one of the stages.
         for stage, program in ((OLD_STAGE, self._new), (NEW_STAGE, self._old)):
             rayqueue.get_stage(stage).wait(RAY_TIMEOUT, until_caught_up=True)
             status = program.call("stop_stage", stage)
@@ -251,9 +253,8 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
         workload = Workload(old_application, new_application, installation)
         workload.start()
         workload.start_stage(old_application, OLD_STAGE)
-        assert wait_for_result(OLD_STAGE).release == old.version
-        old_supervisor = supervisor_of(OLD_STAGE, installation)
-        assert old_supervisor.release == old.version
+        old_worker = wait_for_result(OLD_STAGE)
+        assert old_worker.release == old.version
 
         # The new release is installed, so the checkout can deploy a stage. The cluster still runs the old release.
         installed = installation.install(new)
@@ -261,24 +262,21 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
         workload.check_phase(old.version, PREVIOUS_LEVEL)
 
         installed.command("upgrade", "--name", NAME)
-        assert replace_worker(OLD_STAGE).release == new.version
+        assert replace_worker(NEW_STAGE).release == new.version
         workload.check_phase(new.version, PREVIOUS_LEVEL)
 
         installation.install(old).command("upgrade", "--name", NAME)
-        assert replace_worker(NEW_STAGE).release == old.version
-        assert supervisor_of(NEW_STAGE, installation).release == new.version
         workload.check_phase(old.version, PREVIOUS_LEVEL)
 
         installation.install(new).command("upgrade", "--name", NAME)
         workload.check_phase(new.version, PREVIOUS_LEVEL)
         assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
 
-        # Ray restarts the supervisor with the installed code, from the class and the arguments that it has stored.
-        assert supervisor_of(OLD_STAGE, installation) == old_supervisor
-        worker = wait_for_result(OLD_STAGE)
-        os.kill(old_supervisor.pid, signal.SIGKILL)
-        assert wait_for_result(OLD_STAGE, other_than=worker).release == new.version
-        assert supervisor_of(OLD_STAGE, installation).release == new.version
+        # The stage of the old release has kept running, and is now deployed again.
+        assert wait_for_result(OLD_STAGE) == old_worker
+        new_application.call("start_stage", OLD_STAGE, str(installation.directory))
+        assert wait_for_result(OLD_STAGE, other_than=old_worker).release == new.version
+        assert legacy_supervisors(OLD_STAGE) == []
         workload.check_phase(new.version, THIS_RELEASE.max_level)
         workload.finish()
 
@@ -329,20 +327,54 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("goes_back", [False, True], ids=["upgrade", "going back"])
-def test_stage_is_stopped_although_its_first_status_follows_an_installation(old, new, data_dir, tmp_path, goes_back):
-    first, second = (new, old) if goes_back else (old, new)
+@pytest.mark.parametrize("event", ["worker dies", "supervisor dies", "supervisor hangs", "lack of CPUs", "deletion"])
+def test_stage_of_the_previous_release_is_managed_and_deployed_again(old, new, data_dir, tmp_path, event):
     installation = Installation(tmp_path / "installed")
-    start_cluster(installation.install(first), data_dir, brokers=1)
-    with rayqueue.AdminClient(cluster=NAME) as admin, rayqueue.Producer(cluster=NAME) as producer:
+    start_cluster(installation.install(old), data_dir, brokers=1)
+    num_cpus = ray.cluster_resources()["CPU"] if event == "lack of CPUs" else 0
+    with (
+        rayqueue.AdminClient(cluster=NAME) as admin,
+        rayqueue.Producer(cluster=NAME) as producer,
+        running_application(old) as old_application,
+        running_application(new) as new_application,
+    ):
         admin.create_topic(application.TOPIC)
         admin.create_topic(OLD_STAGE)
-        producer.produce(application.TOPIC, b"record").result()
-    with running_application(first) as deploying, running_application(second) as stopping:
-        deploying.call("start_stage", OLD_STAGE, str(installation.directory))
-        wait_until(lambda: read_topic(OLD_STAGE), RAY_TIMEOUT, "the result of the stage")
-        installation.install(second)
-        status = stopping.call("stop_stage", OLD_STAGE)
-    assert (status["state"], status["records_out"]) == ("stopped", 1)
-    with pytest.raises(rayqueue.errors.StageNotFound):
-        rayqueue.get_stage(OLD_STAGE).status()
+        producer.produce(application.TOPIC, b"before").result()
+        old_application.call("start_stage", OLD_STAGE, str(installation.directory), num_cpus)
+        (result,) = wait_until(lambda: read_topic(OLD_STAGE), RAY_TIMEOUT, "the result of the stage")
+        (supervisor,) = legacy_supervisors(OLD_STAGE)
+        installation.install(new)
+        with pytest.raises(rayqueue.errors.StageNotFound, match="deploy the stage again"):
+            rayqueue.get_stage(OLD_STAGE)
+
+        def wait_for_state(state: str) -> None:
+            wait_until(lambda: admin.describe_stage(OLD_STAGE).state == state, RAY_TIMEOUT, f"the state {state}")
+
+        expected = [b"before", b"after"]
+        if event == "worker dies":
+            os.kill(int(result.key.split()[0]), signal.SIGKILL)
+            wait_for_state("failed")
+            assert "deploy the stage again" in admin.describe_stage(OLD_STAGE).reason
+        elif event == "supervisor dies":
+            os.kill(supervisor.pid, signal.SIGKILL)
+            wait_for_state("not running")
+        elif event == "supervisor hangs":
+            os.kill(supervisor.pid, signal.SIGSTOP)
+        elif event == "deletion":
+            assert admin.stop_stage(OLD_STAGE).state == "stopped"
+            admin.delete_stage(OLD_STAGE)
+            wait_until(lambda: not legacy_supervisors(OLD_STAGE), RAY_TIMEOUT, "the end of the supervisor")
+            expected.insert(0, b"before")
+
+        try:
+            new_application.call("start_stage", OLD_STAGE, str(installation.directory), num_cpus)
+        finally:
+            if event == "supervisor hangs":
+                with suppress(ProcessLookupError):
+                    os.kill(supervisor.pid, signal.SIGCONT)
+        producer.produce(application.TOPIC, b"after").result()
+        wait_until(lambda: not legacy_supervisors(OLD_STAGE), RAY_TIMEOUT, "the end of the supervisor")
+        with rayqueue.get_stage(OLD_STAGE) as stage:
+            stage.wait(RAY_TIMEOUT, until_caught_up=True)
+    assert [record.value for record in read_topic(OLD_STAGE)] == expected

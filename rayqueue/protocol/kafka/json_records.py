@@ -75,7 +75,7 @@ class JsonCodec:
 
     # Producing
 
-    def to_batch(self, records: pa.RecordBatch, config: TopicConfig) -> pa.RecordBatch:
+    def to_batch(self, records: pa.RecordBatch, config: TopicConfig, limits_values: bool = True) -> pa.RecordBatch:
         """Converts records with the default schema to a batch that the topic's log can store.
 
         In a topic with a key column, the key of a record must equal that column. If the value lacks the column, the key
@@ -85,6 +85,8 @@ class JsonCodec:
         A compacted topic rejects a record without a key even if its value has the key column, because the producer has
         chosen the partition of such a record at random.
 
+        `MAX_VALUE_BYTES` protects a server's event loop. A client can omit that check with `limits_values`.
+
         Raises:
             InvalidJsonRecord: A record lacks its key, or does not match the schema of a strict topic.
             RecordTooLarge: A value exceeds `MAX_VALUE_BYTES`, or the null and missing fields exceed `MAX_NULL_BYTES`.
@@ -92,7 +94,8 @@ class JsonCodec:
         schema = self._schema
         raw_keys, raw_values, headers, timestamps = records.columns
         keys, values = raw_keys.to_pylist(), raw_values.to_pylist()
-        if (longest := max(map(len, filter(None, values)), default=0)) > MAX_VALUE_BYTES:
+        longest = max(map(len, filter(None, values)), default=0)
+        if limits_values and longest > MAX_VALUE_BYTES:
             raise RecordTooLarge(
                 f"A record has {longest} bytes of JSON, but the limit is {MAX_VALUE_BYTES}. Use rayqueue's producer."
             )
