@@ -149,7 +149,8 @@ class LegacySupervisor:
     def stop(self, timeout_s: float) -> None:
         """Lets the workers commit, and ends the supervisor."""
         with suppress(RayQueueError):  # It is killed in any case.
-            _result(self._actor.stop.remote(timeout_s), timeout_s + RESPONSE_TIMEOUT_S)
+            # Without the actor's class, Ray accepts only keyword arguments.
+            _result(self._actor.stop.remote(timeout_s=timeout_s), timeout_s + RESPONSE_TIMEOUT_S)
         self.kill()
 
     def kill(self) -> None:
