@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -29,6 +29,9 @@ EARLIEST_LOCAL_TIMESTAMP = EARLIEST_TIMESTAMP + 2  # The first offset on the lea
 
 # The subscription id in the response to an empty `FetchRequest`.
 PING = 0
+
+# The `ReplicaAck.probe` of a follower whose release cannot confirm its leader.
+NO_PROBE = -1
 
 # The decoder rejects numbers that do not fit into the stored batch header.
 Int16 = Annotated[int, msgspec.Meta(ge=-1, le=2**15 - 1)]
@@ -288,12 +291,14 @@ class ReplicaAck(ApiMessage, gc=False):
         end_offset: The follower holds all records below this offset, as durably as the topic requires.
         start_offset: The follower has deleted all records below this offset.
         has_consumers: Whether consumers read from the follower, so that it needs each new high watermark immediately.
+        probe: The last `ReplicatePart.probe` that the follower has received on this subscription.
     """
 
     subscription: int
     end_offset: int
     start_offset: int
     has_consumers: bool
+    probe: Annotated[int, Since(3, ignorable=True)] = NO_PROBE
 
 
 class ReplicateRequest(ApiMessage, gc=False):
@@ -330,6 +335,7 @@ class ReplicatePart(ApiMessage, gc=False):
         cost: The credit that the batches have used, in bytes.
         finished: Ascending ranges of a queue's offsets whose items are all finished, so that the follower can free
             the segments within them. Each end is exclusive. It is None if the ranges have not changed.
+        probe: A number that the leader raises for each `ConfirmOwnerRequest`. The follower acknowledges each change.
     """
 
     subscription: int
@@ -342,12 +348,33 @@ class ReplicatePart(ApiMessage, gc=False):
     error: int = 0
     message: str = ""
     finished: Sequence[tuple[int, int]] | None = None
+    probe: Annotated[int, Since(3, ignorable=True)] = 0
 
 
 class ReplicateResponse(ApiMessage, gc=False):
     """The parts with batches come first. Buffer i of the frame holds the batches of part i."""
 
     parts: list[ReplicatePart]
+
+
+class ConfirmOwnerRequest(ApiMessage):
+    """Asks whether an append of a coordinator could be committed now, without appending anything.
+
+    The leader checks that no other producer epoch has fenced the coordinator. It then waits until every in-sync
+    follower has shown that it still follows in this leader epoch. Raft's ReadIndex works in the same way.
+    """
+
+    topic_id: TopicId
+    partition: int
+    leader_epoch: int
+    producer_id: int
+    producer_epoch: int
+
+
+class ConfirmOwnerResponse(ApiMessage):
+    """The coordinator may still own its shard without a confirmation. It must then append a record to find out."""
+
+    is_confirmed: bool
 
 
 # Queries. Each response has one result for each query of its request.
@@ -598,3 +625,4 @@ LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)
 FIND_GAPS = Api(10_114, "FindGaps", FindGapsRequest, IntervalsResponse)
+CONFIRM_OWNER = Api(10_115, "ConfirmOwner", ConfirmOwnerRequest, ConfirmOwnerResponse, members_only=True, min_version=3)

@@ -650,3 +650,58 @@ def test_stale_subscription_is_rejected_and_its_ack_ignored(
     cluster.run_for(0.05)
     assert [part.error for response in responses for part in response.parts] == [error.code]
     assert leader.process.partitions[0].high_watermark == 0
+
+
+# The confirmation of a coordinator
+
+
+def confirm_owner(cluster: Cluster, broker: Broker, leader_epoch: int, producer_epoch: int = 0) -> bool:
+    """Asks a broker to confirm the cluster's producer, which stands in for a coordinator."""
+
+    async def call() -> bool:
+        connector = SimulatedConnector(cluster.network, "owner", cluster.loop, MEMBER_TOKEN)
+        connection = await connector.connect("host", broker.broker_id, 1.0)
+        request = rpc.ConfirmOwnerRequest(TOPIC_ID, 0, leader_epoch, 7, producer_epoch)
+        response = await connection.call(rpc.CONFIRM_OWNER, request, 5.0)
+        connection.close()
+        return response.is_confirmed
+
+    return cluster.complete(call())
+
+
+def test_only_the_current_owner_is_confirmed(start) -> None:
+    cluster = start()
+    leader, follower, _ = cluster.roles
+    epoch = cluster.record.leader_epoch
+    assert not confirm_owner(cluster, leader, epoch)  # The producer is unknown.
+    cluster.produce(cluster.records(1))
+    assert confirm_owner(cluster, leader, epoch)
+    assert confirm_owner(cluster, leader, epoch)
+    assert not confirm_owner(cluster, leader, epoch, producer_epoch=1)
+    assert not confirm_owner(cluster, leader, epoch - 1)
+    assert not confirm_owner(cluster, follower, epoch)
+    assert log_of(leader).end_offset == 1
+
+
+def test_leader_that_was_replaced_without_noticing_confirms_no_owner(start) -> None:
+    cluster = start()
+    old, new, _ = cluster.roles
+    epoch = cluster.record.leader_epoch
+    cluster.produce(cluster.records(1))
+    assert confirm_owner(cluster, old, epoch)
+    # The old leader does not see the new one leave, and the third replica cannot prevent the election.
+    cluster.network.cut(between([old.broker_id], [COORDINATOR, new.broker_id]))
+    assert not confirm_owner(cluster, old, epoch)
+    cluster.elect(new)
+    assert old.process.partitions[0].leader.epoch == epoch
+    assert not confirm_owner(cluster, old, epoch)
+
+
+def test_leader_confirms_no_owner_while_it_could_not_commit(start) -> None:
+    cluster = start({"min.insync.replicas": 2})
+    leader, *followers = cluster.roles
+    cluster.produce(cluster.records(1))
+    for follower in followers:
+        follower.kill()
+    cluster.wait(lambda: leader.process.partitions[0].record.isr == [leader.broker_id])
+    assert not confirm_owner(cluster, leader, cluster.record.leader_epoch)

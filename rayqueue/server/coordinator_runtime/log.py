@@ -28,14 +28,21 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from rayqueue._internal.condition import Condition
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RequestTimeout, from_code
+from rayqueue.errors import (
+    CorruptRecord,
+    OffsetOutOfRange,
+    RayQueueError,
+    RequestTimeout,
+    UnsupportedVersion,
+    from_code,
+)
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import decode, unpack_entries
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
-from rayqueue.server.coordinator_runtime.records import EncodedRecord, ShardOwner, encoded_size, owner_record
+from rayqueue.server.coordinator_runtime.records import BARRIER, EncodedRecord, ShardOwner, encoded_size, owner_record
 
 log = logging.getLogger(__name__)
 
@@ -232,7 +239,8 @@ class ShardLog:
     async def commit_next(self) -> int:
         """Waits for appends, commits them as one batch, and returns the number of the last one.
 
-        Only one batch is in flight. The appends that are queued in the meantime form the next batch.
+        Only one batch is in flight. The appends that are queued in the meantime form the next batch. A barrier
+        alone is not written if the leader confirms that it could be committed.
 
         Raises:
             RayQueueError: The connection has closed, or the batch failed. The batch may still be committed.
@@ -246,9 +254,21 @@ class ShardLog:
         while self._queued and (size := size + encoded_size(self._queued[0].records)) <= self._max_batch_bytes:
             number, more_records, _ = self._queued.popleft()
             records += more_records
+        if records == [BARRIER] and await self._is_confirmed(max(0.0, deadline_s - self._loop.time())):
+            return number
         await self._produce(records, self._producer, self._sequence, max(0.0, deadline_s - self._loop.time()))
         self._sequence = (self._sequence + len(records)) % 2**31
         return number
+
+    async def _is_confirmed(self, timeout_s: float) -> bool:
+        """Returns whether the leader confirms that this owner has not been fenced."""
+        leader = self._leader
+        request = rpc.ConfirmOwnerRequest(leader.topic_id, leader.partition, leader.leader_epoch, *self._producer)
+        try:
+            response = await self._connection.call(rpc.CONFIRM_OWNER, request, timeout_s)
+        except UnsupportedVersion:  # The leader has release 0.3.
+            return False
+        return response.is_confirmed
 
     async def _produce(
         self, records: list[EncodedRecord], producer: tuple[int, int], sequence: int, timeout_s: float

@@ -11,6 +11,8 @@ owners. If an append fails or its outcome is unknown, the state may be ahead of 
 All records of one step form one `Append`. Every response waits for the commit of an append that was issued after its
 request arrived. This holds for reads and errors too, because a coordinator that has lost the shard without noticing
 would answer them from outdated state. If there is nothing else to append, the shard appends a barrier record.
+The driver omits that record if the partition's leader confirms that it could be committed, so reads and heartbeats
+do not make the log grow.
 """
 
 from __future__ import annotations

@@ -166,6 +166,7 @@ class ReplicaApis:
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)
         server.register(WRITE_MARKERS, self._write_markers)
+        server.register(rpc.CONFIRM_OWNER, self._confirm_owner)
         server.register_with_caller(rpc.LOCATE_DATA, self._locate_data)
         server.register(rpc.VERIFY_BATCH, self._verify_batch)
         server.register(rpc.LIST_OFFSETS, self._list_offsets)
@@ -225,6 +226,16 @@ class ReplicaApis:
 
     async def _write_markers(self, request: WriteMarkersRequest) -> rpc.ProduceResponse:
         return rpc.ProduceResponse(await self._manager.write_markers(request.markers, request.timeout_ms))
+
+    async def _confirm_owner(self, request: rpc.ConfirmOwnerRequest) -> rpc.ConfirmOwnerResponse:
+        partition = self._manager.get_partition(request.topic_id, request.partition)
+        leader = partition.leader
+        if leader is None or leader.epoch != request.leader_epoch:
+            return rpc.ConfirmOwnerResponse(False)
+        producer = partition.unified_log.producers.entries.get(request.producer_id)
+        if producer is None or producer.producer_epoch != request.producer_epoch:
+            return rpc.ConfirmOwnerResponse(False)
+        return rpc.ConfirmOwnerResponse(await leader.confirm())
 
     # Queries
 

@@ -559,12 +559,12 @@ class ReplicaSubscription(PartitionSubscription):
     def part(self, batches: LogSlice | None) -> ReplicatePart | None:
         log = self.partition.unified_log.log
         assert log is not None
-        state = self.partition.unified_log.high_watermark, log.start_offset
+        state = self.partition.unified_log.high_watermark, log.start_offset, self.leader.probe
         finished = self.leader.finished_ranges
         if batches is None and state == self.sent_state and finished is self._sent_finished:
             return None
         self.sent_state = state
-        part = ReplicatePart(self.id, state[0], state[1], log.tombstone_horizon)
+        part = ReplicatePart(self.id, state[0], state[1], log.tombstone_horizon, probe=self.leader.probe)
         if finished is not self._sent_finished:
             part.finished = self._sent_finished = finished
         if batches is not None:
@@ -598,7 +598,7 @@ class ReplicationSession(FetchSession[ReplicaSubscription]):
             subscription = self.subscriptions.get(ack.subscription)
             if subscription is not None and subscription.follower is not None:
                 subscription.has_consumers = ack.has_consumers
-                subscription.leader.record_follower_ack(subscription.follower, ack.end_offset, ack.start_offset)
+                subscription.leader.record_follower_ack(subscription.follower, ack)
         for wanted in request.add:
             try:
                 self._subscribe(wanted)

@@ -62,7 +62,9 @@ class FollowerTransport(Protocol):
     def unsubscribe(self, follower: Follower) -> None:
         """Stops replicating. Nothing more is delivered for the old subscription."""
 
-    def acknowledge(self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool) -> None:
+    def acknowledge(
+        self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool, probe: int
+    ) -> None:
         """Reports the follower's progress to the leader."""
 
 
@@ -121,6 +123,7 @@ class Follower:
         self._logs_match = False
         self._acked_offset = UNKNOWN_OFFSET
         self._leader_high_watermark = 0
+        self._probe = 0
         self._fetch_timer: asyncio.TimerHandle | None = None
         self._fetch_failures = 0
         self._fetch_failing_since_s = 0.0
@@ -159,6 +162,7 @@ class Follower:
         self._logs_match = False
         self._acked_offset = UNKNOWN_OFFSET
         self._leader_high_watermark = 0
+        self._probe = 0
         if self._fetch_timer is not None:
             self._fetch_timer.cancel()
             self._fetch_timer = None
@@ -234,6 +238,9 @@ class Follower:
         self._leader_high_watermark = max(self._leader_high_watermark, part.high_watermark)
         self.leader_log_start = max(self.leader_log_start, part.log_start)
         self.advance()
+        if part.probe != self._probe:
+            self._probe = part.probe
+            self._acknowledge()
         if part.finished is not None:
             self.finished_ranges = part.finished
             self._retention.schedule()
@@ -268,7 +275,7 @@ class Follower:
             return
         if self._unified.durable_offset > self._acked_offset:
             self._acked_offset = self._unified.durable_offset
-            self._fetcher.acknowledge(self, self._acked_offset, log.start_offset, bool(self._partition.consumers))
+            self._acknowledge()
         committed = min(self._leader_high_watermark, self._unified.durable_offset)
         if committed > self._unified.high_watermark:
             self._unified.set_high_watermark(committed)
@@ -278,7 +285,11 @@ class Follower:
     def report_log_start(self) -> None:
         """Sends the new start of the log to the leader, which may be waiting for a deletion."""
         if self._logs_match:
-            self._fetcher.acknowledge(self, self._acked_offset, self._log.start_offset, bool(self._partition.consumers))
+            self._acknowledge()
+
+    def _acknowledge(self) -> None:
+        has_consumers = bool(self._partition.consumers)
+        self._fetcher.acknowledge(self, self._acked_offset, self._log.start_offset, has_consumers, self._probe)
 
     # Truncating
 

@@ -17,6 +17,7 @@ from typing import Protocol
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import RayQueueError
 from rayqueue.metadata.records import PartitionRecord
+from rayqueue.protocol.replica import NO_PROBE
 
 UNKNOWN_OFFSET = -1
 
@@ -46,6 +47,7 @@ class FollowerState:
         subscription: The follower's current stream, or None. Only acknowledgements on this stream count.
         session_number: The number of the newest connection on which the follower has subscribed.
         caught_up_s: The last time at which the follower is known to have held the leader's whole log (KIP-16).
+        probe: The last probe of the leader that the follower has acknowledged, or `NO_PROBE`.
     """
 
     __slots__ = (
@@ -55,6 +57,7 @@ class FollowerState:
         "caught_up_s",
         "end_offset",
         "incarnation",
+        "probe",
         "session_number",
         "start_offset",
         "subscription",
@@ -67,6 +70,7 @@ class FollowerState:
         self.start_offset = 0
         self.subscription: FollowerSubscription | None = None
         self.session_number = 0
+        self.probe = NO_PROBE
         self.caught_up_s = now_s
         self._last_ack_s = now_s
         self._leader_end_at_last_ack = 2**63
@@ -141,12 +145,29 @@ class IsrTracker:
         The result is `UNKNOWN_OFFSET` while the ISR is smaller than `min.insync.replicas`. The high watermark then
         stays where it is, which keeps the replicas that have left eligible to lead (KIP-966).
         """
-        if len(self.isr) < min(min_insync_replicas, len(self.followers) + 1):
+        if not self._can_commit(min_insync_replicas):
             return UNKNOWN_OFFSET
         for broker_id, follower in self.followers.items():
             if follower.end_offset < leader_offset and broker_id in self.maximal_isr:
                 leader_offset = follower.end_offset
         return leader_offset
+
+    def acknowledged_probe(self, leader_probe: int, min_insync_replicas: int) -> int:
+        """Returns the last probe that every possible member of the ISR has acknowledged.
+
+        The result is `NO_PROBE` if waiting is useless. That is the case while the ISR is too small to commit, or while
+        a member is disconnected or has an older release.
+        """
+        if not self._can_commit(min_insync_replicas):
+            return NO_PROBE
+        for follower in self.members():
+            if follower.subscription is None:
+                return NO_PROBE
+            leader_probe = min(leader_probe, follower.probe)
+        return leader_probe
+
+    def _can_commit(self, min_insync_replicas: int) -> bool:
+        return len(self.isr) >= min(min_insync_replicas, len(self.followers) + 1)
 
     def members(self) -> list[FollowerState]:
         """Returns the followers in the maximal ISR."""

@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from rayqueue._internal.condition import Condition
 from rayqueue.errors import (
     FencedLeaderEpoch,
     InvalidRecord,
@@ -41,7 +42,15 @@ from rayqueue.format.batch_header import (
 )
 from rayqueue.format.ipc import LogBatch
 from rayqueue.protocol.controller import AlterPartition
-from rayqueue.protocol.replica import Divergence, FollowerIdentity, ProduceBatch, ProduceResult, ReplicatePartition
+from rayqueue.protocol.replica import (
+    NO_PROBE,
+    Divergence,
+    FollowerIdentity,
+    ProduceBatch,
+    ProduceResult,
+    ReplicaAck,
+    ReplicatePartition,
+)
 from rayqueue.protocol.transactions import NO_TRANSACTION
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
@@ -58,6 +67,8 @@ logger = logging.getLogger(__name__)
 
 MAX_INLINE_BYTES = 32 * 1024  # A consumer that maps the segment files reads larger amounts from there.
 DELETION_POLL_INTERVAL_S = 0.005
+# Only an append removes a silent follower from the ISR, so a coordinator must not wait long for a probe.
+PROBE_TIMEOUT_S = 1.0
 
 # The offset that must be reached, the request, and the position of the batch in it.
 PendingAck = tuple[int, DelayedProduce, int]
@@ -78,6 +89,7 @@ class Leader:
         epoch: The leader epoch.
         tracker: The followers and the ISR.
         finished_ranges: The last argument of `free_finished`.
+        probe: The number of calls of `confirm`, which the followers acknowledge.
     """
 
     def __init__(
@@ -93,6 +105,7 @@ class Leader:
         self.epoch = partition.leader_epoch
         self.tracker = IsrTracker(context.broker_id, unified.log.end_offset, context.config)
         self.finished_ranges: FinishedRanges = ()
+        self.probe = 0
         self._context = context
         self._controller = controller
         self._partition = partition
@@ -106,6 +119,7 @@ class Leader:
         self._awaiting_commit: deque[PendingAck] = deque()
         self._followers_need_watermark = False
         self._unverified: dict[int, list[PendingBatch]] = {}  # By producer id. The first batch is being verified.
+        self._followers_changed = Condition()
 
     def apply_metadata(self) -> None:
         """Adopts the partition's current ISR, replicas and settings."""
@@ -119,11 +133,13 @@ class Leader:
             error = NotEnoughReplicasAfterAppend(self._describe_small_isr())
             self._fail_acks(error, lambda _, request: request.acks == ACKS_ALL)
         self._maybe_propose_isr()
+        self._followers_changed.notify()
         self._context.tick(self._tick)
 
     def end(self, error: RayQueueError) -> None:
         """Ends the role. Waiting requests and the followers receive `error`."""
         self._active = False
+        self._followers_changed.notify()
         self._fail_acks(error, lambda _offset, _request: True)
         while self._unverified:
             for pending in self._unverified.popitem()[1]:
@@ -379,6 +395,24 @@ class Leader:
         while self._awaiting_flush and self._awaiting_flush[0][0] <= self._unified.durable_offset:
             self._awaiting_flush.popleft()[1].complete()
 
+    async def confirm(self) -> bool:
+        """Returns True if no later leader had committed anything when the call began, and False if that is unknown.
+
+        A later leader comes from the maximal ISR, and stops following before it leads. It is therefore enough that each
+        member acknowledges a probe that was sent during the call.
+        """
+        self.probe += 1
+        probe = self.probe
+        self.wake_followers()
+
+        def acknowledged() -> int:
+            if not self._active:
+                return NO_PROBE
+            return self.tracker.acknowledged_probe(probe, self._partition.config.min_insync_replicas)
+
+        await self._followers_changed.wait_for(lambda: acknowledged() in (probe, NO_PROBE), PROBE_TIMEOUT_S)
+        return acknowledged() == probe
+
     def _fail_acks(
         self, error: RayQueueError, should_fail: Callable[[int, DelayedProduce], bool], appended: bool = True
     ) -> None:
@@ -437,11 +471,14 @@ class Leader:
         start = max(end, start)
         return Divergence(NO_EPOCH, start, self._unified.producers.snapshot(start))
 
-    def record_follower_ack(self, follower: FollowerState, end_offset: int, start_offset: int) -> None:
+    def record_follower_ack(self, follower: FollowerState, ack: ReplicaAck) -> None:
         """Handles an acknowledgement that arrived on the follower's current subscription."""
         assert self._active, "Subscriptions end with the leadership."
-        follower.acknowledge(end_offset, self._log.end_offset, self._context.loop.time())
-        follower.start_offset = max(follower.start_offset, start_offset)
+        follower.acknowledge(ack.end_offset, self._log.end_offset, self._context.loop.time())
+        follower.start_offset = max(follower.start_offset, ack.start_offset)
+        if ack.probe != follower.probe:
+            follower.probe = ack.probe
+            self._followers_changed.notify()
         if follower.broker_id in self.tracker.maximal_isr:
             self.advance()
         else:

@@ -189,10 +189,12 @@ class ReplicaFetcherManager:
             fetcher, subscription = self._subscriptions.pop(follower)
             fetcher.unsubscribe(subscription)
 
-    def acknowledge(self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool) -> None:
+    def acknowledge(
+        self, follower: Follower, end_offset: int, start_offset: int, has_consumers: bool, probe: int
+    ) -> None:
         """Reports the follower's progress to the leader."""
         fetcher, subscription = self._subscriptions[follower]
-        fetcher.acknowledge(ReplicaAck(subscription, end_offset, start_offset, has_consumers))
+        fetcher.acknowledge(ReplicaAck(subscription, end_offset, start_offset, has_consumers, probe))
 
     def close(self) -> None:
         """Closes all connections."""

@@ -84,6 +84,10 @@ async def ignore_failed_append(log: ShardLog, records: Any, producer: Any, seque
         return -1
 
 
+async def assume_ownership(log: ShardLog, timeout_s: float) -> bool:
+    return True
+
+
 def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRequest:
     request = _next_heartbeat(membership)
     request.owned = sorted(membership.owned.keys() - membership.to_release().keys())
@@ -106,6 +110,7 @@ MUTANTS: Mutants = {
     "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
     "response before the commit": (CoordinatorShard, "_flush", respond_before_commit),
     "a zombie coordinator responds": (CoordinatorShard, "_flush", respond_without_barrier),
+    "barrier omitted without a confirmation": (ShardLog, "_is_confirmed", assume_ownership),
     "no ownership check on a commit": (offsets, "_check_ownership", lambda *_: None),
     "state kept after a failed append": (GroupCoordinatorShard, "_reset", keep_state),
     "skipped fence": (ShardLog, "fence", skip_fence),

@@ -222,6 +222,8 @@ class LeaderConnection:
             is_delayed = self._leaders.draw_fault(self._leaders.delay_rate)
             delay_us = self._random.randrange(MAX_DELAY_US) if is_delayed else 0
             self._to_leader(partial(self._produce, response, *request.batches, *buffers), delay_us)
+        elif api is rpc.CONFIRM_OWNER:
+            self._to_leader(partial(self._confirm_owner, response, request))
         else:
             assert api is rpc.DESCRIBE_PRODUCERS, api
             self._to_leader(partial(self._describe_producer, response, *request.queries))
@@ -303,6 +305,15 @@ class LeaderConnection:
             self._to_coordinator(_complete, response, rpc.ProduceResponse([result]))
         elif self._random.random() < 0.5:
             self._to_coordinator(self.close)
+
+    def _confirm_owner(self, response: asyncio.Future[Any], request: rpc.ConfirmOwnerRequest) -> None:
+        """A real leader also fails to confirm the current owner at times, for example if a follower is silent."""
+        partition = self._leaders.topics[request.topic_id][request.partition]
+        is_leader = partition.leader == self._broker_id and partition.leader_epoch == request.leader_epoch
+        entry = partition.producers.entries.get(request.producer_id)
+        is_owner = entry is not None and entry.producer_epoch == request.producer_epoch
+        is_confirmed = is_leader and is_owner and self._random.random() < 0.8
+        self._to_coordinator(_complete, response, rpc.ConfirmOwnerResponse(is_confirmed))
 
     def _describe_producer(self, response: asyncio.Future[Any], query: rpc.ProducerQuery) -> None:
         try:

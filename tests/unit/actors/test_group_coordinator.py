@@ -305,7 +305,7 @@ def test_oversized_commit_does_not_unload_the_shard(groups: Groups):
     log_end = groups.log_end()
     with pytest.raises(errors.RecordTooLarge):
         groups.call(rpc.OFFSET_COMMIT, rpc.OffsetCommitRequest("g", "", 0, offsets))
-    assert groups.log_end() == log_end + 1  # The barrier.
+    assert groups.log_end() == log_end
 
 
 @pytest.mark.slow
