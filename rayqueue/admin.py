@@ -935,7 +935,12 @@ class AdminClient:
         return self._dead_letters.run(lambda client: client.read(name, limit))
 
     def resend_dead_letters(
-        self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
+        self,
+        name: str,
+        limit: int | None = None,
+        on_progress: Callable[[int], object] | None = None,
+        *,
+        force: bool = False,
     ) -> ResendResult:
         """Appends the current dead letters of a queue or a share group to the partitions from which they came.
 
@@ -948,15 +953,18 @@ class AdminClient:
         or if its topic was deleted, is compacted, or rejects its value. The errors are those of `list_dead_letters`.
 
         For a stage, the call adds nothing to the source. It stores a request, so the stage may be stopped. The stage
-        then processes each letter exactly once. The call raises `ConfigError` if the stage's target is compacted.
+        then processes each letter exactly once. The call raises `ConfigError` if one of its targets is compacted.
 
         Args:
             name: The name of the queue or the stage, or the id of the group.
             limit: The maximum number of dead letters to resend. The default is all of them.
             on_progress: A function that is called after each batch, with the number of letters that it has resent.
+            force: Whether to resend letters with a key to a stage without a target. Such a sink receives them after
+                newer records, so an old upsert can undo a newer one. Without `force`, the call raises `ConfigError`
+                and resends nothing.
         """
         self._check_open()
-        return self._dead_letters.run(lambda client: client.resend(name, limit, on_progress))
+        return self._dead_letters.run(lambda client: client.resend(name, limit, on_progress, force))
 
 
 def _evaluated(argument: Any) -> Any:

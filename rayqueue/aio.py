@@ -496,7 +496,12 @@ class AdminClient:
         return await self._dead_letters.run_async(lambda client: client.read(name, limit))
 
     async def resend_dead_letters(
-        self, name: str, limit: int | None = None, on_progress: Callable[[int], object] | None = None
+        self,
+        name: str,
+        limit: int | None = None,
+        on_progress: Callable[[int], object] | None = None,
+        *,
+        force: bool = False,
     ) -> ResendResult:
         """Appends dead letters to their source again. See `rayqueue.AdminClient.resend_dead_letters`.
 
@@ -509,7 +514,7 @@ class AdminClient:
             if on_progress is not None:
                 loop.call_soon_threadsafe(on_progress, count)
 
-        return await self._dead_letters.run_async(lambda client: client.resend(name, limit, report))
+        return await self._dead_letters.run_async(lambda client: client.resend(name, limit, report, force))
 
 
 class Consumer(BaseConsumer[AsyncioDriver]):

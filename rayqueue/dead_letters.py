@@ -49,6 +49,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.health.stages import StageDescription
 from rayqueue.producer import Producer
 from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
@@ -101,14 +102,18 @@ class DeadLetterClient:
         with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
             return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
 
-    def resend(self, group: str, limit: int | None, on_progress: Callable[[int], object] | None) -> ResendResult:
+    def resend(
+        self, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool
+    ) -> ResendResult:
         """Implements `AdminClient.resend_dead_letters`."""
         run = self._driver.run
         admin = self._admin
         limit = _checked_limit(limit)
         backlog = run(queues.locate_dead_letters(admin, group))
-        if backlog.stage_target:
-            return self._request_from_stage(backlog, limit, on_progress)
+        if backlog.stage is not None:
+            self._check_targets(backlog.stage)
+            rejects_keys = backlog.stage.is_sink and not force
+            return self._request_from_stage(backlog, limit, on_progress, rejects_keys)
         if not backlog.waiting or limit == 0:
             return ResendResult(0, {})
         if not backlog.topic.is_queue:
@@ -131,16 +136,24 @@ class DeadLetterClient:
                 run(delete_group(admin, backlog.reader_group))
         return result
 
+    def _check_targets(self, stage: StageDescription) -> None:
+        """Raises `ConfigError` if a stage writes to a compacted topic."""
+        for name in stage.targets:
+            target = self._driver.run(self._admin.find_topic(name))
+            if target is not None and TopicConfig.parse(target.configs).compacted:
+                raise ConfigError(
+                    f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
+                    "one with its key. List the dead letters, and produce those that still matter to the source."
+                )
+
     def _request_from_stage(
-        self, backlog: DeadLetterBacklog, limit: int | None, on_progress: Callable[[int], object] | None
+        self,
+        backlog: DeadLetterBacklog,
+        limit: int | None,
+        on_progress: Callable[[int], object] | None,
+        rejects_keys: bool,
     ) -> ResendResult:
         """Counts the waiting letters of a stage, and stores the request to process them in one step."""
-        target = self._driver.run(self._admin.find_topic(backlog.stage_target))
-        if target is not None and TopicConfig.parse(target.configs).compacted:
-            raise ConfigError(
-                f"The stage's target {target.name!r} is compacted, so the result of an old record could replace a "
-                "newer one with its key. List the dead letters, and produce those that still matter to the source."
-            )
         ends: dict[int, int] = {}
         resent = 0
         skipped = Counter[str]()
@@ -148,6 +161,12 @@ class DeadLetterClient:
             for letter in read_dead_letters(consumer, backlog, self._driver.check_usable):
                 if resent == limit:
                     break
+                if rejects_keys and letter.key is not None:
+                    raise ConfigError(
+                        f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
+                        f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
+                        "was resent. Pass force=True if that does no harm."
+                    )
                 ends[letter.partition] = letter.offset + 1
                 if letter.omitted is None:
                     resent += 1

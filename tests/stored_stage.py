@@ -23,7 +23,7 @@ def update_stage(settings: Mapping[str, Any], request: UpdateStageRequest) -> St
 
 
 class StoredStage:
-    """A deployment that exists only at the group coordinator."""
+    """A deployment that exists only at the group coordinator. `target` is a result of `join_targets`."""
 
     def __init__(
         self,
@@ -57,11 +57,12 @@ class StoredStage:
         """Commits partition 0. The group must have no members."""
         commit_stage_progress(self.settings, self.group_id, self.source, offset, target=self.target, **progress)
 
-    def give_up(self, count: int) -> None:
-        """Turns the first records of partition 0 into dead letters."""
+    def give_up(self, count: int, keys: Mapping[int, bytes] | None = None) -> None:
+        """Turns the first records of partition 0 into dead letters. `keys` has the keys of some offsets."""
         with Producer(**self.settings) as producer:
             for offset in range(count):
                 failure = Failure(self.group_id, self.source, 0, offset, 1, "ValueError: The text is empty.")
-                letter = build_dead_letter(failure, RecordContent(None, b"%d" % offset, []))
-                producer.produce(self.dead_letter_topic, letter.value, headers=letter.headers).result(TIMEOUT)
+                key = keys.get(offset) if keys else None
+                letter = build_dead_letter(failure, RecordContent(key, b"%d" % offset, []))
+                producer.produce(self.dead_letter_topic, letter.value, key=key, headers=letter.headers).result(TIMEOUT)
         self.commit(count, dead_letters=count)

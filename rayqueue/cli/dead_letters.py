@@ -133,7 +133,8 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
     Ctrl-C, the next run continues, and can repeat up to 500 records.
 
     A stage processes each of its dead letters exactly once more, and nothing is added to its source. The command stores
-    the request and does not wait. A stage that is not running follows it after its next deployment.
+    the request and does not wait. A stage that is not running follows it after its next deployment. A sink
+    receives the letters after newer records, so a letter can undo a newer write with its key.
 
     Examples:
 
@@ -149,8 +150,10 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         stage = None if is_queue else _stage_with_letters(admin, owner)
         total = admin.describe_queue(owner).dead_letters if is_queue else None
         total = min((limit for limit in (total, count) if limit is not None), default=None)
+        force = yes
         if not yes and admin.list_dead_letters(owner, 1):
             _confirm_resend(name, is_queue, stage, total)
+            force = stage is not None and stage.is_sink  # Only then has the user seen the warning.
         try:
             with progress_bar("Resending", total) as advance:
 
@@ -159,7 +162,7 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
                     resent += letters
                     advance(letters)
 
-                result = admin.resend_dead_letters(owner, count, on_progress)
+                result = admin.resend_dead_letters(owner, count, on_progress, force=force)
         except BaseException:
             if resent:
                 output.info(
@@ -187,12 +190,13 @@ def _stage_with_letters(admin: AdminClient, name: str) -> StageDescription | Non
 
 def _confirm_resend(name: str, is_queue: bool, stage: StageDescription | None, total: int | None) -> None:
     if stage is not None:
-        output.info(
-            printable(
-                f"The stage processes the letters again, and writes their results to {stage.target} after newer ones. "
-                f"Nothing is added to {stage.source}."
-            )
-        )
+        if stage.is_sink:
+            effect = "The stage is a sink, and processes the letters after newer records. "
+            effect += "A letter with a key can therefore undo a newer write with that key."
+        else:
+            targets = ", ".join(stage.targets)
+            effect = f"The stage processes the letters again, and writes their results to {targets} after newer ones."
+        output.info(printable(f"{effect} Nothing is added to {stage.source}."))
     elif not is_queue:
         output.info("The records are appended to their topics, so every group that reads those topics receives them.")
     letters = "all dead letters" if total is None else f"up to {output.count_text(total, 'dead letter')}"

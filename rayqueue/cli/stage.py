@@ -46,7 +46,8 @@ def list_stages(as_json: bool, connection: ConnectionOptions) -> None:
     """List stages with their state, lag and numbers of records.
 
     A stage appears when it is deployed, and stays until you delete it. DEAD-LETTERS counts the letters that it has not
-    processed again.
+    processed again. BUSY is the part of the last minute that the workers spent in your function, and BATCH is the mean
+    number of records in a call.
 
     Examples:
 
@@ -65,11 +66,14 @@ def list_stages(as_json: bool, connection: ConnectionOptions) -> None:
 
 
 def _print_stages(stages: Sequence[StageDescription]) -> None:
-    numeric = ("WORKERS", "LAG", "IN", "OUT", "DEAD-LETTERS")
+    from rayqueue.health.stages import activity_cells
+
+    numeric = ("WORKERS", "LAG", "IN", "OUT", "DEAD-LETTERS", "BUSY", "BATCH")
     rows = [
         (
-            *(stage.group_id, stage.name or None, stage.state, stage.source, stage.target or None),
+            *(stage.group_id, stage.name or None, stage.state, stage.source, _target_text(stage) or None),
             *(stage.workers, stage.lag, stage.records_in, stage.records_out, stage.waiting_dead_letters),
+            *activity_cells(stage),
         )
         for stage in stages
     ]
@@ -77,6 +81,11 @@ def _print_stages(stages: Sequence[StageDescription]) -> None:
     for stage in stages:
         if stage.reason:
             output.info(printable(f"{stage.label}: {stage.reason}"))
+
+
+def _target_text(stage: StageDescription) -> str:
+    """Return the targets as one word, or "" if they are unknown."""
+    return "(sink)" if stage.is_sink else stage.target
 
 
 @stage_commands.command()
@@ -125,9 +134,11 @@ def _print_fields(stage: StageDescription) -> None:
         "Reason": stage.reason,
         "Deployed": output.time_text(stage.deployed_ms),
         "Source": stage.source,
-        "Target": stage.target,
+        "Target": _target_text(stage),
         "Concurrency": stage.concurrency and _concurrency_text(*stage.concurrency),
         "Workers": workers,
+        "Busy": "" if stage.busy_fraction is None else f"{stage.busy_fraction:.0%} of the last minute",
+        "Mean batch size": "" if stage.mean_batch_size is None else f"{stage.mean_batch_size:,.1f} records",
         "Lag": f"{lag}, and an open transaction holds back more" if stage.is_blocked else lag,
         "Records": f"{stage.records_in:,} in, {stage.records_out:,} out",
         "Dead-letter topic": stage.dead_letter_topic,

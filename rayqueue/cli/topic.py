@@ -30,6 +30,7 @@ from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.errors import (
     InvalidReplicaAssignment,
+    RayQueueError,
     TopicAlreadyExists,
     TopicAuthorizationFailed,
     UnknownTopicOrPartition,
@@ -311,7 +312,8 @@ def _ids(broker_ids: Iterable[int]) -> str:
 def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Permanently delete topics and all their records.
 
-    If one of the topics does not exist, nothing is deleted. A queue is deleted together with its dead letters.
+    If one of the topics does not exist, nothing is deleted. A queue is deleted together with its dead letters. The
+    confirmation names the stages that use a topic, as far as you may describe them.
 
     Examples:
 
@@ -325,6 +327,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         queues = [name for name in names if admin.describe_topic_config(name)["queue.enable"].value == "true"]
         dead_letter_queues = set(map(dead_letter_queue_name, queues)).intersection(queues)
         if not yes:
+            _print_stage_uses(admin, names)
             confirm(f"Permanently delete {', '.join(names)} and all records{' and dead letters' if queues else ''}?")
         for name in names:
             try:
@@ -336,6 +339,19 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
                 output.write(f"Deleted topic {name}.")
     if as_json:
         output.write_json({"deleted": list(names)})
+
+
+def _print_stage_uses(admin: AdminClient, names: Iterable[str]) -> None:
+    from rayqueue.health.stages import topic_uses
+
+    try:
+        stages = admin.list_stages()
+    except RayQueueError as error:  # A deletion must remain possible, for example to free a full disk.
+        output.info(f"Warning: Failed to find the stages that use the topics. {error}")
+        return
+    for name in names:
+        for use in topic_uses(stages, name):
+            output.info(use)
 
 
 @topic_commands.command("list-remote-files")

@@ -541,6 +541,17 @@ RAYQUEUE_FAMILIES = (
         "Number of workers that wait for Ray's resources or are constructing the class.",
         lambda stage: stage.pending_workers,
     ),
+    _stage(
+        "rayqueue_stage_busy_ratio",
+        "Part of about the last minute that a ready worker spent in the stage's function, from 0 to 1. It is the mean "
+        "over the workers.",
+        lambda stage: stage.busy_fraction,
+    ),
+    _stage(
+        "rayqueue_stage_mean_batch_records",
+        "Mean number of records in a call of the stage's function during about the last minute.",
+        lambda stage: stage.mean_batch_size,
+    ),
     Family(
         "rayqueue_stage_state",
         "gauge",
@@ -569,7 +580,7 @@ RAYQUEUE_FAMILIES = (
     ),
     _stage(
         "rayqueue_stage_records_out_total",
-        "Records that the stage has written to its target.",
+        "Records that the stage has written to its targets.",
         lambda stage: stage.records_out,
         kind="counter",
     ),

@@ -40,7 +40,7 @@ from rayqueue.dead_letters import read_dead_letters
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.format.schema.type_text import parse_schema
-from rayqueue.health.stages import StageDescription, command_argument, find_stage, stage_notes
+from rayqueue.health.stages import StageDescription, command_argument, find_stage, stage_notes, topic_uses
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import SHARE_GROUP
@@ -258,6 +258,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "columns": describe_columns(field_tree(topic.info.schema).columns()) if topic.info.typed else [],
             "settings": list(topic_config_entries(topic.info).values()) if sees_settings else None,
             "groups": [{"group": group_id, "lag": lag} for group_id, lag in topic.groups.items()],
+            "stage_uses": topic_uses(sample.stages, name),
             "history": without_figure(history, "lag") if topic.is_partial else history,
             "rejections": [rejection for rejection in sample.status.rejections if rejection.topic == name],
             "partition_page": page_of(range(len(topic.info.partitions)), read_query(request, Listing), describe),
@@ -604,7 +605,7 @@ _STAGE_COLUMNS = {
     name: attrgetter(name)
     for name in (
         *("label", "state", "source", "target", "workers"),
-        *("lag", "records_in", "records_out", "waiting_dead_letters"),
+        *("lag", "records_in", "records_out", "waiting_dead_letters", "busy_fraction", "mean_batch_size"),
     )
 }
 _TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", "state", "age_s", "timeout_s")}
@@ -635,7 +636,7 @@ def _requested_stage(request: web.Request, sample: Sample) -> StageDescription:
             return stage
     if not sample.groups_complete:
         raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
-    raise StageNotFound(f"Group {group_id!r} has no stage whose source and target you may describe.")
+    raise StageNotFound(f"Group {group_id!r} has no stage whose source and targets you may describe.")
 
 
 @routes.get("/api/stage")
@@ -691,13 +692,17 @@ async def list_stage_letters(request: web.Request) -> web.Response:
     return await _list_dead_letters(request, [Action(Operation.READ, GROUP, read_id(request))])
 
 
+class _StageResend(_Resend):
+    force: bool = False
+
+
 @routes.post("/api/stage/dead-letters/resend")
 @requires(on_id(Operation.READ, GROUP), _stage_letter_needs)
 async def resend_stage_letters(request: web.Request) -> web.Response:
-    """Stores the request that a stage processes its dead letters again."""
-    limit = (await read_body(request, _Resend)).limit
+    """Stores the request that a stage processes its dead letters again. A sink needs `force` for letters with a key."""
+    resend = await read_body(request, _StageResend)
     await _check_stage_letters(request)
-    result = await VISITOR.get().admin.resend_dead_letters(read_id(request), limit)
+    result = await VISITOR.get().admin.resend_dead_letters(read_id(request), resend.limit, force=resend.force)
     await request.app[SAMPLER].sample(max_age_s=0)
     return json_response(result)
 

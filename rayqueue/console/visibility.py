@@ -129,7 +129,7 @@ class Visibility:
 
     def _stage(self, stage: StageDescription) -> StageDescription | None:
         """The reason and the error of a stage are free text, which can name each of its topics."""
-        topics = filter(None, (stage.source, stage.target))
+        topics = (stage.source, *stage.targets)
         if not self.sees_group(stage.group_id) or not all(map(self.sees_topic, topics)):
             return None
         if not stage.dead_letter_topic or self.sees_topic(stage.dead_letter_topic):
@@ -141,7 +141,9 @@ class Visibility:
         offsets = [offset for offset in group.description.offsets if self.sees_topic(offset.topic)]
         members = list(map(self._member, group.description.members))
         stored_stage = group.description.stored_stage
-        if hides_stage:  # The metadata of its offsets contains its target and its error, and so can a worker's problem.
+        if (
+            hides_stage
+        ):  # The metadata of its offsets contains its targets and its error, and so can a worker's problem.
             offsets = [replace(offset, metadata="") for offset in offsets]
             members = [replace(member, problem="") for member in members]
             stored_stage = None

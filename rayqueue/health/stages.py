@@ -115,6 +115,26 @@ def command_argument(stage: StageDescription, stages: Sequence[StageDescription]
     return ""
 
 
+def activity_cells(stage: StageDescription) -> tuple[str, str]:
+    """Returns the texts for the columns `BUSY` and `BATCH` of a table. An unknown figure is a dash."""
+    busy = "-" if stage.busy_fraction is None else f"{stage.busy_fraction:.0%}"
+    batch = "-" if stage.mean_batch_size is None else f"{stage.mean_batch_size:,.1f}"
+    return busy, batch
+
+
+def topic_uses(stages: Sequence[StageDescription], topic: str) -> list[str]:
+    """Returns a sentence for each way in which one of the stages uses a topic."""
+    uses = []
+    for stage in stages:
+        if topic == stage.source:
+            uses.append(f"Stage {stage.label!r} reads {topic}.")
+        if topic in stage.targets:
+            uses.append(f"Stage {stage.label!r} writes its results to {topic}.")
+        if topic == stage.dead_letter_topic:
+            uses.append(f"Stage {stage.label!r} writes its dead letters to {topic}.")
+    return uses
+
+
 def stage_notes(stage: StageDescription, argument: str) -> list[str]:
     """Returns what may need a person, although it can also be intended. `argument` is from `command_argument`."""
     notes = []

@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import Any
 
 from rayqueue._internal.error_text import printable
-from rayqueue.health.stages import StageDescription, command_argument, stage_notes
+from rayqueue.health.stages import StageDescription, activity_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
 WIDTH = 100
@@ -674,8 +674,10 @@ class ClusterStatus:
         rows = []
         for stage in self.stages:
             lag = "-" if stage.lag is None else stage.lag
-            rows.append((stage.label, stage.state, stage.workers, lag, stage.waiting_dead_letters))
-        lines = _table(("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS"), rows)
+            rows.append(
+                (stage.label, stage.state, stage.workers, lag, stage.waiting_dead_letters, *activity_cells(stage))
+            )
+        lines = _table(("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS", "BUSY", "BATCH"), rows)
         for stage in self.stages:
             for note in stage_notes(stage, command_argument(stage, self.stages)):
                 lines += _wrap(note, "  - ", "    ", break_long_words=True)

@@ -13,6 +13,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import rayqueue
+from rayqueue.protocol.stages import StageActivity, StageReport, join_targets
 from rayqueue.testing import InProcessCluster
 from tests.acceptance.queue_support import reject
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
@@ -30,6 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="Ins
 
 # The browser resolves this name to the loopback address, but treats its pages as those of another machine.
 REMOTE_HOST = "console.test"
+UNKNOWN = "\N{EN DASH}"
 CONFIG = {"offsets.topic.num.partitions": 2, "console.allowed.hosts": REMOTE_HOST}
 RIDES = pa.table({"city": ["Oslo", "Rome"] * 60, "km": range(120), "id": [2**60 + row for row in range(120)]})
 HOSTILE = "<img src=x onerror='window.attacked=1'><script>window.attacked=1</script>\"'&amp;"
@@ -624,7 +626,7 @@ def test_failed_stage_shows_its_error(env, page):
     env.fill(source, 5)
     commit_stage_progress({"bootstrap_servers": env.servers}, group, source, 2, target="vectors", error=HOSTILE)
     page.goto("/stages")
-    cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0"]
+    cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0", UNKNOWN, UNKNOWN]
     expect(page.get_by_role("row").filter(has_text=group).get_by_role("cell")).to_have_text(cells)
     expect(page.get_by_text(HOSTILE)).to_be_visible()
 
@@ -652,6 +654,34 @@ def test_stage_page_shows_the_reason_the_workers_and_the_dead_letters(env, page)
     click(page, "Resend dead letters")
     expect(page.get_by_text("No dead letters")).to_be_visible()
     assert env.admin.describe_stage(name).is_resending
+
+
+def test_stage_links_each_target_and_is_named_before_the_deletion_of_one(env, page):
+    targets = [env.topic(), env.topic()]
+    name = unique_name("route")
+    stage = StoredStage({"bootstrap_servers": env.servers}, name, env.topic(), join_targets(targets), name)
+    stage.update(report=StageReport("running"), activity=StageActivity(0.75, 12.5))
+    page.goto(f"/stages?id={name}")
+    expect(stat(page, "Busy")).to_have_text("75%")
+    expect(page.get_by_text("mean batch size 12.5")).to_be_visible()
+    page.get_by_role("link", name=targets[1], exact=True).click()
+    click(page, "Delete")
+    expect(page.get_by_role("dialog")).to_contain_text(name)
+    stage.report("stopped")
+
+
+def test_sink_warns_before_its_letters_are_resent(env, page):
+    name = unique_name("index")
+    stage = StoredStage({"bootstrap_servers": env.servers}, name, env.topic(), "", name, env.topic())
+    env.fill(stage.source, 1)
+    stage.give_up(1, keys={0: b"key"})
+    stage.report("stopped")
+    page.goto(f"/stages?id={name}")
+    expect(page.get_by_text("and is a sink.")).to_be_visible()
+    click(page, "Resend")
+    expect(page.get_by_text("undo a newer write")).to_be_visible()
+    click(page, "Resend dead letters")
+    expect(page.get_by_text("Resent 1 dead letter.")).to_be_visible()
 
 
 def test_only_a_tiered_topic_shows_its_tiered_storage(open_page, tmp_path):

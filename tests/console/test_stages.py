@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
 import re
 import shlex
 from collections.abc import Iterator
@@ -13,11 +15,13 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue import errors
+from rayqueue import aio, errors
 from rayqueue.cli import stage as stage_commands
 from rayqueue.client.admin import stages
+from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.health.status import Finding
-from rayqueue.protocol.stages import UpdateStageRequest
+from rayqueue.protocol.groups import STAGE_MARK
+from rayqueue.protocol.stages import StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import TIMEOUT, Env, take, unique_name
@@ -68,11 +72,14 @@ def lose_supervisors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stages, "SUPERVISOR_TIMEOUT_MS", 0)
 
 
-def deploy(env: Env, name: str = "embed", group_id: str = "", records: int = 3) -> StoredStage:
+def deploy(
+    env: Env, name: str = "embed", group_id: str = "", records: int = 3, targets: list[str] | None = None
+) -> StoredStage:
     source = env.topic()
     env.fill(source, records)
     settings = {"bootstrap_servers": env.servers}
-    return StoredStage(settings, group_id or unique_name("group"), source, env.topic(), name, env.topic())
+    target = env.topic() if targets is None else join_targets(targets)
+    return StoredStage(settings, group_id or unique_name("group"), source, target, name, env.topic())
 
 
 def join(env: Env, stage: StoredStage, **settings: Any) -> rayqueue.Consumer:
@@ -113,7 +120,7 @@ def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: 
 
     status = cli.json("status", status=1)
     assert status["problems"] == [str(finding)] and status["stages"] == cli.json("stage", "list")
-    assert ["embed", state, "0", "3", "0"] in [line.split() for line in cli.lines("status", status=1)]
+    assert ["embed", state, "0", "3", "0", "-", "-"] in [line.split() for line in cli.lines("status", status=1)]
     described = cli(*advised(finding)["describe"]).stdout
     assert REASON in described and all(line in described for line in TRACEBACK.split("\n"))
 
@@ -312,6 +319,184 @@ def test_resending_for_a_stopped_stage_stores_a_request(env: Env, cli: Cli):
     assert "were resent" in cli("status").stdout
 
 
+# Targets
+
+
+@pytest.mark.slow
+def test_sink_differs_from_a_stage_with_several_targets_and_from_a_restored_one(env: Env, cli: Cli):
+    targets = [env.topic(), env.topic()]
+    deploy(env, "route", "a", targets=targets)
+    sink = deploy(env, "index", "b", targets=[])
+    commit_stage_progress(sink.settings, "c", sink.source, 1, target="")  # A sink without an entry.
+    restored = env.consumer(group_id="d", enable_auto_commit=False)
+    restored.commit(offsets=[rayqueue.TopicPartition(sink.source, 0, 1, metadata=STAGE_MARK)])
+
+    expected = [(targets, False), ([], True), ([], True), ([], False)]
+    assert [(list(stage.targets), stage.is_sink) for stage in env.admin.list_stages()] == expected
+    assert [(stage["targets"], stage["is_sink"]) for stage in cli.json("stage", "list")] == expected
+    assert [line.split()[4] for line in cli.lines("stage", "list")[1:]] == [",".join(targets), "(sink)", "(sink)", "-"]
+    api = sampled(env.cluster.console_url, sink.source)
+    assert [(stage["targets"], stage["is_sink"]) for stage in api.get("/api/stages").json()["rows"]] == expected
+    assert Scrape(api).value("rayqueue_stage_workers", consumergroup="a", target=",".join(targets)) == 0
+
+
+def test_any_compacted_target_rejects_resending(env: Env):
+    stage = deploy(env, targets=[env.topic(), env.topic(config={"cleanup.policy": "compact"})])
+    stage.give_up(1)
+    with pytest.raises(errors.ConfigError):
+        env.admin.resend_dead_letters("embed", force=True)
+    assert stage.update().letters == []
+
+
+def test_letters_with_keys_need_no_confirmation_if_the_stage_has_targets(env: Env):
+    deploy(env, targets=[env.topic(), env.topic()]).give_up(1, keys={0: b"key"})
+    assert env.admin.resend_dead_letters("embed").resent == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client", ["blocking", "asyncio", "console"])
+def test_resending_a_key_to_a_sink_needs_force(env: Env, client: str):
+    stage = deploy(env, targets=[])
+    stage.give_up(3, keys={2: b""})
+
+    async def resend_with_asyncio(**options: Any) -> int:
+        async with aio.AdminClient(bootstrap_servers=env.servers) as admin:
+            return (await admin.resend_dead_letters("embed", **options)).resent
+
+    def resend(**options: Any) -> int:
+        if client == "blocking":
+            return env.admin.resend_dead_letters("embed", **options).resent
+        if client == "asyncio":
+            return asyncio.run(resend_with_asyncio(**options))
+        api = sampled(env.cluster.console_url, stage.source)
+        response = api.post(f"/api/stage/dead-letters/resend?id={stage.group_id}", options)
+        if response.status == 400:
+            raise errors.ConfigError(response.body.decode())
+        return response.json()["resent"]
+
+    assert resend(limit=1) == 1  # This letter has no key.
+    with pytest.raises(errors.ConfigError):
+        resend()
+    assert [letters.end for letters in stage.update().letters] == [1]
+    assert resend(force=True) == 2
+
+
+@pytest.mark.slow
+def test_command_warns_before_it_resends_to_a_sink(env: Env, cli: Cli):
+    stage = deploy(env, targets=[])
+    stage.give_up(2, keys={0: b"key", 1: b"key"})
+    assert "undo a newer write" in cli("stage", "resend", "embed", input="n\n", status=1).stderr
+    cli("stage", "resend", "embed", input="", status=2)
+    assert stage.update().letters == []
+    cli("stage", "resend", "embed", "-n", 1, input="y\n")
+    assert cli.json("stage", "resend", "embed", "--yes")["resent"] == 1
+
+
+@pytest.mark.slow
+def test_deletion_of_a_topic_names_the_stages_that_use_it(env: Env, cli: Cli):
+    shared = env.topic()
+    route = deploy(env, "route", targets=[env.topic(), shared])
+    StoredStage(route.settings, unique_name("group"), shared, "", "index")
+    users = {
+        route.source: {"route"},
+        route.dead_letter_topic: {"route"},
+        shared: {"route", "index"},
+        env.topic(): set(),
+    }
+    api = sampled(env.cluster.console_url, shared)
+    for topic, names in users.items():
+        question = cli("topic", "delete", topic, input="n\n", status=1).stderr
+        assert set(re.findall(r"Stage '(\w+)'", question)) == names
+        assert api.get(f"/api/topics/{topic}").json()["stage_uses"] == question.splitlines()[: len(names)]
+
+
+def test_topic_can_be_deleted_while_the_stages_are_unknown(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch):
+    def fail(admin: rayqueue.AdminClient) -> None:
+        raise errors.GroupCoordinatorNotAvailable(REASON)
+
+    topic = env.topic()
+    monkeypatch.setattr(rayqueue.AdminClient, "list_stages", fail)
+    assert REASON in cli("topic", "delete", topic, input="y\n").stderr
+    assert topic not in env.admin.list_topics()
+
+
+# Activity
+
+
+def activity_of(env: Env) -> tuple[float | None, float | None]:
+    stage = env.admin.describe_stage("embed")
+    return stage.busy_fraction, stage.mean_batch_size
+
+
+@pytest.mark.slow
+def test_activity_is_shown_everywhere(env: Env, cli: Cli):
+    stage = deploy(env)
+    join(env, stage)
+    stage.update(report=StageReport("running"), activity=StageActivity(0.75, 12.5))
+    assert activity_of(env) == (0.75, 12.5)
+    for command in (["status"], ["stage", "list"]):
+        rows = [line.split() for line in cli.lines(*command)]
+        assert [row[-2:] for row in rows if "embed" in row] == [["75%", "12.5"]]
+    described = cli("stage", "describe", "embed").stdout
+    assert "75%" in described and "12.5" in described
+    api = sampled(env.cluster.console_url, stage.source)
+    (row,) = api.get("/api/stages", sort="busy_fraction").json()["rows"]
+    assert (row["busy_fraction"], row["mean_batch_size"]) == (0.75, 12.5)
+    metrics = Scrape(api)
+    assert metrics.value("rayqueue_stage_busy_ratio") == 0.75
+    assert metrics.value("rayqueue_stage_mean_batch_records") == 12.5
+
+
+def test_activity_is_known_only_while_the_current_deployment_reports_it(env: Env, monkeypatch: pytest.MonkeyPatch):
+    stage = deploy(env)
+    running = StageReport("running")
+    activity = StageActivity(0.5, 4)
+    stage.update(report=running, activity=activity)
+    replaced = UpdateStageRequest(stage.group_id, deployment_id=stage.deployment_id, report=running, activity=activity)
+    stage.deploy()
+    update_stage(stage.settings, replaced)
+    assert activity_of(env) == (None, None)
+
+    stage.update(report=running, activity=activity)
+    stage.update()  # A worker's poll is no report.
+    assert activity_of(env) == (0.5, 4)
+    with monkeypatch.context() as patch:
+        lose_supervisors(patch)
+        assert activity_of(env) == (None, None)
+    stage.update(report=StageReport("stopped"), activity=activity)
+    assert activity_of(env) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("reported", "shown"), [((0, 0), (0, None)), ((1.001, 1), (1, 1)), ((math.nan, math.inf), (None, None))]
+)
+def test_activity_stays_in_its_documented_range(env: Env, reported: tuple[float, float], shown: tuple[Any, Any]):
+    deploy(env).update(report=StageReport("running"), activity=StageActivity(*reported))
+    assert activity_of(env) == shown
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("brokers", [1, 3])
+def test_idle_stage_writes_nothing_to_the_offsets_topic(tmp_path, brokers: int):
+    config = {"num.replica.actors": 1, "offsets.topic.num.partitions": 1, "group.initial.rebalance.delay.ms": 0}
+    with InProcessCluster(tmp_path, brokers=brokers, config=config) as cluster, closing(Env(cluster)) as env:
+        stage = deploy(env)
+        join(env, stage, heartbeat_interval_ms=20)
+        stage.report("running")
+
+        def end_offset() -> int:
+            return env.admin.describe_topic(GROUPS_TOPIC).partitions[0].end_offset
+
+        before = end_offset()
+        for number in range(20):
+            stage.update(report=StageReport("running"), activity=StageActivity(number / 100, 0))
+            stage.update()
+            assert env.admin.describe_stage("embed").busy_fraction == number / 100
+        assert end_offset() == before
+        stage.report("retrying")
+        assert end_offset() == before + 1
+
+
 # Users
 
 
@@ -338,6 +523,28 @@ def test_console_does_not_name_a_hidden_topic_of_a_stage(secure: SecureEnv, hidd
     for path in ("/metrics", "/api/overview", "/api/stages", "/api/stage", "/api/stage/dead-letters", "/api/group"):
         assert secret.encode() not in session.get(path, id=stage.group_id).body, path
     assert session.get("/api/stage", id=stage.group_id).status == (200 if hidden == "dead_letter_topic" else 404)
+
+
+@pytest.mark.slow
+def test_console_shows_a_stage_only_to_users_who_see_all_of_its_targets(secure: SecureEnv):
+    first, second = secure.topic(), secure.topic()
+    stage = deploy_securely(secure, target=join_targets([first, second]))
+    user = secure.user(f"describe group {stage.group_id}", f"describe topic {stage.source}", f"describe topic {first}")
+    session = Api(sampled(secure.cluster.console_url, first, TOKEN).url).log_in(user, PASSWORD)
+    assert session.get("/api/stage", id=stage.group_id).status == 404
+    assert session.get(f"/api/topics/{first}").json()["stage_uses"] == []
+    secure.allow(user, f"describe topic {second}")
+    wait_until(lambda: session.get("/api/stage", id=stage.group_id).status == 200)
+
+
+@pytest.mark.slow
+def test_user_who_sees_no_group_can_delete_the_source_of_a_stage(secure: SecureEnv):
+    stage = deploy_securely(secure)
+    user = secure.user(f"all topic {stage.source}")
+    cli = Cli(secure.cluster.bootstrap_servers)
+    cli.environment |= {"RAYQUEUE_USERNAME": user, "RAYQUEUE_PASSWORD": PASSWORD}
+    result = cli("topic", "delete", stage.source, input="y\n")
+    assert stage.name not in result.stderr and stage.source not in secure.admin.list_topics()
 
 
 @pytest.mark.slow

@@ -173,7 +173,7 @@ class DeadLetterBacklog:
         topic: The dead-letter topic.
         reader_group: The share group that keeps the progress of resending, or "" for a stage.
         offsets: The progress of resending in each partition. All leaders have responded.
-        stage_target: The target if the group belongs to a stage, which processes its letters itself. Otherwise "".
+        stage: The stage of the group, which processes its letters itself, or None.
     """
 
     group: str
@@ -181,7 +181,7 @@ class DeadLetterBacklog:
     topic: TopicInfo
     reader_group: str
     offsets: list[GroupOffset]
-    stage_target: str = ""
+    stage: StageDescription | None = None
 
     @property
     def waiting(self) -> int:
@@ -396,7 +396,7 @@ async def _locate_stage_letters(core: AdminCore, stage: StageDescription) -> Dea
     requested = [CommittedOffset(letters.topic_id, letters.partition, letters.end) for letters in entry.letters]
     logs = await describe_logs(core, [topic])
     offsets = describe_offsets(requested, (), {}, [topic], logs, {}, {}, wall_ms())
-    return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage.target)
+    return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage)
 
 
 async def dead_letter_sources(core: AdminCore, backlog: DeadLetterBacklog) -> DeadLetterSources:

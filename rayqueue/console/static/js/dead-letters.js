@@ -13,6 +13,10 @@ const EFFECTS = {
     "If the stage is not running, the request waits until you deploy it.",
 };
 
+const SINK_WARNING =
+  "The stage is a sink, and processes the letters after newer records. " +
+  "A letter with a key can therefore undo a newer write with that key.";
+
 /** Returns a link to the dialog with a whole record. */
 const recordLink = (topic, partition, offset, text) =>
   link(url("/messages", { topic, record: `${partition}/${offset}` }), text);
@@ -48,9 +52,9 @@ const columns = (topic) => [
  * Returns a card with the oldest dead letters that have not been resent, and the function that updates it.
  *
  * Reading the letters is slower than a sample, so `update` reloads them only if its argument has changed.
- * `kind` is "queue", "share" or "stage".
+ * `kind` is "queue", "share" or "stage". `isSink` returns whether the stage currently has no target.
  */
-export function deadLettersCard(id, kind, signal) {
+export function deadLettersCard(id, kind, signal, isSink = () => false) {
   const path = kind === "stage" ? "/api/stage/dead-letters" : "/api/dead-letters";
   const [list, outcome] = [h("div", h("p.loading.padded", "Loading…")), h("div.optional", { role: "status" })];
   let shown;
@@ -76,15 +80,19 @@ export function deadLettersCard(id, kind, signal) {
   }
 
   function resend() {
+    const force = isSink();
     openForm({
       title: `Resend the dead letters of ${id}`,
       action: "Resend dead letters",
+      danger: force,
       fields: [
         h("p", EFFECTS[kind]),
+        force && h("div.notice.warning", SINK_WARNING),
         field("Limit", input("limit", { type: "number", min: 1, placeholder: "All" }), "The oldest are sent first."),
       ],
       async submit({ limit }) {
         const body = { limit: limit ? Number(limit) : null };
+        if (force) body.force = true;
         const { resent, skipped } = await request("POST", url(`${path}/resend`, { id }), body);
         const reasons = Object.entries(skipped).map(([reason, count]) => ` Skipped ${count}: ${reason}`);
         const tone = reasons.length ? "div.notice.warning" : "div.notice";

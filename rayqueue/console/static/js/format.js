@@ -9,6 +9,8 @@ export const number = orUnknown((value) => Math.round(value).toLocaleString("en-
 
 export const shortNumber = orUnknown((value) => compact.format(Math.round(value * 10) / 10));
 
+export const percent = orUnknown((fraction) => `${number(100 * fraction)}%`);
+
 export const rate = orUnknown((value) => `${shortNumber(value)}/s`);
 
 export const bytes = orUnknown((value) => {

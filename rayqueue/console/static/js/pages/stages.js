@@ -16,7 +16,13 @@ function stateBadge({ state, problem }) {
   return badge(state, state === "running" ? "good" : "neutral");
 }
 
-const topicLink = (name) => (name ? link(topicUrl(name), name) : format.UNKNOWN);
+const topicLink = (name) => link(topicUrl(name), name);
+
+/** The targets of a restored stage are unknown until it is deployed again. */
+function targetLinks({ targets }) {
+  if (!targets.length) return format.UNKNOWN;
+  return targets.map((name, index) => [index > 0 && ", ", topicLink(name)]);
+}
 
 const COLUMNS = [
   {
@@ -26,12 +32,14 @@ const COLUMNS = [
   },
   { title: "State", sort: "state", cell: stateBadge },
   { title: "Source", sort: "source", cell: ({ source }) => topicLink(source) },
-  { title: "Target", sort: "target", cell: ({ target }) => topicLink(target) },
+  { title: "Target", sort: "target", cell: (stage) => (stage.is_sink ? badge("sink") : targetLinks(stage)) },
   figure("Workers", "workers", format.number),
   figure("Lag", "lag", format.number),
-  figure("Records in", "records_in", format.number),
-  figure("Records out", "records_out", format.number),
+  figure("In", "records_in", format.number),
+  figure("Out", "records_out", format.number),
   figure("Dead letters", "waiting_dead_letters", format.number),
+  figure("Busy", "busy_fraction", format.percent),
+  figure("Batch", "mean_batch_size", format.shortNumber),
 ];
 
 const reasonNotice = ({ group_id, label, problem, reason }) =>
@@ -64,6 +72,9 @@ function workerDetail({ concurrency, pending_workers, restarts }) {
   return [limits, pending, restarts > 0 && format.count(restarts, "restart")].filter(Boolean).join(", ");
 }
 
+const batchDetail = ({ mean_batch_size }) =>
+  mean_batch_size != null && `mean batch size ${format.shortNumber(mean_batch_size)}`;
+
 function notices({ problem, finding, reason, notes }) {
   const texts = notes.map((note) => h("div.notice", note));
   if (finding) {
@@ -76,14 +87,16 @@ export function stagePage(id, signal) {
   const [route, messages, summary, workers] = [h("p"), h("div.status"), h("dl.stats"), h("div")];
   const traceback = h("pre.code", { tabindex: 0 });
   const errorCard = card("Last error", traceback);
-  const letters = deadLettersCard(id, "stage", signal);
+  let isSink = false;
+  const letters = deadLettersCard(id, "stage", signal, () => isSink);
   const charts = progressCharts(signal);
 
   function render(stage) {
     patch(
       route,
       stage.name ? ["The stage ", h("strong", stage.name)] : "The stage",
-      [" reads ", topicLink(stage.source), " and writes ", topicLink(stage.target), "."],
+      [" reads ", topicLink(stage.source)],
+      stage.is_sink ? " and is a sink." : [" and writes ", targetLinks(stage), "."],
       stage.deployed_ms > 0 && ` It was deployed at ${format.timestamp(stage.deployed_ms).slice(0, 19)}.`,
     );
     patch(messages, notices(stage));
@@ -91,6 +104,7 @@ export function stagePage(id, signal) {
       summary,
       stat("State", stateBadge(stage)),
       stat("Workers", format.number(stage.workers), workerDetail(stage)),
+      stat("Busy", format.percent(stage.busy_fraction), batchDetail(stage)),
       stat("Rate", format.rate(stage.consume_rate), `${format.count(stage.records_in, "record")} in total`),
       stat("Lag", format.number(stage.lag), stage.lag > 0 && `${format.duration(stage.lag_s)} behind`),
       stat("Time to catch up", catchUp(stage), stage.is_blocked && "an open transaction holds back records"),
@@ -100,6 +114,7 @@ export function stagePage(id, signal) {
     errorCard.hidden = !stage.error;
     patch(traceback, stage.error);
     letters.element.hidden = !stage.has_dead_letters;
+    isSink = stage.is_sink;
     if (stage.has_dead_letters) letters.update([stage.dead_letters, stage.resent, stage.is_resending].join());
     charts.draw(stage.history);
   }

@@ -158,7 +158,7 @@ export function topicPage(name, signal) {
         h("a.button.secondary", { href: url("/messages", { topic: name }) }, "Messages"),
       may("read", topic) && h("a.button.secondary", { href: url("/query", { topic: name }) }, "Query"),
       !topic.internal && !topic.queue && may("alter", topic) && writeButton("Add partitions", () => addPartitions(topic)),
-      !topic.internal && may("delete", topic) && writeButton("Delete", () => deleteTopic(name), "danger"),
+      !topic.internal && may("delete", topic) && writeButton("Delete", () => deleteTopic(name, topic.stage_uses), "danger"),
     );
     patch(
       summary,
@@ -256,11 +256,11 @@ function addPartitions({ name, partitions }) {
   });
 }
 
-function deleteTopic(name) {
+function deleteTopic(name, stageUses) {
   openDeleteForm({
     kind: "topic",
     name,
-    effect: "This deletes all records of the topic.",
+    effect: [...stageUses, "This deletes all records of the topic."].join(" "),
     async remove() {
       await request("DELETE", topicPath(name));
       navigate("/topics");
