@@ -103,7 +103,7 @@ class DeadLetterClient:
             return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
 
     def resend(
-        self, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool
+        self, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool = False
     ) -> ResendResult:
         """Implements `AdminClient.resend_dead_letters`."""
         run = self._driver.run
