@@ -18,9 +18,10 @@ import yaml
 
 import rayqueue
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
+from rayqueue.protocol.stages import StageActivity, StageReport
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api
+from tests.stored_stage import StoredStage
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "monitoring"
@@ -173,12 +174,14 @@ def test_prometheus_scrapes_and_alerts(tmp_path: Path) -> None:
             admin.create_topic("prompts")
             admin.create_topic("archive", config={"remote.storage.enable": True})
             rayqueue.ShareConsumer("prompts", group_id="models", **settings).close()
-            commit_stage_progress(settings, "embed", "prompts", 0, target="clicks")
+            stage = StoredStage(settings, "embed", "prompts", "clicks")
+            stage.commit(0)
             without_data = dashboard_queries()
 
             def all_queries_have_data() -> bool:
                 producer.produce("clicks", b"click").result()
                 consumer.poll(1.0)
+                stage.update(report=StageReport("running"), activity=StageActivity(0.5, 8))
                 for expression in list(without_data):
                     if any(series["value"][1] != "NaN" for series in query(prometheus, expression)):
                         without_data.remove(expression)
