@@ -6,13 +6,12 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
+import copy
 import json
 import pickle
 import shutil
 import urllib.request
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -37,9 +36,10 @@ from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import Append, Entry
 from rayqueue.server.raft.storage import RaftStorage, read_state
-from rayqueue.stage.worker import StageWorker
+from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
+from tests.unit.stage.support import running
 
 SAMPLE_0_2, SAMPLE_0_3 = Path(__file__).with_name("data-0.2"), Path(__file__).with_name("data-0.3")
 TIMESTAMP = 4_102_444_800_000
@@ -180,18 +180,14 @@ class ContentOfEverySample:
         assert (letter.source_topic, letter.source_offset, letter.delivery_count) == ("jobs", 2, 1)
         assert (pickle.loads(letter.value), letter.error) == ("rejected", "It is invalid.")
 
-    def test_stage_resumes_from_its_pickle_without_repeating_a_record(self, env):
+    def test_stage_that_is_deployed_again_continues_without_repeating_a_record(self, env):
         stage = env.admin.describe_stage("copier")
         assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
-        spec = dataclasses.replace(load(SAMPLE_0_3, "stage-spec"), connection={"bootstrap_servers": env.servers})
-        worker = StageWorker(spec, 0, lambda *_: 0)
-        with ThreadPoolExecutor(1) as executor:
-            running = executor.submit(worker.run)
-            try:
-                wait_until(lambda: running.done() or committed_offsets(env, "copier") == [("numbers", 6)], TIMEOUT)
-            finally:
-                worker.stop()
-            running.result()
+        connection = {"bootstrap_servers": env.servers}
+        spec = StageSpec(copy.copy, "numbers", ("copies",), "copier", columns=("n",), connection=connection)
+        with running(spec) as run:
+            wait_until(lambda: run.done() or committed_offsets(env, "copier") == [("numbers", 6)], TIMEOUT)
+        run.result()
         wait_until(lambda: len(values(env, "copies")) >= 6, TIMEOUT, "the marker")
         assert values(env, "copies") == [{"n": number} for number in range(6)]
         assert env.admin.describe_stage("copier").records_in == 6

@@ -26,7 +26,6 @@ import sys
 import tempfile
 import time
 import urllib.request
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -58,9 +57,9 @@ from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.stored_stage import StoredStage
+from tests.unit.stage.support import running
 
 DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.removesuffix('.0')}")
 # Every start creates these files if they are missing. The hidden ones are the caches of libraries.
@@ -173,19 +172,15 @@ class SampleWriter:
         self.send("payments", b"later")
         self.unfinished.append(producer)
 
-    def write_stage_and_stream(self) -> StageSpec:
+    def write_stage_and_stream(self) -> None:
         """The stage has processed 4 of 6 records. The stream has processed 2, and has started the next 2."""
         for topic in ("numbers", "copies"):
             self.admin.create_topic(topic, schema=pa.schema({"n": pa.int64()}))
         for number in range(4):
             self.send("numbers", {"n": number})
-        spec = StageSpec(copy.copy, "numbers", "copies", "copier", name="copier", columns=("n",))
-        worker = StageWorker(dataclasses.replace(spec, connection=self.connection), 0, lambda *_: 0)
-        with ThreadPoolExecutor(1) as executor:
-            running = executor.submit(worker.run)
+        spec = StageSpec(copy.copy, "numbers", ("copies",), "copier", name="copier", columns=("n",))
+        with running(dataclasses.replace(spec, connection=self.connection)):
             wait_until(lambda: len(self.read("copies")) == 4, TIMEOUT, "the stage")
-            worker.stop()
-            running.result()
         for number in (4, 5):
             self.send("numbers", {"n": number})
 
@@ -193,7 +188,6 @@ class SampleWriter:
         with RangeConsumer("numbers", Trigger(available_now=True), 2, "error", settings) as stream:
             stream.commit_range(stream.next_range())
             stream.next_range().save("started-range.json")
-        return spec
 
     def write_security(self) -> None:
         self.admin.create_user("ana", "the password of ana")
@@ -237,7 +231,7 @@ class SampleWriter:
         stage.give_up(1)
         stage.report("failed", error="ValueError: The model is missing.")
 
-    def write_pickles(self, spec: StageSpec) -> None:
+    def write_pickles(self) -> None:
         coordinator, broker = self.cluster._coordinators[0], self.cluster._brokers[0]
         overview = coordinator.overview()
         node = NodeReport(node_id="node", address="192.0.2.1", labels={"zone": "a"}, error=StorageError("It is full."))
@@ -247,7 +241,6 @@ class SampleWriter:
             "broker-options": Portable(dataclasses.replace(broker.options, member_token="secret")),
             "nodes": Portable([node]),
             "requests": Portable([StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]),
-            "stage-spec": spec,
             "stage-status": StageStatus("copier", "copier", "numbers", "copies", "running", workers=1, records_in=4),
             "message": self.read("plain")[0],
         }
@@ -272,11 +265,11 @@ def write() -> list[object]:
         writer.write_tiered_topic()
         writer.write_transactions()
         writer.write_serve_tasks()
-        spec = writer.write_stage_and_stream()
+        writer.write_stage_and_stream()
         writer.write_queue()
         writer.write_delayed_queue()
         writer.write_stored_stage()
-        writer.write_pickles(spec)
+        writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
     return writer.unfinished
