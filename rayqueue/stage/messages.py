@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-import rayqueue
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.errors import UnsupportedVersion
 from rayqueue.stage.spec import StageSpec
 
@@ -66,7 +66,7 @@ def _field_names(kind: Any) -> set[str]:
 
 def _unsupported(subject: str) -> UnsupportedVersion:
     return UnsupportedVersion(
-        f"An actor of the stage runs rayqueue {rayqueue.__version__}, which does not support {subject}. Install the "
+        f"An actor of the stage runs rayqueue {THIS_RELEASE.version}, which does not support {subject}. Install the "
         "same release on all nodes, and deploy the stage again."
     )
 

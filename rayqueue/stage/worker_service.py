@@ -10,7 +10,7 @@ from typing import Any
 
 import ray
 
-import rayqueue
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.errors import ProducerFenced, StageFailed
 from rayqueue.stage.calls import CallRequest, Outcome
 from rayqueue.stage.messages import Fields, Message, fields_of, message, spec_from_fields
@@ -43,7 +43,7 @@ class RayLinks:
         return self._ask_supervisor("count_failure", successes=successes, record_id=record_id)
 
     def ask_free_slots(self, peer: str, on_response: Callable[[int], None]) -> None:
-        self._ask_peer(peer, message("free_slots", release=rayqueue.__version__), on_response, default=0)
+        self._ask_peer(peer, message("free_slots", release=THIS_RELEASE.version), on_response, default=0)
 
     def send_call(self, peer: str, request: CallRequest, on_end: Callable[[Outcome | None], None]) -> None:
         self._ask_peer(peer, message("call", request=request), on_end, default=None)
@@ -119,4 +119,4 @@ class WorkerService:
 
     def free_slots(self, release: str) -> int:
         """Offers no slot to another release. Only the message `call` can therefore contain classes of rayqueue."""
-        return self._worker.free_slots() if release == rayqueue.__version__ else 0
+        return self._worker.free_slots() if release == THIS_RELEASE.version else 0

@@ -26,7 +26,6 @@ import ray
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.stage.supervisor_handle import NAMESPACE, SupervisorName, find_supervisors
 from rayqueue.testing import wait_until
 from tests.acceptance.cli_support import Cli
 from tests.acceptance.support import Env, unique_name
@@ -53,8 +52,9 @@ def results(env: Env, topic: str) -> list[int]:
     return [message.value["n"] for message in env.read(topic)]
 
 
-def supervisors(name: str) -> list[SupervisorName]:
-    return [supervisor.name for supervisor in find_supervisors(lambda other: other.name == name)]
+def supervisors(stage: str) -> list[dict[str, str]]:
+    """Returns the name and the namespace of each actor whose name contains the name or the group of a stage."""
+    return [actor for actor in ray.util.list_named_actors(all_namespaces=True) if f'"{stage}"' in actor["name"]]
 
 
 def recording_class() -> type:
@@ -258,10 +258,7 @@ class Redeployment:
         return "old" if numbers[-1] > 0 else "new"
 
     def wait_for_one_supervisor(self) -> None:
-        def count() -> int:
-            return len(find_supervisors(lambda other: other.group_id == self.name))
-
-        wait_until(lambda: count() == 1, TIMEOUT, "the end of the other supervisor")
+        wait_until(lambda: len(supervisors(self.name)) == 1, TIMEOUT, "the end of the other supervisor")
 
     def close(self) -> None:
         self.old.stop(timeout=0)
@@ -514,7 +511,7 @@ def test_supervisor_with_a_large_argument_is_restarted_after_its_driver_has_exit
     with rayqueue.get_stage(name) as stage:
         stage.wait(TIMEOUT, until_caught_up=True)
         (worker,) = env.admin.describe_group(name).members
-        supervisor = ray.get_actor(supervisors(name)[0].actor_name, NAMESPACE)
+        supervisor = ray.get_actor(**supervisors(name)[0])
         os.kill(ray.get(supervisor.__ray_call__.remote(lambda _: os.getpid())), signal.SIGKILL)
 
         def has_left() -> bool:  # Its successor can join first, so the group may never be empty.
