@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.errors import UnsupportedVersion
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.stage.spec import StageSpec
 
 T = TypeVar("T")

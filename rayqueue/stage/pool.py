@@ -368,7 +368,8 @@ class WorkerPool:
         supervisor = ray.get_runtime_context().current_actor
         start = message("start", spec=fields_of(spec), slot=slot, worker_id=worker_id, supervisor=supervisor)
         threads = SERVICE_THREADS + spec.max_batches_in_flight
-        actor = ray.remote(self._worker_class).options(**spec.actor_options, max_concurrency=threads).remote(start)
+        actor_class: Any = ray.remote(self._worker_class).options(**spec.actor_options, max_concurrency=threads)
+        actor = actor_class.remote(start)
         self._workers[worker_id] = _Worker(actor, worker_id, slot)
         self._changed.set()
         return self._workers[worker_id]

@@ -43,11 +43,13 @@ class SupervisorName(NamedTuple):
     @staticmethod
     def parse(actor_name: str) -> SupervisorName | None:
         """Returns None for the name of a supervisor of release 0.3."""
-        with suppress(ValueError):
-            match json.loads(actor_name):
-                case [str(name), str(group_id), str(cluster_id), str(deployment_id)]:
-                    return SupervisorName(name, group_id, cluster_id, deployment_id)
-        return None
+        try:
+            fields = json.loads(actor_name)
+        except ValueError:
+            return None
+        if not isinstance(fields, list) or len(fields) != len(SupervisorName._fields):
+            return None
+        return SupervisorName(*fields)
 
     @property
     def actor_name(self) -> str:

@@ -10,8 +10,8 @@ from typing import Any
 
 import ray
 
-from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.errors import ProducerFenced, StageFailed
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.stage.calls import CallRequest, Outcome
 from rayqueue.stage.messages import Fields, Message, fields_of, message, spec_from_fields
 from rayqueue.stage.worker import StageWorker
