@@ -327,7 +327,9 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("event", ["worker dies", "supervisor dies", "supervisor hangs", "lack of CPUs", "deletion"])
+@pytest.mark.parametrize(
+    "event", ["none", "worker dies", "supervisor dies", "supervisor hangs", "lack of CPUs", "deletion"]
+)
 def test_stage_of_the_previous_release_is_managed_and_deployed_again(old, new, data_dir, tmp_path, event):
     installation = Installation(tmp_path / "installed")
     start_cluster(installation.install(old), data_dir, brokers=1)
@@ -373,8 +375,11 @@ def test_stage_of_the_previous_release_is_managed_and_deployed_again(old, new, d
             if event == "supervisor hangs":
                 with suppress(ProcessLookupError):
                     os.kill(supervisor.pid, signal.SIGCONT)
-        producer.produce(application.TOPIC, b"after").result()
         wait_until(lambda: not legacy_supervisors(OLD_STAGE), RAY_TIMEOUT, "the end of the supervisor")
-        with rayqueue.get_stage(OLD_STAGE) as stage:
-            stage.wait(RAY_TIMEOUT, until_caught_up=True)
+
+        # The new deployment keeps running when the user goes back, and the previous release can stop it.
+        installation.install(old)
+        producer.produce(application.TOPIC, b"after").result()
+        rayqueue.get_stage(OLD_STAGE).wait(RAY_TIMEOUT, until_caught_up=True)
+        assert old_application.call("stop_stage", OLD_STAGE)["state"] == "stopped"
     assert [record.value for record in read_topic(OLD_STAGE)] == expected
