@@ -10,6 +10,7 @@ import contextlib
 import functools
 import importlib.util
 import itertools
+import logging
 import statistics
 import time
 from collections.abc import Iterator
@@ -196,6 +197,8 @@ def run_model(session: Session) -> dict[Metric, Figure]:
         session.log("Skipping the embedding model. Install the extra 'tutorial' to measure it.")
         return {}
     system = session.rayqueue(brokers=1)
+    ray.data.DataContext.get_current().enable_progress_bars = False
+    logging.getLogger("ray.data").setLevel(logging.ERROR)
     model = _timed_embedder()
     count = int(session.scaled(MODEL_RECORDS))
     random = np.random.default_rng(0)
