@@ -385,6 +385,8 @@ class WorkerStateMachine:
             actions += self._give_up()
         if self._phase is not Phase.ABANDONING:
             actions += self._commit(now_s)
+        if self._phase is Phase.PROCESSING and self._input_state is InputState.REVOKING and self._is_quiet():
+            actions += self._release_lanes()
         actions += self._start_calls(now_s)
         if self._can_end():
             self._phase = Phase.ENDED
@@ -518,8 +520,6 @@ class WorkerStateMachine:
         return actions
 
     def _use_input(self, now_s: float) -> list[Action]:
-        if self._input_state is InputState.REVOKING:
-            return self._release_lanes() if self._is_quiet() else []
         if self._input_state is not InputState.IDLE:
             return []
         if not self._must_rewind:

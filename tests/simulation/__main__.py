@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, replicated partitions, groups and transactions.
+"""Runs the simulations of Raft, the coordinators, replicated partitions, groups, transactions and stages.
 
 The same seed always produces the same run.
 """
@@ -28,6 +28,8 @@ from tests.simulation.quorum import mutants as quorum_mutants
 from tests.simulation.quorum import simulation as quorum
 from tests.simulation.shares import mutants as shares_mutants
 from tests.simulation.shares import simulation as shares
+from tests.simulation.stages import mutants as stages_mutants
+from tests.simulation.stages import simulation as stages
 from tests.simulation.transactions import mutants as transactions_mutants
 from tests.simulation.transactions import simulation as transactions
 
@@ -41,6 +43,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "kafka-groups": partial(groups.Simulation, kafka=True),
     "shares": shares.Simulation,
     "transactions": transactions.Simulation,
+    "stages": stages.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
@@ -52,6 +55,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "kafka-groups": groups_mutants.MUTANTS,
     "shares": shares_mutants.MUTANTS,
     "transactions": transactions_mutants.MUTANTS,
+    "stages": stages_mutants.MUTANTS,
 }
 
 
