@@ -26,6 +26,7 @@ class OutageDetector:
         self._latest_new_failure = -1  # The number of calls that had started when records last began to fail.
         self._clock_s = 0.0
         self._updated_s = 0.0
+        self._success_s = 0.0  # The clock at the last success.
 
     @property
     def is_outage(self) -> bool:
@@ -37,6 +38,11 @@ class OutageDetector:
         """Whether the outage is so certain that the worker should try only one call from time to time."""
         return self.is_outage and self._lone_failures > RECORDS_BEFORE_PROBING
 
+    @property
+    def time_without_success_s(self) -> float:
+        """How far the clock has advanced since the last success. An outage in that time can have gone unnoticed."""
+        return self._clock_s - self._success_s
+
     def clock_s(self, now_s: float) -> float:
         """Returns the time in which the environment has been working. Call it before each outcome is recorded."""
         if not self.is_outage:
@@ -46,6 +52,7 @@ class OutageDetector:
 
     def on_success(self, number: int) -> None:
         self._latest_success = max(self._latest_success, number)
+        self._success_s = self._clock_s
         self._lone_failures = 0
         self.failures = 0
 

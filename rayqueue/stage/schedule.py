@@ -93,6 +93,10 @@ class Run:
         return self.trouble is not Trouble.NONE and self.state is not RunState.SUCCEEDED
 
     @property
+    def fails_deployment(self) -> bool:
+        return self.error is not None and self.error.cause is Cause.DEPLOYMENT
+
+    @property
     def is_delayed(self) -> bool:
         """Whether the environment can keep it unfinished for a long time."""
         return self.trouble >= Trouble.DELAYED and self.state in (RunState.PENDING, RunState.RUNNING)
@@ -188,10 +192,18 @@ class CallSchedule:
         return None
 
     def next_given_up(self) -> Run | None:
-        """Returns a run that has been given up and is the first of its lane, or None."""
+        """Returns a run that has been given up and is the first of its lane, or None.
+
+        A failure of the deployment also passes a `WAITING` record. No later record of the lane is called, so that one
+        could wait forever for a success.
+        """
         for runs in self._lanes.values():
             if runs[0].state is RunState.GIVEN_UP:
                 return runs[0]
+            if runs[0].trouble is Trouble.WAITING:
+                for run in runs:
+                    if run.fails_deployment:
+                        return run
         return None
 
     def is_first(self, run: Run) -> bool:
@@ -239,7 +251,8 @@ class CallSchedule:
                 untried += [run.records for run in runs if run.is_untried]
             elif self._has_untried_batch(runs):
                 paused.add(lane)
-        if self._exceeds_limits(delayed):
+        delayed_runs = [run for lane in delayed for run in self._lanes[lane]]
+        if _share_of_limits(delayed_runs) >= 1 and not self._needs_evidence(delayed_runs):
             paused.update(delayed)
         has_enough = sum(map(len, untried)) >= 2 * self._spec.batch_size or _size(untried) >= MAX_BATCH_BYTES
         return Demand(not has_enough, frozenset(paused))
@@ -252,19 +265,22 @@ class CallSchedule:
             untried = [records for records in untried if not records.key_set <= blocked_keys]
         return self._is_full(sum(map(len, untried)), _size(untried))
 
-    def _exceeds_limits(self, lanes: list[Lane]) -> bool:
-        count = 0
-        size = 0
-        for lane in lanes:
-            for run in self._lanes[lane]:
-                # No results are added during an outage, and those that are held must not prevent the next probe.
-                if run.state is RunState.RUNNING or (run.state is RunState.SUCCEEDED and self._outages.is_outage):
-                    continue
-                count += 1
-                size += run.records.size
-                if run.call is not None:
-                    size += run.call.size // len(run.call.runs)
-        return count >= MAX_DELAYED_RUNS or size >= MAX_DELAYED_BYTES
+    def _needs_evidence(self, runs: list[Run]) -> bool:
+        """Returns whether to read beyond the limits, because only new records can show whether the environment works.
+
+        The results that are held do not count then, because the first success ends the need.
+        """
+        if self._outages.is_outage:
+            allowed_share = 1
+        elif self._outages.time_without_success_s >= self._spec.retry_timeout / 2:
+            allowed_share = 2  # An earlier outage can have filled the limits, and another one can have begun.
+        else:
+            return False
+        active = [run for run in runs if run.state is RunState.RUNNING]
+        active += [candidate.run for candidate in self._candidates()]
+        if any(run.trouble is not Trouble.WAITING for run in active):
+            return False
+        return _share_of_limits(run for run in runs if run.state is not RunState.SUCCEEDED) < allowed_share
 
     def _is_full(self, count: int, size: int) -> bool:
         return count >= self._spec.batch_size or size >= MAX_BATCH_BYTES
@@ -357,7 +373,7 @@ class CallSchedule:
                     return
                 if not rows and not is_blocked:  # The lane continues when a running call has ended.
                     return
-            elif run.error is not None and run.error.cause is Cause.DEPLOYMENT:
+            elif run.fails_deployment:
                 return
             is_blocked = is_blocked or run.blocks_lane
             can_share = can_share and run.state is RunState.RUNNING and not is_blocked
@@ -477,6 +493,8 @@ class CallSchedule:
         """Retries a run, halves it or gives it up. The halves get no retries, so the search is quick."""
         run.attempts += 1
         count = len(run.records)
+        if is_environment and self._outages.is_probing:  # The next probe should have other records.
+            run.retries = 0
         if run.retries > 0:
             run.due_s = now_s + self.delay_s(self._spec.max_retries - run.retries)
             run.retries -= 1
@@ -564,6 +582,20 @@ def _due_s(candidate: Candidate) -> float:
 
 def _size(parts: Iterable[Records]) -> int:
     return sum(records.size for records in parts)
+
+
+def _share_of_limits(runs: Iterable[Run]) -> float:
+    """Returns the fraction of `MAX_DELAYED_RUNS` or `MAX_DELAYED_BYTES` that the runs outside running calls use."""
+    count = 0
+    size = 0
+    for run in runs:
+        if run.state is RunState.RUNNING:
+            continue
+        count += 1
+        size += run.records.size
+        if run.call is not None:
+            size += run.call.size // len(run.call.runs)
+    return max(count / MAX_DELAYED_RUNS, size / MAX_DELAYED_BYTES)
 
 
 def _keys_of(runs: Iterable[Run]) -> set[bytes | None]:

@@ -543,9 +543,9 @@ class WorkerStateMachine:
         if is_busy and not self._has_backlog and now_s < self._last_read_s + READ_PAUSE_S:
             return []
         wants_records, paused = self._schedule.demand()
-        if paused and self._read_positions.keys() <= paused:
-            wants_records = False
-        if not wants_records and now_s < self._last_read_s + REBALANCE_CHECK_INTERVAL_S:
+        # With all lanes paused, a read waits in vain unless a new lane appears, such as that of resent letters.
+        has_only_paused = bool(paused) and self._read_positions.keys() <= paused
+        if (has_only_paused or not wants_records) and now_s < self._last_read_s + REBALANCE_CHECK_INTERVAL_S:
             return []
         self._input_state = InputState.READING
         return [Read(max(self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]

@@ -272,8 +272,7 @@ class Member:
         start = self._group.committed[RESENT_LANE]
         if self._resending is not None or self.positions.get(0) is None or start == log.end:
             return []
-        spec = self._world.spec
-        self._resending = _Resending(min(log.end, start + spec.batch_size * spec.max_batches_in_flight))
+        self._resending = _Resending(min(log.end, start + self._world.random.randint(1, 8)))
         return self._convert(log.between(start, self._resending.end))
 
     def _consume(self, max_records: int, paused: Collection[Lane]) -> list[ReadRecords]:

@@ -80,6 +80,6 @@ MUTANTS: Mutants = {
     "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),
     "a record is blamed without retry_timeout": (CallSchedule, "_wait_or_give_up", blame_at_once),
     "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda _: None),
-    "the read-ahead has no limit": (CallSchedule, "_exceeds_limits", lambda *_: False),
+    "the read-ahead has no limit": (CallSchedule, "_needs_evidence", lambda *_: True),
     "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
 }
