@@ -268,19 +268,19 @@ class CallSchedule:
     def _needs_evidence(self, runs: list[Run]) -> bool:
         """Returns whether to read beyond the limits, because only new records can show whether the environment works.
 
-        The results that are held do not count then, because the first success ends the need.
+        The results that are held do not count then, because the first success ends the need. The other records can
+        use twice the limits. An outage fills only half of that, so the rest can reveal another outage soon after it.
         """
-        if self._outages.is_outage:
-            allowed_share = 1
-        elif self._outages.time_without_success_s >= self._spec.retry_timeout / 2:
-            allowed_share = 2  # An earlier outage can have filled the limits, and another one can have begun.
-        else:
+        is_outage = self._outages.is_outage
+        if not is_outage and self._outages.time_without_success_s < self._spec.retry_timeout / 2:
             return False
         active = [run for run in runs if run.state is RunState.RUNNING]
         active += [candidate.run for candidate in self._candidates()]
         if any(run.trouble is not Trouble.WAITING for run in active):
             return False
-        return _share_of_limits(run for run in runs if run.state is not RunState.SUCCEEDED) < allowed_share
+        if is_outage and _share_of_limits(run for run in runs if run.is_delayed) >= 1:
+            return False
+        return _share_of_limits(run for run in runs if run.state is not RunState.SUCCEEDED) < 2
 
     def _is_full(self, count: int, size: int) -> bool:
         return count >= self._spec.batch_size or size >= MAX_BATCH_BYTES

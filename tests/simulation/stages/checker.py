@@ -30,11 +30,13 @@ class Ownership:
         finished: The records that have succeeded or have a letter.
         failed: The records whose last call did not succeed, with its outcome.
         running: The records in its running calls, including calls whose results it has discarded.
+        has_letters: Whether it has given up a record.
     """
 
     finished: set[Record] = field(default_factory=set)
     failed: dict[Record, Outcome | None] = field(default_factory=dict)
     running: set[Record] = field(default_factory=set)
+    has_letters: bool = False
 
     @property
     def has_environment_errors(self) -> bool:
@@ -125,6 +127,7 @@ class Checker:
     def on_letter_prepared(self, owner: Ownership, record: Record) -> None:
         owner.finished.add(record)
         owner.failed.pop(record, None)
+        owner.has_letters = True
         if record.kind is Kind.UNREACHABLE or not (record.is_faulty or record in self.blamed_for_crash):
             since_s = self._failing_since_s.get(record, math.inf)
             has_timed_out = self._world.now_s - since_s >= self._world.spec.retry_timeout
@@ -132,8 +135,9 @@ class Checker:
             assert is_to_blame or record in self.blamed_for_crash, f"wrong letter: {record} is given up too early"
 
     def on_released(self, owner: Ownership, lanes: Collection[Lane]) -> None:
-        """Records that a worker has handed over some lanes. Only an unfinished failure makes it discard results."""
-        if owner.failed:
+        """Records that a worker has handed over some lanes. Only a failure makes it discard results."""
+        # In a sink, the later records of a failed key can still be waiting when others have passed them.
+        if owner.failed or (owner.has_letters and self._world.spec.keeps_key_order):
             self.allow_repeats(owner)
         owner.finished = {record for record in owner.finished if record.lane not in lanes}
         owner.failed = {record: outcome for record, outcome in owner.failed.items() if record.lane not in lanes}
@@ -185,13 +189,7 @@ class Checker:
             if record in given_up:
                 self._last_letter_s[record.lane] = now_s
             delay_s = now_s - max(record.produced_s, self._disturbed_s, self._last_letter_s[record.lane])
-            if delay_s > MAX_DELAY_S:
-                assert self._precedes_unreachable(record), f"delayed lane: {record} has waited for {delay_s:.0f} s"
-
-    def _precedes_unreachable(self, record: Record) -> bool:
-        """Returns whether a record's lane is still blocked. Its later records must wait, and are no longer called."""
-        log = self._source.logs[record.lane]
-        return any(other.kind is Kind.UNREACHABLE for other in log.between(record.position, log.end))
+            assert delay_s <= MAX_DELAY_S, f"delayed lane: {record} has waited for {delay_s:.0f} s"
 
 
 def _check_results(found: list[Record], expected: list[Record]) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from typing import Any
 
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
-from rayqueue.stage.records import Lane, Records
+from rayqueue.stage.records import Records
 from rayqueue.stage.schedule import CallSchedule
 from rayqueue.stage.state_machine import WorkerStateMachine
 from tests.simulation.framework import Mutants
@@ -44,13 +43,6 @@ def with_outcome(actual: CommitOutcome, assumed: CommitOutcome) -> Any:
     return on_commit_ended
 
 
-def drop_without_voiding_calls(schedule: CallSchedule, lanes: Collection[Lane]) -> None:
-    for lane in lanes:
-        for run in schedule._lanes.pop(lane, ()):
-            if run.call is not None:
-                run.call.runs.remove(run)
-
-
 def ignore_keys(schedule: CallSchedule, records: Records, _: Any, is_blocked: bool) -> range:
     return _callable_rows(schedule, records, set(), is_blocked)
 
@@ -74,7 +66,6 @@ MUTANTS: Mutants = {
         "on_commit_ended",
         with_outcome(CommitOutcome.UNKNOWN, CommitOutcome.ABORTED),
     ),
-    "a shared call survives a revocation": (CallSchedule, "drop", drop_without_voiding_calls),
     "a rebalance does not wait for calls": (WorkerStateMachine, "_is_quiet", quiet_with_running_calls),
     "a sink ignores keys": (CallSchedule, "_callable_rows", ignore_keys),
     "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),

@@ -70,7 +70,9 @@ class Simulation:
         self._max_burst = random.choice((2, 8, 30))
         self._tombstone_rate = random.choice((0.0, 0.2)) if self._key_count else 0.0
         # Low limits let a short run reach them.
-        self._delayed_runs = random.choice((12, schedule.MAX_DELAYED_RUNS))
+        self._delayed_runs = random.choice((24, schedule.MAX_DELAYED_RUNS))
+        if spec.keeps_key_order:  # One read would fill the low limit with records that wait for their keys.
+            self._delayed_runs = schedule.MAX_DELAYED_RUNS
         self._read_records = random.choice((2, state_machine.MIN_READ_RECORDS))
         self._checkpoint_bytes = random.choice((100, state_machine.MAX_CHECKPOINT_BYTES))
         record_size = random.choice((100, 100, 1 << 20))

@@ -226,6 +226,17 @@ def test_records_on_which_workers_have_died_are_separated_and_given_up() -> None
     assert numbers_in(schedule.start(schedule.plan(0), 0)) == [2]
 
 
+def test_failure_of_the_deployment_passes_a_record_that_waits_for_a_success() -> None:
+    invalid_result = CallFailed.of_deployment("The result does not fit", "")
+    schedule = CallSchedule(replace(SPEC, batch_size=1, max_retries=0))
+    schedule.add(records_of([0, 1]), 0)
+    schedule.end(schedule.start(schedule.plan(0), 0), CONNECTION_ERROR, 0)
+    second = schedule.start(schedule.plan(0), 0)
+    schedule.end(second, invalid_result, 0)
+    assert numbers_in(second) == [1]
+    assert schedule.next_given_up() is second.runs[0]
+
+
 def test_outcome_of_a_dropped_lane_is_ignored_and_the_other_lanes_repeat_the_call() -> None:
     schedule = CallSchedule(SPEC)
     schedule.add(records_of([5], 0), 0)
