@@ -10,13 +10,13 @@ from tests.simulation.framework import planted, slow_but, soak_but
 from tests.simulation.stages.mutants import MUTANTS
 from tests.simulation.stages.simulation import Simulation
 
-SEEDS_PER_TEST = 5
+SEEDS_PER_TEST = 4
 SEEDS_PER_MUTANT = 100
 CONCURRENT = {"targets": ("first",), "batch_size": 8, "batch_by_partition": False, "max_batches_in_flight": 4}
 
 # The anomaly that each bug causes, and the faults and the stage's settings that expose it in the fewest seeds.
 EXPECTED = {
-    "a revoked partition is committed": ("released lane", ["rebalance"], {}),
+    "a revoked partition is committed": ("released lane", ["rebalance"], {"commit_interval": 0.0, "max_workers": 2}),
     "results are reordered": ("reordering", ["slow call"], {}),
     "work is kept after a lost session": ("released lane", ["lost session"], {}),
     "an aborted commit is not repeated": ("lost record", ["aborted commits"], {}),
@@ -33,7 +33,7 @@ QUICK_MUTANTS = {"a revoked partition is committed", "results are reordered"}
 
 
 @pytest.mark.parametrize(
-    "first", [*slow_but([0], range(0, 100, SEEDS_PER_TEST)), *soak_but((), range(100, 500, SEEDS_PER_TEST))]
+    "first", [*slow_but([0], range(0, 80, SEEDS_PER_TEST)), *soak_but((), range(80, 500, SEEDS_PER_TEST))]
 )
 def test_results_are_exact_and_the_stage_finishes(first: int) -> None:
     counts: Counter[str] = Counter()

@@ -27,7 +27,7 @@ class Group:
     Attributes:
         owners: The member that may commit each partition.
         targets: The member that should own each partition.
-        open_transactions: The number of transactions that hold a position of each partition. A new owner waits for them.
+        open_transactions: The number of transactions with a position of each partition. A new owner waits for them.
         commit_faults: The number of active faults of each kind, which are "aborted", "unknown" and "slow".
         affected_commits: The number of commits that each kind has affected.
     """

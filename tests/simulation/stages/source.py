@@ -61,7 +61,9 @@ class Log:
 
     def between(self, start: int, end: int) -> list[Record]:
         position = attrgetter("position")
-        return self.records[bisect_left(self.records, start, key=position) : bisect_left(self.records, end, key=position)]
+        return self.records[
+            bisect_left(self.records, start, key=position) : bisect_left(self.records, end, key=position)
+        ]
 
 
 class Source:
@@ -114,7 +116,7 @@ class Source:
         return records
 
     def targets_of(self, record: Record) -> Sequence[str]:
-        """Returns the targets in which a record has a result. The function drops some records, and routes the others."""
+        """Returns the targets in which a record has a result. The function drops some records and routes others."""
         if record.kind is Kind.TOMBSTONE:
             return self._targets if self.forwards_tombstones else ()
         if record.position % 7 == 3:

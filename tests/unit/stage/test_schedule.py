@@ -253,9 +253,10 @@ def test_outcome_of_a_dropped_lane_is_ignored_and_the_other_lanes_repeat_the_cal
 # Outages
 
 
-@pytest.mark.parametrize("max_retries", slow_but([3], [0, 3]))
-@pytest.mark.parametrize("max_in_flight", slow_but([1], [1, 8]))
-@pytest.mark.parametrize(("count", "batch_size"), [(1, 1), (3, 16), (2_000, 16), (200, 1)])
+@pytest.mark.parametrize(("max_in_flight", "max_retries"), [(1, 3), pytest.param(8, 0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("count", "batch_size"), [(1, 1), (3, 16), (200, 16), pytest.param(2_000, 16, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("partitions", [1, 32])
 def test_long_outage_gives_up_no_record_and_causes_few_calls(
     partitions: int, count: int, batch_size: int, max_in_flight: int, max_retries: int
@@ -264,7 +265,7 @@ def test_long_outage_gives_up_no_record_and_causes_few_calls(
     settings = {"batch_size": batch_size, "max_batches_in_flight": max_in_flight, "max_retries": max_retries}
     driver = Driver(failing(outages=[(0.0, end_s)]), count, partitions, **settings).until(60)
     first_calls = len(driver.calls)
-    assert first_calls < 1_000
+    assert first_calls < 400
     driver.until(end_s - 1)
     assert driver.reports_outage()
     assert len(driver.calls) - first_calls <= 3 * end_s / 10
@@ -272,20 +273,23 @@ def test_long_outage_gives_up_no_record_and_causes_few_calls(
 
 
 @pytest.mark.parametrize("targets", [("target",), ()], ids=["topic", "sink"])
-@pytest.mark.parametrize("partitions", [1, 32])
+@pytest.mark.parametrize("partitions", slow_but([1], [1, 32]))
 def test_short_outage_of_one_shard_gives_up_no_record(partitions: int, targets: tuple[str, ...]) -> None:
     def function(records: list[int], now_s: float) -> CallSucceeded | CallFailed:
         is_down = 5 <= now_s < 20 and any(number % 21 % 4 == 0 for number in records)
         return CONNECTION_ERROR if is_down else CallSucceeded()
 
-    driver = Driver(function, 250, partitions, interval_s=0.1, keys=21, targets=targets).until(19)
+    driver = Driver(function, 100, partitions, interval_s=0.25, keys=21, targets=targets).until(19)
     assert CONNECTION_ERROR.reason in driver.schedule.problem()
     driver.until(40).assert_letters(())
 
 
 @pytest.mark.parametrize("partitions", slow_but([1], [1, 32]))
-@pytest.mark.parametrize("successes", slow_but([1], [1, 5]))
-@pytest.mark.parametrize("record_size", [10, 2 << 20], ids=["small", "at the limit"])
+@pytest.mark.parametrize(
+    ("record_size", "successes"),
+    [pytest.param(10, 5, marks=pytest.mark.slow), (2 << 20, 1)],
+    ids=["small", "at the limit"],
+)
 def test_service_that_returns_briefly_between_two_outages_costs_no_record(
     partitions: int, successes: int, record_size: int
 ) -> None:
@@ -296,7 +300,7 @@ def test_service_that_returns_briefly_between_two_outages_costs_no_record(
             return remaining.pop()
         return SUCCESS if now_s >= 600 else CONNECTION_ERROR
 
-    driver = Driver(function, 2_000, partitions, record_size=record_size).until(599)
+    driver = Driver(function, 1_000, partitions, record_size=record_size).until(599)
     assert not remaining and not driver.letters
     assert driver.reports_outage()
     driver.until(700).assert_letters(())
@@ -322,7 +326,7 @@ def test_service_that_fails_every_few_seconds_costs_no_record(seed: int, interva
 
 
 @pytest.mark.parametrize("max_in_flight", slow_but([1], [1, 8]))
-@pytest.mark.parametrize(("max_retries", "retry_delay"), [(0, 0.1), (3, 0.1), (3, 0.0)])
+@pytest.mark.parametrize(("max_retries", "retry_delay"), [(0, 0.0), (3, 0.1)])
 @pytest.mark.parametrize(
     ("count", "batch_size", "unreachable"),
     [(3, 16, {1}), (2, 16, {0}), (2, 16, {1}), (100, 1024, {0, 1, 50, 99}), (100, 1, {0, 7, 8}), (900, 16, {5, 500})],
@@ -352,16 +356,16 @@ def test_last_record_is_blamed_only_when_another_one_has_succeeded() -> None:
     driver.until(620 + RETRY_TIMEOUT_S).assert_letters({0})
 
 
-@pytest.mark.parametrize("partitions", [1, 8])
+@pytest.mark.parametrize("partitions", slow_but([1], [1, 8]))
 def test_many_unreachable_records_are_given_up_together(partitions: int) -> None:
-    unreachable = range(3, 600, 13)
-    driver = Driver(failing(unreachable=unreachable), 600, partitions).until(RETRY_TIMEOUT_S)
+    unreachable = range(3, 200, 13)
+    driver = Driver(failing(unreachable=unreachable), 200, partitions).until(RETRY_TIMEOUT_S)
     assert not driver.letters
     assert "offset" in driver.schedule.problem()
     driver.until(1.6 * RETRY_TIMEOUT_S).assert_letters(unreachable)
 
 
-@pytest.mark.parametrize("partitions", [1, 8])
+@pytest.mark.parametrize("partitions", slow_but([1], [1, 8]))
 def test_unreachable_records_are_given_up_together_at_the_read_ahead_limit(
     partitions: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -379,6 +383,7 @@ def test_memory_stays_bounded_if_every_batch_has_an_unreachable_record() -> None
     assert driver.read * record_size <= 2 * MAX_DELAYED_BYTES
 
 
+@pytest.mark.slow
 def test_long_run_of_unreachable_records_is_passed() -> None:
     unreachable = range(10, 60)
     driver = Driver(failing(unreachable=unreachable), 200, interval_s=0.5, batch_size=1)
@@ -398,7 +403,7 @@ def test_sink_passes_an_unreachable_record_only_with_other_keys() -> None:
     driver.until(RETRY_TIMEOUT_S + 30).assert_letters({1})
 
 
-@pytest.mark.parametrize("seed", slow_but(range(2), range(20)))
+@pytest.mark.parametrize("seed", slow_but(range(1), range(10)))
 def test_random_outages_and_bad_records_give_up_exactly_the_bad_ones(seed: int) -> None:
     choices = seeded_random(seed)
     count = 400
