@@ -68,6 +68,11 @@ class StageClient:
             self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
         )
 
+    def current_deployment_id(self, group_id: str) -> str:
+        """Returns the id of the deployment in the entry of a stage, or "" if the group has no entry."""
+        entry = self.update(UpdateStageRequest(group_id))
+        return "" if entry is None else entry.deployment.deployment_id
+
     def scale(self, group_id: str, concurrency: Any) -> None:
         self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
 
