@@ -141,9 +141,8 @@ class Visibility:
         offsets = [offset for offset in group.description.offsets if self.sees_topic(offset.topic)]
         members = list(map(self._member, group.description.members))
         stored_stage = group.description.stored_stage
-        if (
-            hides_stage
-        ):  # The metadata of its offsets contains its targets and its error, and so can a worker's problem.
+        # The metadata of a stage's offsets contains its targets and its error, and so can a worker's problem.
+        if hides_stage:
             offsets = [replace(offset, metadata="") for offset in offsets]
             members = [replace(member, problem="") for member in members]
             stored_stage = None

@@ -119,7 +119,7 @@ def map_topic(
     A duration is a number of seconds, a `timedelta` or a text such as `"5m"`.
 
     Args:
-        fn: A function that takes a batch, or a class whose instances do. Each worker constructs the class once. It
+        fn: A function that takes a batch, or a class whose instances do. Each worker keeps one instance. It
             returns anything that `Producer.produce_batch` accepts, an iterator of those, or `None` for no rows. The
             number of rows need not be that of the batch. The function or `__call__` can be `async`.
         source: The topic to read. The function receives the columns that the topic has during this call.

@@ -315,6 +315,7 @@ def _wait_for_outcome(
             continue
         except StageNotFound as error:
             if client.current_deployment_id(spec.group_id) != predecessor.deployment_id:
+                log.warning("Another deployment of the stage %r has taken the place of this one.", spec.label)
                 return
             raise StageFailed("The new deployment was stopped before it had started. Deploy it again.") from error
         if progress.failure:

@@ -17,10 +17,12 @@ class OutageDetector:
 
     Attributes:
         failures: The number of calls that have failed since the last success.
+        succeeded_records: The number of records in all calls that have succeeded.
     """
 
     def __init__(self) -> None:
         self.failures = 0
+        self.succeeded_records = 0
         self._lone_failures = 0  # The records that have failed alone for the first time since the last success.
         self._latest_success = 0  # The highest number of a call that has succeeded.
         self._latest_new_failure = -1  # The number of calls that had started when records last began to fail.
@@ -50,7 +52,8 @@ class OutageDetector:
         self._updated_s = now_s
         return self._clock_s
 
-    def on_success(self, number: int) -> None:
+    def on_success(self, number: int, records: int) -> None:
+        self.succeeded_records += records
         self._latest_success = max(self._latest_success, number)
         self._success_s = self._clock_s
         self._lone_failures = 0

@@ -132,13 +132,13 @@ def commit(
             wait.retry(producer.abort_transaction)
             if isinstance(error.__cause__, _OWNERSHIP_ERRORS):
                 log.warning("A worker of a stage continues from its last commit after this error: %s", error)
-                wait.problem = ""
+                wait.clear()
                 return CommitOutcome.REJECTED
             wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", with_traceback(error))
             return CommitOutcome.ABORTED
     except (CommitOutcomeUnknown, Stopped):
         return CommitOutcome.UNKNOWN
-    wait.problem = ""
+    wait.clear()
     stage_input.on_committed(checkpoint)
     return CommitOutcome.COMMITTED
 

@@ -232,6 +232,7 @@ class Candidacy:
 
     Attributes:
         is_cancelled: Whether the deployment must withdraw in any case.
+        successor_ids: The deployments that have begun after this one.
     """
 
     def __init__(self, now_s: float, predecessor_id: str, is_restarted: bool) -> None:
@@ -239,7 +240,7 @@ class Candidacy:
         self._predecessor_id = predecessor_id
         self._awaited_until_s = now_s + LEASE_S
         self._may_have_been_replaced = is_restarted
-        self._successor_ids: set[str] = set()
+        self.successor_ids: set[str] = set()
 
     def is_awaited(self, now_s: float) -> bool:
         """Returns whether the call of `map_topic` can still be waiting for the outcome."""
@@ -259,7 +260,7 @@ class Candidacy:
 
     def supersede(self, deployment_id: str) -> None:
         """Records a deployment that has begun after this one."""
-        self._successor_ids.add(deployment_id)
+        self.successor_ids.add(deployment_id)
 
     def decide(
         self, now_s: float, current_id: str, current_state: StageState | None, is_ready: bool, has_failed: bool
@@ -273,13 +274,13 @@ class Candidacy:
             is_ready: Whether a worker of this deployment has constructed the class.
             has_failed: Whether this deployment has failed.
         """
-        if self.is_cancelled or current_id in self._successor_ids:
+        if self.is_cancelled or current_id in self.successor_ids:
             return Decision.WITHDRAW
         is_awaited = self.is_awaited(now_s)
         if self._may_have_been_replaced and (not current_id or current_id != self._predecessor_id):
             return Decision.WAIT if is_awaited else Decision.WITHDRAW
         is_stopped = current_state in (None, "stopping", "stopped")
-        if not is_awaited and (self._successor_ids or (self._predecessor_id and is_stopped)):
+        if not is_awaited and (self.successor_ids or (self._predecessor_id and is_stopped)):
             return Decision.WITHDRAW
         if is_awaited and has_failed:
             return Decision.WAIT  # The call raises the error, and ends the supervisor.

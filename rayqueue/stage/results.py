@@ -59,6 +59,8 @@ class ResultBuilder:
                 f"The stage has no target, but the function has returned a {type(part).__name__}. Return None."
             )
         if not self._spec.returns_by_topic:
+            if isinstance(part, Mapping) and any(isinstance(value, pa.Table) for value in part.values()):
+                raise InvalidResult("The function has returned a dict of tables. Pass a list of topics as the target.")
             self._add_table(self._spec.targets[0], part)
             return
         if not isinstance(part, Mapping):

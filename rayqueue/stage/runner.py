@@ -149,16 +149,20 @@ class CallRunner:
             return replace(CallFailed.of(Cause.ENVIRONMENT, error), reason=reason)
         return CallFailed.of_deployment(reason, "Fix the class, and deploy the stage again.", error)
 
-    def _reconnect(self) -> CallFailed | None:
+    def _reconnect(self, batch: Batch) -> CallFailed | None:
         """Constructs the class again if that is due, and returns why it has failed, or None."""
         if time.monotonic() >= self._database_outage.reconnect_s and not self.meter.batches():
             self._database_outage.on_reconnection()
         elif self._function.is_constructed:
             return None
-        return self._construct()
+        call = self.meter.start(batch, 0)  # `batch_timeout` also applies to a constructor that hangs now.
+        failure = self._construct()
+        self.meter.end(call)
+        # The class has worked before, so the outage has caused any error.
+        return None if failure is None else replace(failure, cause=Cause.ENVIRONMENT)
 
     def _begin(self, request: CallRequest, on_outcome: OnOutcome) -> None:
-        if (failure := self._reconnect()) is not None:
+        if (failure := self._reconnect(request.batch)) is not None:
             on_outcome(failure)
             return
         try:

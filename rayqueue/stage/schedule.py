@@ -68,6 +68,7 @@ class Run:
         attempts: The number of calls with only these records.
         deaths: The number of workers that have died on one of its records, as far as the worker knows.
         waiting_since_s: The time at which it became `WAITING`, by the clock of the `OutageDetector`.
+        successes_before: The detector's `succeeded_records` when it became `UNREACHABLE`.
         call: The call that is running or has succeeded.
         error: The error of its last call.
     """
@@ -81,6 +82,7 @@ class Run:
     attempts: int = 0
     deaths: int = 0
     waiting_since_s: float = math.inf
+    successes_before: int = 0
     call: Call | None = field(default=None, repr=False)
     error: CallFailed | None = None
 
@@ -179,6 +181,8 @@ class CallSchedule:
             runs.append(Run(records, now_s, self._spec.max_retries))
 
     def _can_extend(self, run: Run, records: Records) -> bool:
+        if records.is_resent:  # Each part has the letters of one source partition.
+            return False
         return run.is_untried and len(run.records) < self._spec.batch_size and run.records.has_columns_of(records)
 
     def release_next(self) -> Call | None:
@@ -456,7 +460,7 @@ class CallSchedule:
             for run in self._all_runs():
                 if run.is_delayed:
                     run.due_s = now_s
-        self._outages.on_success(call.number)
+        self._outages.on_success(call.number, sum(len(run.records) for run in call.runs))
         self._probes = 0
 
     def _detach_from_delayed_lanes(self) -> None:
@@ -477,6 +481,8 @@ class CallSchedule:
             self._outages.on_failure(self._started_calls, any(run.trouble < Trouble.UNREACHABLE for run in runs))
         for run in runs:
             run.error = error
+            if run.trouble < Trouble.UNREACHABLE:
+                run.successes_before = self._outages.succeeded_records
             run.trouble = max(run.trouble, Trouble.UNREACHABLE) if is_environment else Trouble.FAILED
             run.due_s = now_s
         if error.cause is Cause.DEPLOYMENT:
@@ -512,9 +518,23 @@ class CallSchedule:
             run.trouble = Trouble.WAITING
             run.waiting_since_s = clock_s
             self._outages.on_lone_failure()
-        elif not self._outages.is_outage and clock_s - run.waiting_since_s >= self._spec.retry_timeout:
+        elif clock_s - run.waiting_since_s >= self._spec.retry_timeout and self._have_others_succeeded(run):
             run.state = RunState.GIVEN_UP
         run.due_s = now_s + self._outage_delay_s(run.attempts - 1)
+
+    def _have_others_succeeded(self, run: Run) -> bool:
+        """Returns whether the environment has worked while a record failed.
+
+        Without a recent success, the service may have returned only briefly between two outages. The records that have
+        succeeded must then be at least as many as those that wait.
+        """
+        outages = self._outages
+        if outages.is_outage:
+            return False
+        if outages.time_without_success_s < self._spec.retry_timeout / 2:
+            return True
+        waiting = sum(len(other.records) for other in self._all_runs() if other.is_delayed)
+        return outages.succeeded_records - run.successes_before >= waiting
 
     def _suspect(self, runs: list[Run], deaths: int) -> None:
         """Handles records on which workers have died. Each death costs a start, so all are separated at once."""

@@ -81,6 +81,6 @@ class StageSpec:
         """Whether a record must wait for the earlier ones of its key. A retried upsert would undo a newer one."""
         return self.ordered_calls and not self.targets
 
-    def transactional_id(self, slot: int) -> str:
+    def transactional_id(self, slot: int | str) -> str:
         """Returns the id of a worker's producer. A replacement has the same id, so it fences its predecessor."""
         return f"stage.{self.group_id}.{slot}"

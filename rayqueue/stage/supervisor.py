@@ -509,7 +509,7 @@ class Supervisor:
 
     async def _replace_predecessors(self) -> None:
         """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
-        stops = await asyncio.to_thread(_plan_stops, self._name, self._legacy_names)
+        stops = await asyncio.to_thread(_plan_stops, self._name, self._legacy_names, self._candidacy.successor_ids)
         while stops and not await self._cluster.try_update():
             await asyncio.sleep(CHECK_INTERVAL_S)
         if self._cluster.own_entry is not None:
@@ -567,7 +567,7 @@ def _send_update(name: SupervisorName, update: Fields) -> LoanResponse | None:
     return None
 
 
-def _plan_stops(own: SupervisorName, legacy_names: list[str]) -> list[Callable[[], object]]:
+def _plan_stops(own: SupervisorName, legacy_names: list[str], later_ids: set[str]) -> list[Callable[[], object]]:
     """Returns a function for each supervisor that a deployment must end, if the entry is still its own afterwards."""
     stops: list[Callable[[], object]] = []
     for other in find_others(own):
@@ -575,7 +575,8 @@ def _plan_stops(own: SupervisorName, legacy_names: list[str]) -> list[Callable[[
             if other.describe().has_stored:
                 stops.append(partial(other.stop, STOP_TIMEOUT_S))
         except (*UNREACHABLE, UnsupportedVersion):
-            stops.append(other.kill)
+            if other.name.deployment_id not in later_ids:  # Ray may still be starting a later supervisor.
+                stops.append(other.kill)
     for name in legacy_names:
         if (legacy := LegacySupervisor.find(name)) is not None:
             stops.append(legacy.kill if legacy.status() is None else partial(legacy.stop, STOP_TIMEOUT_S))

@@ -53,9 +53,20 @@ def choose_policy(spec: StageSpec, source: TopicInfo, targets: Sequence[TopicInf
 
 def _has_same_keys(spec: StageSpec, source: TopicInfo, target: TopicInfo) -> bool:
     if target.key_column:
-        return target.key_column == source.key_column
+        return target.key_column == source.key_column and not _changes_key_encoding(source, target)
     is_decoded = spec.consumer_settings.get("value_format") or spec.consumer_settings.get("key_format")
     return spec.keep_key_and_headers or not (source.typed or is_decoded or target.typed)
+
+
+def _changes_key_encoding(source: TopicInfo, target: TopicInfo) -> bool:
+    """Returns whether one key column has integers and the other one does not, so that a key's bytes differ."""
+    if not (source.key_column and target.key_column):
+        return False
+    return _has_integer_keys(source) != _has_integer_keys(target)
+
+
+def _has_integer_keys(topic: TopicInfo) -> bool:
+    return bool(pa.types.is_integer(SchemaHistory(topic.schema).current.declared[topic.key_column].storage))
 
 
 def check_tombstones(spec: StageSpec, source: TopicInfo, targets: Sequence[TopicInfo]) -> None:
@@ -68,6 +79,12 @@ def check_tombstones(spec: StageSpec, source: TopicInfo, targets: Sequence[Topic
             "A sink has no target to which it could forward tombstones. Add 'tombstone' to columns to handle them in "
             "the function, or pass on_tombstone='skip'."
         )
+    for target in targets:
+        if policy is TombstonePolicy.FORWARD and _changes_key_encoding(source, target):
+            raise ConfigError(
+                f"The key columns of {source.name!r} and {target.name!r} have different types, so a forwarded "
+                "tombstone would not delete its key. Add 'tombstone' to columns to handle them in the function."
+            )
     if policy is TombstonePolicy.STOP and spec.on_tombstone is None and TopicConfig.parse(source.configs).compacted:
         raise ConfigError(
             f"The source {source.name!r} is compacted, so it can contain tombstones. The stage forwards them by "

@@ -181,7 +181,7 @@ class TopicColumns:
         if row > 0:
             yield ReadRecords(records.slice(0, row))
         tombstone = records.slice(row, row + 1)
-        reason = f"The record at {tombstone.place} is a tombstone, which deletes its key"
+        reason = f"The record at {tombstone.place} has no value, so it is a tombstone"
         yield ReadRecords(tombstone, CallFailed.of_deployment(reason, CHOICES))
 
     def _select_decoded(self, table: pa.Table) -> pa.Table:

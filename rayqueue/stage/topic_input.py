@@ -124,10 +124,10 @@ class TopicInput:
         parts: list[ReadRecords] = []
         if self._resending.is_committed:  # The lane is absent from this result, so that the next letters start anew.
             self._resending = _Resending()
-        elif max_records:
-            parts = self._take_resent_letters() or self._consume(max_records, paused, timeout_s)
         else:
-            self._consumer.wait_for_result(lambda: None, 0.0)
+            if max_records:
+                parts = self._take_resent_letters()
+            parts = parts or self._consume(max_records, paused, timeout_s)
         positions = self._partition_positions()
         if self._resending.taken is not None:
             positions[RESENT_LANE] = self._resending.taken.end
@@ -138,8 +138,11 @@ class TopicInput:
         return {state.partition: state.position for state in states if state.position is not None}
 
     def _consume(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> list[ReadRecords]:
-        self._pause_only(paused)
         try:
+            if not max_records:  # This runs the callbacks, and raises the same errors as a call that takes records.
+                self._consumer.wait_for_result(lambda: None, 0.0)
+                return []
+            self._pause_only(paused)
             table = self._consumer.consume_arrow(max_records, timeout_s, self._columns.selected)
         except OffsetOutOfRange as error:
             reason = "The source no longer has the stage's next record"
@@ -206,7 +209,8 @@ class TopicInput:
         return self._resending.taken.letters[offset]
 
     def add_progress(self, checkpoint: Checkpoint, producer: Producer) -> None:
-        partitions = {max(lane, 0) for lane in checkpoint.positions}  # Partition 0 stores the resent letters' progress.
+        # The offset of partition 0 also stores the progress of the resent letters.
+        partitions = {0 if lane == RESENT_LANE else lane for lane in checkpoint.positions}
         self._look_up(partitions)
         self._uncommitted = {}
         for partition in partitions:

@@ -52,7 +52,7 @@ class ClusterWait:
                 self.report(f"It is waiting for the cluster: {summary(error)}.", with_traceback(error))
             else:
                 if failures:
-                    self.problem = ""
+                    self.clear()
                 return result
             self.pause(doubled(MIN_RECOVERY_DELAY_S, failures, MAX_RETRY_DELAY_S))
             failures += 1
@@ -61,6 +61,10 @@ class ClusterWait:
         self.error = traceback
         self.problem = problem
         log.warning("The stage %r tries again. %s", self._label, problem)
+
+    def clear(self) -> None:
+        """Records that the thread no longer retries."""
+        self.problem = ""
 
     def pause(self, seconds: float) -> None:
         if self._stopping.wait(seconds):

@@ -53,6 +53,7 @@ T = TypeVar("T")
 
 # The transaction of a worker that dies while it commits blocks the target's readers for at most this time.
 TRANSACTION_TIMEOUT_MS = 20_000
+TRIAL_SLOT = "trial"
 # The longest wait of a read, and of the loop.
 MAX_WAIT_S = 0.2
 # A loop that wakes up this late has been blocked by a call that holds the GIL.
@@ -197,7 +198,8 @@ class StageWorker:
         self._writer = ThreadPoolExecutor(1, "rayqueue-stage-output")
         self._stopping = threading.Event()
         self._may_begin = threading.Event()  # It is set by `activate` and by `stop`.
-        self._input_wait = ClusterWait(spec.label, self._stopping)  # The start uses it too.
+        self._start_wait = ClusterWait(spec.label, self._stopping)
+        self._input_wait = ClusterWait(spec.label, self._stopping)
         self._output_wait = ClusterWait(spec.label, self._stopping)
         self._is_constructed = False
         self._ready_at_s: float | None = None
@@ -221,8 +223,8 @@ class StageWorker:
     def report(self) -> WorkerReport:
         published = self._published
         problem = published.problem
-        error = published.error or self._output_wait.error or self._input_wait.error
-        for cluster_wait in (self._input_wait, self._output_wait):
+        error = published.error or self._output_wait.error or self._input_wait.error or self._start_wait.error
+        for cluster_wait in (self._start_wait, self._input_wait, self._output_wait):
             if cluster_wait.problem:
                 problem = cluster_wait.problem
                 error = cluster_wait.error
@@ -296,15 +298,14 @@ class StageWorker:
             raise ProducerFenced("The outcome of a commit is unknown. The stored positions show it to the next worker.")
 
     def _start(self, clients: ExitStack) -> None:
-        spec = self._spec
-        retry = self._input_wait.retry
-        settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
-        config = dict(**spec.connection, **settings, transactional_id=spec.transactional_id(self._slot))
-        self._producer = retry(partial(OutputProducer, spec, config))
+        retry = self._start_wait.retry
+        self._producer = retry(partial(self._create_producer, self._slot))
         clients.enter_context(self._producer)
         if self._may_begin.is_set() and not self._stopping.is_set():
             # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
             retry(self._producer.init_transactions)
+        else:
+            retry(self._try_transactions)
         self._input = retry(self._open_input)
         clients.callback(self._input.close)
         self._construct()
@@ -315,6 +316,17 @@ class StageWorker:
         retry(self._producer.init_transactions)
         retry(partial(self._input.start, self._mailbox))
         self._ready_at_s = time.monotonic()
+
+    def _create_producer(self, slot: int | str) -> OutputProducer:
+        spec = self._spec
+        settings = {"transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, **spec.producer_settings}
+        return OutputProducer(spec, dict(**spec.connection, **settings, transactional_id=spec.transactional_id(slot)))
+
+    def _try_transactions(self) -> None:
+        """Checks the permission and the settings for transactions, with an id that fences no running worker."""
+        # The trial of another deployment can fence this one, after the coordinator has accepted the request.
+        with self._create_producer(TRIAL_SLOT) as producer, suppress(ProducerFenced):
+            producer.init_transactions()
 
     def _open_input(self) -> StageInput:
         spec = self._spec
@@ -333,10 +345,10 @@ class StageWorker:
         while (failure := self._runner.construct()) is not None:
             if failure.cause is not Cause.ENVIRONMENT:
                 raise _stage_failed(failure)
-            self._input_wait.report(f"{failure.reason}.", failure.traceback)
-            self._input_wait.pause(retry_delay_s(self._spec.retry_delay, failures))
+            self._start_wait.report(f"{failure.reason}.", failure.traceback)
+            self._start_wait.pause(retry_delay_s(self._spec.retry_delay, failures))
             failures += 1
-        self._input_wait.problem = ""
+        self._start_wait.clear()
 
     # The loop
 
@@ -419,6 +431,7 @@ class StageWorker:
 
     def _rewind(self) -> Event:
         self._input_wait.retry(self._input.rewind)
+        self._output_wait.clear()  # The checkpoint that could not be committed has been discarded.
         return lambda machine, _: machine.on_rewound()
 
     def _prepare_letter(self, action: PrepareLetter) -> Event:

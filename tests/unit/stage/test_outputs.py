@@ -7,6 +7,7 @@ import os
 import sqlite3
 import threading
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -219,7 +220,7 @@ def test_class_is_constructed_again_if_its_database_connection_stays_closed(
         def __init__(self) -> None:
             self.connection = next(connections)
             if self.connection == "is refused":
-                raise sqlite3.OperationalError("The server is starting.")
+                raise RuntimeError("The server is starting.")
 
         def __call__(self, batch: pa.Table) -> None:
             if self.connection == "breaks" and stored:
@@ -294,6 +295,17 @@ def test_worker_disturbs_no_other_until_it_is_activated(env: Env) -> None:
         finally:
             standby.stop()
             thread.join()
+
+
+@pytest.mark.slow
+def test_worker_that_cannot_use_transactions_fails_before_it_is_activated(env: Env) -> None:
+    standby = StageWorker(new_spec(env, fail_on(), producer_settings={"transaction_timeout_ms": 10**9}), 0, Links())
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            assert isinstance(pool.submit(standby.run).exception(TIMEOUT), errors.StageFailed)
+        finally:
+            standby.stop()
+    assert not standby.report().is_constructed
 
 
 # Large dead letters

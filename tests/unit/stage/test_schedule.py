@@ -414,3 +414,12 @@ def test_random_outages_and_bad_records_give_up_exactly_the_bad_ones(seed: int) 
     settings = {"batch_size": choices.choice([1, 7, 64]), "max_batches_in_flight": choices.choice([1, 4])}
     driver = Driver(function, count, choices.choice([1, 32]), 0.2, lambda: choices.uniform(0.001, 0.3), **settings)
     driver.until(3_000).assert_letters(bad | unreachable)
+
+
+def test_one_success_between_two_outages_costs_no_record_of_a_finite_input() -> None:
+    driver = Driver(failing(outages=[(0, math.inf)]), 8).until(RETRY_TIMEOUT_S)
+    outcomes = iter([SUCCESS])
+    driver.function = lambda *_: next(outcomes, CONNECTION_ERROR)
+    assert driver.until(5 * RETRY_TIMEOUT_S).letters == []
+    driver.function = failing()
+    assert (len(driver.until(6 * RETRY_TIMEOUT_S).finished_s), driver.letters) == (8, [])

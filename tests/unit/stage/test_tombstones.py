@@ -151,6 +151,10 @@ def test_deployment_is_rejected_if_its_choice_is_missing_or_cannot_apply(env: En
     ):
         with pytest.raises(errors.ConfigError):
             check(env, replace(spec, **changes))
+    with_text_keys = (env.topic(schema={"id": str, "n": int}, key_column="id"),)
+    for choice in (None, "forward"):
+        with pytest.raises(errors.ConfigError):
+            check(env, replace(spec, targets=with_text_keys, on_tombstone=choice))
     for changes in ({"on_tombstone": "skip"}, {"on_tombstone": "error"}, {"columns": ("n", "tombstone")}):
         check(env, replace(spec, **changes))
 

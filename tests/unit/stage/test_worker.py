@@ -23,6 +23,7 @@ from rayqueue.client.admin.stages import StageProgress
 from rayqueue.data.connection import connect
 from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.state_machine import REBALANCE_CHECK_INTERVAL_S
 from rayqueue.stage.topic_columns import find_decoded_schema
 from rayqueue.stage.worker import StageWorker
 from rayqueue.testing import wait_until
@@ -559,6 +560,34 @@ def test_resent_letter_is_decoded_and_an_undecodable_one_stays_a_letter(env: Env
     with running(replace(spec, fn=fail_on())) as run:
         assert wait_for_records(env, spec, run, 5) == [0, 2]
     assert [letter.value for letter in env.admin.list_dead_letters(spec.group_id)] == [b"not JSON"]
+
+
+@pytest.mark.slow
+def test_undecodable_record_becomes_a_letter_while_the_worker_wants_no_records(env: Env) -> None:
+    source = env.topic()
+    env.write_table(source, pa.table({"value": [b'{"n": 0}'] * 40 + [b"not JSON", b'{"n": 1}']}))
+
+    def function(batch: pa.Table) -> pa.Table:
+        if batch["offset"][0].as_py() == 0:
+            time.sleep(2 * REBALANCE_CHECK_INTERVAL_S)
+        return batch
+
+    settings = {"value_format": "json", "value_schema": NUMBERS}
+    spec = new_spec(env, function, count=0, source=source, dead_letter_topic=env.topic(), consumer_settings=settings)
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 42) == [0] * 40 + [1]
+
+
+@pytest.mark.slow
+def test_resent_letters_keep_to_batch_by_partition(env: Env) -> None:
+    options = {"dead_letter_topic": env.topic(), "batch_by_partition": True, "max_retries": 0}
+    spec = with_entry(new_spec(env, fail_on(0, 1, 2, 3), count=4, partitions=2, **options))
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 4)
+    env.admin.resend_dead_letters(spec.group_id)
+    with running(replace(spec, fn=lambda batch: batch.select(["n"]))) as run:
+        wait_for_progress(env, spec, run, 8)
+    assert {message.value["n"]: message.partition for message in env.read(spec.targets[0])} == {0: 0, 1: 1, 2: 0, 3: 1}
 
 
 @pytest.mark.slow
