@@ -64,7 +64,12 @@ In the transaction workload, each producer instance is a `process`. Its events b
 
 The stage workload also has these events of its operators:
 
-    deployed, scaled, stopped, resent   This operation has succeeded.
+    deployed, scaled, stopped, resent   This operation has succeeded. `value` describes a deployment.
+    stop                                The operator is about to stop the stage.
+    deploy-broken                       It is about to deploy a class that cannot be constructed, if the stage runs.
+    broken-rejected                     That call has raised the error of the constructor.
+    broken-accepted                     It has returned without a warning, and no other deployment has overtaken it.
+    broken-stored                       After the call, the broken deployment is the stage's current one.
     operation-failed   error            An operation has failed because of a fault or of the other operator.
     error              error            An operation has failed for another reason.
     dead-letter        value, error     At the end, the dead-letter topic has this letter.

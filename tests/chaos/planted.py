@@ -9,15 +9,16 @@ from __future__ import annotations
 import os
 from typing import NamedTuple
 
-import pyarrow as pa
 from msgspec.structs import replace
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.format.tiered.manifests import RemoteTopic
 from rayqueue.protocol.stages import LetterRange
-from rayqueue.server.tiering.checkpoints import Checkpoint
-from rayqueue.stage.output import PendingOutput
+from rayqueue.server.tiering import checkpoints
+from rayqueue.stage.calls import Result
+from rayqueue.stage.checkpoint import Checkpoint
+from rayqueue.stage.records import Records
 from rayqueue.stage.resending import Resender
 from tests.chaos.processes import python_environment
 from tests.simulation.partitions.mutants import TIERED_MUTANTS
@@ -25,6 +26,7 @@ from tests.simulation.shares import mutants as share_mutants
 from tests.simulation.transactions import mutants as transaction_mutants
 
 _read_letters = Resender._read
+_add_results = Checkpoint.add_results
 
 
 def _read_earlier_letters_too(resender: Resender, topic: str, requested: LetterRange) -> tuple[list[DeadLetter], int]:
@@ -33,8 +35,11 @@ def _read_earlier_letters_too(resender: Resender, topic: str, requested: LetterR
     return earlier + letters, end
 
 
-def _add_results_in_front(output: PendingOutput, partition: int, results: list[pa.RecordBatch]) -> None:
-    output.results[:0] = [(partition, result) for result in results]
+def _add_results_in_front(checkpoint: Checkpoint, sources: list[Records], results: list[Result]) -> None:
+    earlier = checkpoint.results
+    checkpoint.results = []
+    _add_results(checkpoint, sources, results)
+    checkpoint.results += earlier
 
 
 MUTANTS = {
@@ -42,9 +47,9 @@ MUTANTS = {
     **transaction_mutants.MUTANTS,
     **TIERED_MUTANTS,
     "garbage is never collected": (RemoteTopic, "collect_garbage", lambda topic, partition, committed: False),
-    "offsets are published before their results": (Checkpoint, "awaited_partition", lambda checkpoint, state: None),
+    "offsets are published before their results": (checkpoints.Checkpoint, "awaited_partition", lambda *_: None),
     "finished letters are resent again": (Resender, "_read", _read_earlier_letters_too),
-    "a transaction starts with its last result": (PendingOutput, "add_results", _add_results_in_front),
+    "a transaction starts with its last result": (Checkpoint, "add_results", _add_results_in_front),
 }
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 

@@ -1,7 +1,7 @@
 """An operator of the stage workload, in its own process: `python -m tests.chaos.stage_clients`.
 
-The operator deploys a named stage. It then replaces, scales and stops the stage and resends its dead letters at random,
-until its standard input closes. With `--final`, it repairs all failed records instead.
+The operator deploys a named stage. It then replaces, scales and stops the stage, resends its dead letters and deploys a
+broken class at random, until its standard input closes. With `--final`, it repairs all failed records instead.
 
 Ray's workers cannot import the tests. They receive the functions of this module by value, because it is `__main__`.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import os
 import random
 import sys
 import threading
@@ -18,20 +19,24 @@ import time
 import zlib
 from collections.abc import Callable
 from functools import partial
+from logging.handlers import BufferingHandler
 from typing import Any
 
 import pyarrow as pa
 import ray
+from ray import cloudpickle
 
 import rayqueue
-from rayqueue.errors import ConfigError, GroupNotEmpty, RayQueueError
+from rayqueue.errors import ConfigError, GroupNotEmpty, RayQueueError, StageFailed
+from rayqueue.health.stages import StageDescription
 from rayqueue.protocol.dead_letters import read_error
+from tests.chaos import stage_checker
 from tests.chaos.features import connection
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.history import Recorder
 from tests.chaos.log_clients import client_parser, describe_error, stop_on_stdin_close, value_of
-from tests.chaos.stage_checker import REJECTION, RESULT_PREFIX
-from tests.chaos.transaction_checker import OUTPUT_TOPIC, PLAIN_TOPIC, TRANSACTION_TIMEOUT_S
+from tests.chaos.stage_checker import REJECTION, TARGETS
+from tests.chaos.transaction_checker import PLAIN_TOPIC, TRANSACTION_TIMEOUT_S
 from tests.chaos.transaction_clients import REQUEST_TIMEOUT_MS, STAGE_GROUP
 from tests.chaos.waiting import pause, wait_for
 
@@ -41,30 +46,59 @@ MEAN_OPERATION_INTERVAL_S = 8.0
 EARLY_REPLACEMENT_PROBABILITY = 0.1
 RETRY_DELAY_S = 1.0
 STOP_TIMEOUTS_S = (0, 10)  # Without any time, the workers are killed in the middle of their transactions.
-CONCURRENCIES = (1, 2, 3, (1, 3))  # Each of the three nodes has the CPU for one worker.
+# Each of the three nodes has the CPU for one worker. After a deployment of three, the next one must borrow a worker.
+CONCURRENCIES = (1, 2, 3, (1, 3), (2, 3))
+UNORDERED_PROBABILITY = 0.8
 RECORDS_PER_REJECTION = 40
 MAX_CALL_S = 0.05
+# Records pile up behind a slow call, so its worker hands batches to the others, and their results must wait for it.
+SLOW_CALL_PROBABILITY = 0.05
+SLOW_CALL_S = 1.0
+TARGET_TOPICS = [target.topic for target in TARGETS]
+# The order of the targets has no effect. It identifies a broken deployment in the description of the stage.
+BROKEN_TARGET_TOPICS = TARGET_TOPICS[::-1]
+CONSTRUCTOR_ERROR = "The model's file is missing."
+# `map_topic` raises `StageFailed` with this text if the other operator has stopped the stage in the meantime.
+OVERTAKEN_ERROR = "was stopped before it had started"
 
 
-def predict(batch: pa.Table, version: int | None) -> pa.Table:
-    """Returns one result for each record. Each version rejects other records, and the version None rejects none."""
-    results = []
-    for payload in batch["value"].to_pylist():
-        value = payload.partition(b" ")[0].decode()
+def predict(batch: pa.Table, version: int | None) -> dict[str, pa.Table]:
+    """Returns a result for each record and target. Each version rejects other records, and None rejects none."""
+    rows: dict[str, list[dict[str, bytes]]] = {topic: [] for topic in TARGET_TOPICS}
+    for record in batch.to_pylist():
+        value = record["value"].partition(b" ")[0].decode()
         if version is not None and zlib.crc32(f"{version} {value}".encode()) % RECORDS_PER_REJECTION == 0:
             raise ValueError(REJECTION + value)
-        results.append((RESULT_PREFIX + value).encode())
-    return pa.table({"value": results})
+        for target in TARGETS:
+            key = target.key_of(value, record["partition"])
+            # The readers ignore the text after the space. It shows in a kept run which worker has made the call.
+            result = f"{target.prefix}{value} for {key} by process {os.getpid()}."
+            rows[target.topic].append({"key": key.encode(), "value": result.encode()})
+    return {topic: pa.Table.from_pylist(rows[topic]) for topic in TARGET_TOPICS}
 
 
-def blocking_model(batch: pa.Table, version: int | None) -> pa.Table:
-    time.sleep(random.uniform(0, MAX_CALL_S))
+def choose_call_duration() -> float:
+    if random.random() < SLOW_CALL_PROBABILITY:
+        return SLOW_CALL_S
+    return random.uniform(0, MAX_CALL_S)
+
+
+def blocking_model(batch: pa.Table, version: int | None) -> dict[str, pa.Table]:
+    time.sleep(choose_call_duration())
     return predict(batch, version)
 
 
-async def async_model(batch: pa.Table, version: int | None) -> pa.Table:
-    await asyncio.sleep(random.uniform(0, MAX_CALL_S))  # The calls in flight finish in any order.
+async def async_model(batch: pa.Table, version: int | None) -> dict[str, pa.Table]:
+    await asyncio.sleep(choose_call_duration())  # The calls in flight finish in any order.
     return predict(batch, version)
+
+
+class BrokenModel:
+    def __init__(self) -> None:
+        raise FileNotFoundError(CONSTRUCTOR_ERROR)
+
+    def __call__(self, batch: pa.Table) -> None:
+        """Is never called."""
 
 
 class Operator:
@@ -87,7 +121,7 @@ class Operator:
         while not stop.wait(self._random.expovariate(1 / MEAN_OPERATION_INTERVAL_S)):
             operations = [self._scale, self._resend, self._resend]
             if self._may_replace():
-                operations += [self._scale, self._replace, self._replace, self._stop_and_deploy]
+                operations += [self._scale, self._replace, self._replace, self._stop_and_deploy, self._deploy_broken]
             self._random.choice(operations)()
 
     def finish(self) -> None:
@@ -107,12 +141,11 @@ class Operator:
 
     def _may_replace(self) -> bool:
         """Returns whether the stage has made progress since the last call. Once it has worked, chance can suffice."""
-        try:
-            stage = self._admin.describe_stage(STAGE_GROUP)
-        except RayQueueError as error:
-            self._history.add("operation-failed", error=describe_error(error))
+        stage = self._describe()
+        if stage is None:
             return False
-        previous, self._records_in = self._records_in, stage.records_in
+        previous = self._records_in
+        self._records_in = stage.records_in
         if stage.state == "running" and stage.records_in > previous:
             return True
         return stage.records_in > 0 and self._random.random() < EARLY_REPLACEMENT_PROBABILITY
@@ -121,17 +154,24 @@ class Operator:
         self._deploy(self._random.randrange(1_000_000))
 
     def _deploy(self, version: int | None) -> None:
-        options: dict[str, Any] = {"fn": blocking_model}
-        if self._random.random() < 0.5:
-            options = {"fn": async_model, "max_batches_in_flight": 4}
-        deploy = partial(
-            rayqueue.map_topic,
-            source=PLAIN_TOPIC,
-            target=OUTPUT_TOPIC,
+        function = self._random.choice([blocking_model, async_model])
+        options: dict[str, Any] = {
+            "concurrency": self._random.choice(CONCURRENCIES),
+            "ordered_calls": self._random.random() >= UNORDERED_PROBABILITY,
+        }
+        if function is async_model:
+            options["max_batches_in_flight"] = 4
+        deploy = partial(self._map_topic, function, TARGET_TOPICS, fn_args=[version], **options)
+        while not self._attempt("deployed", deploy, value=f"{function.__name__} with {options}"):
+            pause(RETRY_DELAY_S)
+
+    def _map_topic(self, function: Callable[..., Any], targets: list[str], **options: Any) -> None:
+        rayqueue.map_topic(
+            function,
+            PLAIN_TOPIC,
+            targets,
             name=STAGE_GROUP,
-            fn_args=[version],
             batch_size=8,
-            concurrency=self._random.choice(CONCURRENCIES),
             max_retries=1,
             retry_delay=0.01,
             dead_letter_topic=DEAD_LETTER_TOPIC,
@@ -141,8 +181,38 @@ class Operator:
             **options,
             **connection(self._args),
         )
-        while not self._attempt("deployed", deploy):
+
+    def _deploy_broken(self) -> None:
+        """Deploys a class that cannot be constructed. After a clean rejection, the stage must continue without help."""
+        self._history.add("deploy-broken")
+        before = self._describe()
+        if before is None or before.state != "running":
+            return
+        warnings = BufferingHandler(capacity=sys.maxsize)
+        logging.getLogger("rayqueue.stage").addHandler(warnings)
+        has_returned = False
+        is_rejected = False
+        try:
+            self._map_topic(BrokenModel, BROKEN_TARGET_TOPICS)
+            has_returned = True
+        except RayQueueError as error:
+            is_rejected = isinstance(error, StageFailed) and CONSTRUCTOR_ERROR in str(error)
+            if is_rejected:
+                self._history.add("broken-rejected")
+            else:
+                self._record_failure(error)
+        finally:
+            logging.getLogger("rayqueue.stage").removeHandler(warnings)
+        while (after := self._describe()) is None:
             pause(RETRY_DELAY_S)
+        is_stored = list(after.targets) == BROKEN_TARGET_TOPICS
+        if is_stored:
+            self._history.add("broken-stored")
+        is_overtaken = not is_stored and after.deployed_ms != before.deployed_ms
+        if has_returned and not warnings.buffer and not is_overtaken:
+            self._history.add("broken-accepted")
+        if is_stored or not is_rejected:  # A deployment that still waits could later replace a stopped stage.
+            self._replace()
 
     def _scale(self) -> None:
         concurrency = self._random.choice(CONCURRENCIES)
@@ -155,20 +225,35 @@ class Operator:
 
     def _stop_and_deploy(self) -> None:
         timeout_s = self._random.choice(STOP_TIMEOUTS_S)
+        self._history.add("stop")
         # The other operator may deploy the stage during the call.
         self._attempt("stopped", partial(self._admin.stop_stage, STAGE_GROUP, timeout_s), GroupNotEmpty)
         self._replace()
 
-    def _attempt(self, success: str, operation: Callable[[], object], *allowed: type[RayQueueError]) -> bool:
-        """Records the outcome of an operation, and returns whether it has succeeded."""
+    def _describe(self) -> StageDescription | None:
+        """Returns the description of the stage, or None if a fault prevents that."""
+        try:
+            return self._admin.describe_stage(STAGE_GROUP)
+        except RayQueueError as error:
+            self._history.add("operation-failed", error=describe_error(error))
+            return None
+
+    def _attempt(
+        self, success: str, operation: Callable[[], object], *allowed: type[RayQueueError], value: str | None = None
+    ) -> bool:
+        """Records the outcome of an operation, and returns whether it has succeeded. `value` describes it."""
         try:
             operation()
         except RayQueueError as error:
-            is_explained = error.retriable or isinstance(error, allowed)
-            self._history.add("operation-failed" if is_explained else "error", error=describe_error(error))
+            self._record_failure(error, *allowed)
             return False
-        self._history.add(success)
+        self._history.add(success, value=value)
         return True
+
+    def _record_failure(self, error: RayQueueError, *allowed: type[RayQueueError]) -> None:
+        is_overtaken = isinstance(error, StageFailed) and OVERTAKEN_ERROR in str(error)
+        is_explained = error.retriable or is_overtaken or isinstance(error, allowed)
+        self._history.add("operation-failed" if is_explained else "error", error=describe_error(error))
 
     def _wait_until_idle(self) -> None:
         def is_idle() -> bool:
@@ -187,6 +272,7 @@ def main() -> int:
     args = parser.parse_args()
     stop = stop_on_stdin_close()
     ray.init(address=args.ray_address, log_to_driver=False, logging_level=logging.ERROR)
+    cloudpickle.register_pickle_by_value(stage_checker)  # The functions use its `Target`.
     operator = Operator(args, Recorder(args.history, args.name))
     if args.final:
         operator.finish()

@@ -12,6 +12,7 @@ from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from tests.chaos import stage_checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug
+from tests.chaos.stage_checker import AUDIT_TOPIC
 from tests.chaos.stage_clients import DEAD_LETTER_TOPIC
 from tests.chaos.transaction_checker import TOPICS
 from tests.chaos.transaction_clients import STAGE_GROUP
@@ -36,7 +37,7 @@ class StageWorkload(TransactionWorkload):
 
     @property
     def topics(self) -> list[str]:
-        return [*TOPICS, DEAD_LETTER_TOPIC, GROUPS_TOPIC, TRANSACTION_STATE_TOPIC]
+        return [*TOPICS, AUDIT_TOPIC, DEAD_LETTER_TOPIC, GROUPS_TOPIC, TRANSACTION_STATE_TOPIC]
 
     @property
     def groups(self) -> list[str]:
@@ -44,11 +45,15 @@ class StageWorkload(TransactionWorkload):
 
     def create_topics(self, admin: rayqueue.AdminClient) -> None:
         super().create_topics(admin)
+        admin.create_topic(AUDIT_TOPIC, self.settings.partitions, replication_factor=3, config=TOPIC_CONFIG)
         admin.create_topic(DEAD_LETTER_TOPIC, 2, replication_factor=3, config=TOPIC_CONFIG)
 
     def define_roles(self) -> dict[str, Role]:
         inherited = super().define_roles()
-        roles = {name: inherited[name] for name in ("producer-a", "reader-streamed", "final-streamed")}
+        roles = {"producer-a": inherited["producer-a"]}
+        for name in ("reader-streamed", "final-streamed"):
+            reader = inherited[name]
+            roles[name] = reader._replace(arguments=[*reader.arguments, f"--also-read={AUDIT_TOPIC}"])
         return roles | {name: Role("tests.chaos.stage_clients", []) for name in OPERATORS}
 
     def start_client(self, role: str, *options: str) -> Client:

@@ -173,7 +173,7 @@ def test_checker_finds_bug_in_transactions(bug: str, anomaly: str, clients: str,
 
 
 def test_faults_cause_no_anomaly_in_a_stage_that_is_replaced_and_scaled(tmp_path: Path) -> None:
-    options = ["--workload=stage", f"--rounds={ROUNDS}", f"--faults={','.join(STAGE_FAULTS)}"]
+    options = ["--workload=stage", "--partitions=32", f"--rounds={ROUNDS}", f"--faults={','.join(STAGE_FAULTS)}"]
     result, report = run_chaos(tmp_path / "run", str(SEED), *options)
     assert result.returncode == 0, result.stdout
     assert set(report["anomalies"].values()) == {0} and report["problems"] == []

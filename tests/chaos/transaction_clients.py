@@ -374,7 +374,10 @@ class Reader:
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
         self._args = args
         self._history = history
-        self._partitions = [TopicPartition(t, p, OFFSET_BEGINNING) for t in TOPICS for p in range(args.partitions)]
+        self._topics = [*TOPICS, *args.also_read]
+        self._partitions: list[TopicPartition] = []
+        for topic in self._topics:
+            self._partitions += [TopicPartition(topic, number, OFFSET_BEGINNING) for number in range(args.partitions)]
         self._read_since_rewind: set[tuple[str, int]] = set()
         settings = {
             **connection(args, kafka=args.kafka),
@@ -414,7 +417,7 @@ class Reader:
 
     def _read_to_end(self, admin: rayqueue.AdminClient) -> None:
         deadline = time.monotonic() + self._args.end_timeout
-        ends = repeat_while_retriable(partial(high_watermarks, admin, TOPICS))
+        ends = repeat_while_retriable(partial(high_watermarks, admin, self._topics))
         while unfinished := repeat_while_retriable(partial(unfinished_partitions, self._consumer, ends)):
             if time.monotonic() > deadline:
                 self._history.add("blocked", error=f"Blocked: {', '.join(unfinished)}")
@@ -465,6 +468,7 @@ def main() -> int:
     parser.add_argument("--rate", type=float, default=80.0, help="The highest number of values to send per second.")
     parser.add_argument("--kafka", action="store_true", help="Use confluent-kafka instead of the native client.")
     parser.add_argument("--mapped", action="store_true", help="Read from memory-mapped segments.")
+    parser.add_argument("--also-read", action="append", default=[], help="A further topic for a reader.")
     args = parser.parse_args()
     return client_types[args.role](args, Recorder(args.history, args.name)).run(stop_on_stdin_close())
 
