@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
 # A slow call takes longer than every timeout of an impatient application.
 SLOW_CALL_S = 2.5
-State = Literal["down", "hanging", "slow", "holding the GIL"]
+State = Literal["down", "hanging", "slow", "holding the GIL", "loading", "missing its model"]
 
 
 class Dependency:
@@ -20,22 +19,26 @@ class Dependency:
         self._directory = directory
         directory.mkdir()
 
-    @contextmanager
-    def being(self, state: State) -> Iterator[None]:
+    def being(self, state: State) -> AbstractContextManager[None]:
         """Puts the service into a state for the duration of a block."""
-        (self._directory / "affected").unlink(missing_ok=True)
-        (self._directory / state).touch()
-        try:
-            yield
-        finally:
-            (self._directory / state).unlink()
+        return self._marked(state)
+
+    def being_down_for(self, number: int) -> AbstractContextManager[None]:
+        """Makes the calls with one id fail for the duration of a block."""
+        return self._marked(f"down for {number}")
 
     def has_affected_a_call(self) -> bool:
         """Returns whether a call has met the current state."""
         return (self._directory / "affected").exists()
 
-    def call(self) -> None:
-        if self._meets("down"):
+    def load_model(self) -> None:
+        if self._meets("missing its model"):
+            raise FileNotFoundError("model.onnx")
+        while self._meets("loading"):
+            time.sleep(0.05)
+
+    def call(self, ids: Collection[int | None]) -> None:
+        if self._meets("down") or any(self._meets(f"down for {number}") for number in ids):
             raise ConnectionError("The service is down.")
         if self._meets("slow"):
             time.sleep(SLOW_CALL_S)
@@ -48,21 +51,26 @@ class Dependency:
             with io_lock:
                 time.sleep(SLOW_CALL_S)
 
-    def transform(self, batch: Any) -> Any:
-        """Returns the records of an Arrow table without their position, whichever columns they have."""
-        self.call()
-        return batch.drop_columns(["topic", "partition", "offset", "timestamp"])
-
-    def transform_with_gil(self, batch: Any) -> Any:
-        """Is `transform` for a separate process, in which a call can hold the real GIL."""
+    def hold_gil(self) -> None:
+        """Is `call_with_gil` for a separate process, in which a call can hold the real GIL."""
         if self._meets("holding the GIL"):
             ctypes.PyDLL(None).usleep(int(SLOW_CALL_S * 1e6))
-        return self.transform(batch)
 
-    async def transform_async(self, batch: Any) -> Any:
-        return await asyncio.to_thread(self.transform_with_gil, batch)
+    def transform(self, batch: Any) -> Any:
+        """Returns the records of an Arrow table without their position. It drops the rows of tombstones."""
+        self.call(batch["id"].to_pylist())
+        return batch.filter(batch["id"].is_valid()).drop_columns(["topic", "partition", "offset", "timestamp"])
 
-    def _meets(self, state: State) -> bool:
+    @contextmanager
+    def _marked(self, state: str) -> Iterator[None]:
+        (self._directory / "affected").unlink(missing_ok=True)
+        (self._directory / state).touch()
+        try:
+            yield
+        finally:
+            (self._directory / state).unlink()
+
+    def _meets(self, state: str) -> bool:
         if not (self._directory / state).exists():
             return False
         (self._directory / "affected").touch()

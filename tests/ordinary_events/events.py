@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,26 +24,29 @@ from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.testing import wait_until
 from tests.ordinary_events.dependency import SLOW_CALL_S
 from tests.ordinary_events.feature import Feature
+from tests.ordinary_events.models import WrongResults
+from tests.ordinary_events.stage_features import Stage
 from tests.ordinary_events.world import GROUP, PARTITIONS, PASSWORD, SOURCE, TARGET, TIERED, TIMEOUT, Setup, World
 
 # An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
 OUTAGE_S = 3.5
 HOUR_MS = 3_600_000
 MONTH_S = 31 * 24 * 3600
+HOT_KEY_RECORDS = 30
 
 
 class Event(NamedTuple):
-    happen: Callable[[Feature], None]
+    happen: Callable[[Any], None]
     setup: Setup
 
 
 EVENTS: dict[str, Event] = {}
 
 
-def event(**setup: Any) -> Callable[[Callable[[Feature], None]], Callable[[Feature], None]]:
+def event(**setup: Any) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
     """Declares an event. The arguments are those of `Setup`."""
 
-    def declare(function: Callable[[Feature], None]) -> Callable[[Feature], None]:
+    def declare(function: Callable[[Any], None]) -> Callable[[Any], None]:
         EVENTS[function.__name__] = Event(function, Setup(**setup))
         return function
 
@@ -117,6 +121,46 @@ def _let_a_month_pass(world: World) -> None:
     world.patch.setattr(time, "time_ns", lambda real=time.time_ns: real() + MONTH_S * 10**9)
     world.patch.setattr(time, "time", lambda real=time.time: real() + MONTH_S)
     world.patch.setattr(partition_replica, "ReplicaContext", partial(ReplicaContext, wall_clock=time.time))
+
+
+@event()
+def broken_version_is_deployed(app: Stage) -> None:
+    """The class cannot be constructed. The deployment raises an error, and the old workers continue."""
+    app.wait_for_members()
+    members = app.member_ids()
+    app.feed()
+    with app.world.dependency.being("missing its model"):
+        with pytest.raises(errors.StageFailed, match="FileNotFoundError"):
+            app.redeploy()
+        app.keep_working()
+    assert app.member_ids() == members
+
+
+@event()
+def version_with_wrong_results_is_deployed(app: Stage) -> None:
+    """The class can be constructed, so it replaces the working version. It must use up no record."""
+    app.redeploy_as(WrongResults)
+    app.feed()
+    app.expect_report()
+    app.follow_advice()
+
+
+@event(is_impatient=True)
+def model_loads_slowly(app: Stage) -> None:
+    """The old version keeps working until the new one is ready."""
+    world = app.world
+    deployed_ms = world.admin.describe_stage(GROUP).deployed_ms
+    with ThreadPoolExecutor(1) as executor, world.dependency.being("loading"):
+        deployment = executor.submit(app.redeploy)
+        app.wait_for(world.dependency.has_affected_a_call, "a new worker to load its model")
+        app.keep_working()
+        time.sleep(OUTAGE_S)
+        app.keep_working()
+        assert not deployment.done()
+        assert world.admin.describe_stage(GROUP).deployed_ms == deployed_ms
+        app.feed()
+    deployment.result()
+    assert world.admin.describe_stage(GROUP).deployed_ms > deployed_ms
 
 
 # The topics
@@ -198,6 +242,22 @@ def _expire_source(app: Feature) -> None:
         admin.alter_topic_config(topic, {"retention.ms": -1})
 
 
+@event()
+def data_has_tombstones_and_a_hot_key(app: Feature) -> None:
+    world = app.world
+    app.scale(2)
+    app.wait_for_members()
+    world.feed_key(b"deleted", 2)
+    world.feed_key(b"hot", HOT_KEY_RECORDS)
+    for key in (b"hot", b"deleted", b"never written"):
+        world.delete_key(key)
+    world.feed_key(b"hot", HOT_KEY_RECORDS)
+    app.expect_report()
+    if app.was_reported:
+        app.settings["on_tombstone"] = "skip"
+    app.follow_advice()
+
+
 # The user's code
 
 
@@ -208,6 +268,19 @@ def dependency_is_down(app: Feature) -> None:
         app.feed()
         if app.report is None:
             app.wait_for(app.world.dependency.has_affected_a_call, "a call of the dependency")
+        app.expect_report()
+    app.follow_advice()
+
+
+@event()
+def dependency_is_down_for_one_record(app: Feature) -> None:
+    """The record is the first of its partition. A feature that isolates it must process the last one meanwhile."""
+    world = app.world
+    with world.dependency.being_down_for(max(world.expected) + 1):
+        last = max(app.feed())
+        wait_until(world.dependency.has_affected_a_call, TIMEOUT, "a call of the dependency")
+        if app.isolates_failures:
+            app.wait_for(lambda: last in app.results(), "the result of another record")
         app.expect_report()
     app.follow_advice()
 

@@ -77,6 +77,7 @@ class Feature(ABC):
     has_retention: ClassVar[bool] = True  # Whether the source's retention deletes records that are still waiting.
     is_exactly_once: ClassVar[bool] = True
     has_workers: ClassVar[bool] = True  # Otherwise the cluster does the work, and runs no code of the user.
+    isolates_failures: ClassVar[bool] = False  # Whether other records get results while one keeps failing.
     needs_tiering: ClassVar[bool] = False
     # The permissions of the application's user, as the arguments of `Acl` without the user.
     permissions: ClassVar[tuple[str, ...]] = (f"read topic {SOURCE}", f"read group {GROUP}")
@@ -107,6 +108,7 @@ class Feature(ABC):
         """Checks the invariants, once the application has caught up."""
         counts = Counter(self.results())
         assert self.world.expected <= counts.keys()
+        assert None not in counts, "A tombstone has become a row of nulls."
         assert self.may_repeat or [number for number, count in counts.items() if count > 1] == []
 
     def feed(self, **columns: Any) -> set[int]:

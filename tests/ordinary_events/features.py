@@ -35,9 +35,10 @@ class ConsumerGroup(Feature):
         with rayqueue.Consumer(SOURCE, group_id=GROUP, **settings) as consumer:
             while not worker.is_stopping:
                 if messages := consumer.consume(100, POLL_S):
-                    self.world.dependency.call()
+                    ids = [message.value["id"] for message in messages if message.value is not None]
+                    self.world.dependency.call(ids)
                     self.world.dependency.call_with_gil(consumer._driver.lock)
-                    self._database += [message.value["id"] for message in messages]
+                    self._database += ids
 
     def results(self) -> list[int]:
         return list(self._database)
@@ -70,11 +71,11 @@ class TransactionalLoop(Feature):
 
     def _copy_batch(self, consumer: rayqueue.Consumer, producer: rayqueue.Producer) -> None:
         with producer.transaction(consumer):
-            table = consumer.consume_arrow(timeout=POLL_S, columns=["id"])
+            table = consumer.consume_arrow(timeout=POLL_S, columns=["id"]).drop_null()  # Drop the tombstones.
             if table.num_rows:
                 producer.produce_batch(TARGET, table)
                 producer.flush()  # The transaction is open during the calls.
-                self.world.dependency.call()
+                self.world.dependency.call(table["id"].to_pylist())
                 self.world.dependency.call_with_gil(consumer._driver.lock)
 
     def results(self) -> list[int]:
@@ -148,4 +149,4 @@ class TieredTopic(Feature):
         if not catalog.table_exists(topic.iceberg_table):
             return {"id": []}
         table = catalog.load_table(topic.iceberg_table)
-        return table.scan().to_arrow().to_pydict() if table.current_snapshot() else {"id": []}
+        return table.scan("id IS NOT NULL").to_arrow().to_pydict() if table.current_snapshot() else {"id": []}

@@ -26,6 +26,7 @@ class QueueFeature(Feature):
 
     source = QUEUE
     has_group = has_retention = False
+    isolates_failures = True
 
     def __init__(self, world: World, report: Reported | None) -> None:
         super().__init__(world, report)
@@ -39,7 +40,7 @@ class QueueFeature(Feature):
         return self.world.connection | self.client_settings() | {"client_id": f"worker-{worker.ident}"}
 
     def process(self, number: int, queue: QueueHandle) -> None:
-        self.world.dependency.call()
+        self.world.dependency.call([number])
         self.world.dependency.call_with_gil(queue._session.driver.lock)
         self.database.append(number)
 

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import sqlite3
+from collections import defaultdict
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any, ClassVar
 
-import pyarrow as pa
 import pytest
 
 import rayqueue
 from rayqueue import Acl, errors
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.ordinary_events import models
 from tests.ordinary_events.feature import Feature, Reported, Worker
-from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIMEOUT, World
+from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIERED, TIMEOUT, World
 
 DEAD_LETTERS = "failed-orders"
+AUDIT = "audit"
 # Some faults of a stage appear only with several workers.
 MIN_WORKERS = 2
 
@@ -29,6 +33,9 @@ class Stage(Feature):
         f"write topic {DEAD_LETTERS}",
         f"write transactional_id stage.{GROUP}. prefixed",
     )
+    isolates_failures = True
+    model: ClassVar[type] = models.Copy
+    target: ClassVar[str | list[str] | None] = TARGET
     options: ClassVar[dict[str, Any]] = {}
 
     def __init__(self, world: World, report: Reported | None) -> None:
@@ -37,8 +44,9 @@ class Stage(Feature):
         self._concurrency = MIN_WORKERS
         world.admin.create_topic(DEAD_LETTERS)
 
-    def function(self) -> Callable[[pa.Table], Any]:
-        return self.world.dependency.transform_with_gil
+    def model_arguments(self) -> list[Any]:
+        """Returns the arguments of the model's constructor that follow the dependency."""
+        return []
 
     def work(self, worker: Worker) -> None:
         """Does nothing, because the stage manages its workers."""
@@ -62,12 +70,24 @@ class Stage(Feature):
             stage.stop()
 
     def redeploy(self) -> None:
-        self._stage = self._deploy(self.member_settings() | self.producer_settings())
+        self.redeploy_as(self.model, *self.model_arguments())
 
-    def _deploy(self, settings: dict[str, Any], source: str = SOURCE, target: str = TARGET) -> rayqueue.Stage:
-        options = {"concurrency": self._concurrency, "dead_letter_topic": DEAD_LETTERS, "name": GROUP}
-        options |= self.options | settings
-        return rayqueue.map_topic(self.function(), source, target, num_cpus=0, max_retries=0, **options)
+    def redeploy_as(self, model: type, *arguments: Any) -> None:
+        """Replaces the stage with one that runs this class."""
+        settings = self.options | self.member_settings() | self.producer_settings()
+        self._stage = self._deploy(settings, SOURCE, self.target, model, *arguments)
+
+    def _deploy(
+        self,
+        settings: dict[str, Any],
+        source: str,
+        target: str | list[str] | None,
+        model: type = models.Copy,
+        *arguments: Any,
+    ) -> rayqueue.Stage:
+        options = {"concurrency": self._concurrency, "dead_letter_topic": DEAD_LETTERS, "name": GROUP} | settings
+        options["fn_constructor_args"] = [self.world.dependency, *arguments]
+        return rayqueue.map_topic(model, source, target, num_cpus=0, max_retries=0, **options)
 
     def wait_for(self, condition: Callable[[], object], description: str) -> None:
         """Waits for a condition, and fails if the stage fails or gives up a record in the meantime."""
@@ -114,7 +134,7 @@ class Stage(Feature):
 
         own_topics = {**guest, "dead_letter_topic": None}
         return [
-            lambda: self._deploy(guest),
+            lambda: self._deploy(guest, SOURCE, self.target),
             lambda: self._deploy(own_topics, "guest-notes", "guest-copies"),
             call("scale_stage", 1),
             *map(call, ["stop_stage", "delete_stage", "list_dead_letters", "resend_dead_letters"]),
@@ -123,14 +143,14 @@ class Stage(Feature):
     def rehearse(self, trial: InProcessCluster) -> None:
         """Runs the deployment script against the trial, on the same Ray cluster. Production must keep its workers."""
         self.wait_for_members()
-        members = self._member_ids()
+        members = self.member_ids()
         connection = {"bootstrap_servers": trial.bootstrap_servers}
         with rayqueue.AdminClient(**connection) as admin:
             admin.create_topic("trial-results", schema=SCHEMA)
             admin.reset_group_offsets(GROUP, topics=[SOURCE])
         with pytest.raises(errors.ConfigError):
-            self._deploy(connection, target="trial-results")
-        stage = self._deploy(connection | {"name": "trial", "group_id": GROUP}, target="trial-results")
+            self._deploy(connection, SOURCE, "trial-results")
+        stage = self._deploy(connection | {"name": "trial", "group_id": GROUP}, SOURCE, "trial-results")
         try:
             stage.wait(TIMEOUT, until_caught_up=True)
             assert sorted(self.world.read("trial-results", **connection)) == sorted(self.world.expected)
@@ -138,16 +158,88 @@ class Stage(Feature):
         finally:
             stage.delete()
         self.keep_working()
-        assert self._member_ids() == members
+        assert self.member_ids() == members
 
-    def _member_ids(self) -> set[str]:
+    def member_ids(self) -> set[str]:
         return {member.member_id for member in self.world.admin.describe_group(GROUP).members}
 
 
 class AsyncStage(Stage):
-    """The same with an `async` function, of which each worker runs several calls at a time."""
+    """A stage of which each worker runs several `async` calls at a time. It keeps keys, so it forwards tombstones."""
 
-    options: ClassVar = {"batch_size": 2, "max_batches_in_flight": 3}
+    model = models.AsyncCopy
+    options: ClassVar = {"batch_size": 2, "max_batches_in_flight": 3, "keep_key_and_headers": True}
 
-    def function(self) -> Callable[[pa.Table], Any]:
-        return self.world.dependency.transform_async
+    def check(self) -> None:
+        super().check()
+        latest_ids = {}
+        for message in self.world.read_messages(TARGET):
+            if message.value is None:
+                latest_ids.pop(message.key, None)
+            elif message.key is not None:
+                latest_ids[message.key] = message.value["id"]
+        assert latest_ids == self.world.latest_ids
+
+
+class UnorderedStage(Stage):
+    """A stage with two targets, whose workers run each other's batches. The second target shows the order."""
+
+    permissions = (*Stage.permissions, f"write topic {AUDIT}")
+    model = models.CopyAndAudit
+    target: ClassVar = [TARGET, AUDIT]
+    options: ClassVar = {"batch_size": 2, "ordered_calls": False}
+
+    def __init__(self, world: World, report: Reported | None) -> None:
+        super().__init__(world, report)
+        config = TIERED if world.setup.is_tiered else {}
+        world.admin.create_topic(AUDIT, 1, schema={"id": int, "origin": int}, config=config)
+
+    def model_arguments(self) -> list[Any]:
+        return [TARGET, AUDIT]
+
+    def check(self) -> None:
+        super().check()
+        audited = self.world.read(AUDIT)
+        assert set(audited) == set(self.results())
+        if self.may_repeat:
+            return
+        assert len(audited) == len(set(audited))
+        ids_by_origin = defaultdict(list)
+        for message in self.world.read_messages(AUDIT):
+            ids_by_origin[message.value["origin"]].append(message.value["id"])
+        for ids in ids_by_origin.values():
+            assert ids == sorted(ids)
+
+
+class Sink(Stage):
+    """A stage without a target, which upserts into SQLite and handles tombstones. An upsert absorbs a repeated call."""
+
+    permissions = tuple(permission for permission in Stage.permissions if permission != f"write topic {TARGET}")
+    model = models.Upsert
+    target = None
+    options: ClassVar = {"columns": ["id", "key", "tombstone"]}
+
+    def __init__(self, world: World, report: Reported | None) -> None:
+        super().__init__(world, report)
+        self._path = world.directory / "orders.db"
+        self._execute("CREATE TABLE orders (id INTEGER UNIQUE)")
+        self._execute("CREATE TABLE latest (key BLOB PRIMARY KEY, id INTEGER)")
+
+    def model_arguments(self) -> list[Any]:
+        return [self._path]
+
+    def results(self) -> list[int]:
+        return [number for (number,) in self._execute("SELECT id FROM orders")]
+
+    def catch_up(self) -> None:
+        """Also waits for the commit, which follows the upsert."""
+        super().catch_up()
+        self.wait_for(lambda: self.world.admin.describe_stage(GROUP).lag == 0, "the commit of every record")
+
+    def check(self) -> None:
+        super().check()
+        assert dict(self._execute("SELECT key, id FROM latest")) == self.world.latest_ids
+
+    def _execute(self, statement: str) -> list[Any]:
+        with closing(sqlite3.connect(self._path, TIMEOUT)) as database:
+            return database.execute(statement).fetchall()

@@ -17,7 +17,7 @@ from tests.ordinary_events.events import EVENTS
 from tests.ordinary_events.feature import Feature, Reported
 from tests.ordinary_events.features import ConsumerGroup, Stream, TieredTopic, TransactionalLoop
 from tests.ordinary_events.queue_features import FAILED_QUEUE, ServeAdapter, WorkQueue
-from tests.ordinary_events.stage_features import AsyncStage, Stage
+from tests.ordinary_events.stage_features import AsyncStage, Sink, Stage, UnorderedStage
 from tests.ordinary_events.world import World
 
 
@@ -34,7 +34,18 @@ _NO_WORKERS = NotApplicable("The cluster does the work, so there is no applicati
 _NO_USER_CODE = NotApplicable("The cluster runs no code of the user.")
 _NO_SCHEMA = NotApplicable("A queue has one partition, and its items have no schema.")
 _NO_RESTORE = NotApplicable("A queue cannot be tiered, so it is not restored.")
+_NO_KEYS = NotApplicable("The items of a queue have no keys, so there are no tombstones either.")
+_SERVICE_IS_DOWN = "ConnectionError: The service is down"
+_DEAD_ITEMS = Reported("rayqueue queue resend")
+_FAILED_TASKS = Reported(f"Queue {FAILED_QUEUE!r} has delivered nothing")
+_DEPLOYMENT_EVENTS = ("broken_version_is_deployed", "version_with_wrong_results_is_deployed", "model_loads_slowly")
+_OWN_DEPLOYMENT = dict.fromkeys(
+    _DEPLOYMENT_EVENTS,
+    NotApplicable("The user's tools deploy the workers. Other events cover absent workers and calls that fail."),
+)
 _QUEUE: dict[str, Reported | NotApplicable] = {
+    **_OWN_DEPLOYMENT,
+    "data_has_tombstones_and_a_hot_key": _NO_KEYS,
     "source_gains_a_column": _NO_SCHEMA,
     "source_gains_a_column_before_a_deployment": _NO_SCHEMA,
     "source_gains_partitions": _NO_SCHEMA,
@@ -47,38 +58,62 @@ _QUEUE: dict[str, Reported | NotApplicable] = {
     "restore_is_tested": _NO_RESTORE,
 }
 _STAGE: dict[str, Reported | NotApplicable] = {
-    "source_gains_a_column_before_a_deployment": Reported("'note'", ends_workers=True),
     "retention_deletes_waiting_records": Reported("on_missing='earliest'", ends_workers=True),
-    "dependency_is_down": Reported("ConnectionError: The service is down"),
+    "dependency_is_down": Reported(_SERVICE_IS_DOWN),
+    "dependency_is_down_for_one_record": Reported("It delays the later results of its partition"),
     "call_hangs": Reported("batch_timeout"),
     "disk_fills_up": _FULL_DISK,
 }
+_STAGE_WITH_TARGET = {
+    **_STAGE,
+    "version_with_wrong_results_is_deployed": Reported("'misspelled'", ends_workers=True),
+    "source_gains_a_column_before_a_deployment": Reported("'note'", ends_workers=True),
+}
+_TOMBSTONE = Reported("on_tombstone='skip'", ends_workers=True)
+STAGES = (Stage, AsyncStage, UnorderedStage, Sink)
 
 TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
     ConsumerGroup: {
+        **_OWN_DEPLOYMENT,
         "target_gains_a_column": _NO_TARGET,
         "target_gains_partitions": _NO_TARGET,
         "call_hangs": _HANGING_CALL,
         "disk_fills_up": _FULL_DISK,
     },
     TransactionalLoop: {
-        "dependency_is_down": Reported("ConnectionError: The service is down"),
+        **_OWN_DEPLOYMENT,
+        "dependency_is_down": Reported(_SERVICE_IS_DOWN),
+        "dependency_is_down_for_one_record": Reported(_SERVICE_IS_DOWN),
         "every_call_is_slow": Reported("transaction.timeout.ms"),
         "call_hangs": _HANGING_CALL,
         "disk_fills_up": _FULL_DISK,
     },
     Stream: {
+        **_OWN_DEPLOYMENT,
         "source_gains_a_column_before_a_deployment": Reported("'note'", ends_workers=True),
         "retention_deletes_waiting_records": Reported("on_missing='earliest'", ends_workers=True),
-        "dependency_is_down": Reported("ConnectionError: The service is down", ends_workers=True),
+        "dependency_is_down": Reported(_SERVICE_IS_DOWN, ends_workers=True),
+        "dependency_is_down_for_one_record": Reported(_SERVICE_IS_DOWN, ends_workers=True),
         "call_hangs": _HANGING_CALL,
         "disk_fills_up": _FULL_DISK,
     },
-    Stage: _STAGE,
-    AsyncStage: _STAGE,
-    WorkQueue: {**_QUEUE, "dependency_is_down": Reported("rayqueue queue resend")},
-    ServeAdapter: {**_QUEUE, "dependency_is_down": Reported(f"Queue {FAILED_QUEUE!r} has delivered nothing")},
+    Stage: {**_STAGE_WITH_TARGET, "data_has_tombstones_and_a_hot_key": _TOMBSTONE},
+    AsyncStage: _STAGE_WITH_TARGET,
+    UnorderedStage: {
+        **_STAGE_WITH_TARGET,
+        "version_with_wrong_results_is_deployed": Reported("must return a dict", ends_workers=True),
+        "data_has_tombstones_and_a_hot_key": _TOMBSTONE,
+    },
+    Sink: {
+        **_STAGE,
+        "version_with_wrong_results_is_deployed": Reported("Return None", ends_workers=True),
+        "target_gains_a_column": _NO_TARGET,
+        "target_gains_partitions": _NO_TARGET,
+    },
+    WorkQueue: {**_QUEUE, "dependency_is_down": _DEAD_ITEMS, "dependency_is_down_for_one_record": _DEAD_ITEMS},
+    ServeAdapter: {**_QUEUE, "dependency_is_down": _FAILED_TASKS, "dependency_is_down_for_one_record": _FAILED_TASKS},
     TieredTopic: {
+        **dict.fromkeys(_DEPLOYMENT_EVENTS, _NO_WORKERS),
         "redeployed": _NO_WORKERS,
         "scaled_beyond_the_partitions_and_back": _NO_WORKERS,
         "scaled_to_zero": _NO_WORKERS,
@@ -86,6 +121,7 @@ TABLE: dict[type[Feature], dict[str, Reported | NotApplicable]] = {
         "target_gains_a_column": _NO_TARGET,
         "target_gains_partitions": _NO_TARGET,
         "dependency_is_down": Reported("orders"),
+        "dependency_is_down_for_one_record": _NO_USER_CODE,
         "every_call_is_slow": _NO_USER_CODE,
         "call_hangs": _NO_USER_CODE,
         "every_call_holds_the_gil": _NO_USER_CODE,
@@ -122,9 +158,15 @@ _STAGES_IN_CI = {
     (Stage, "every_call_holds_the_gil"),
     (Stage, "second_user_works_in_the_cluster"),
     (Stage, "restore_is_tested"),
+    (Stage, "broken_version_is_deployed"),
     (AsyncStage, "cluster_is_down"),
+    (UnorderedStage, "dependency_is_down_for_one_record"),
+    (Sink, "data_has_tombstones_and_a_hot_key"),
 }
-_SOAK |= set(itertools.product([Stage, AsyncStage], EVENTS)) - _STAGES_IN_CI
+_SOAK |= set(itertools.product(STAGES, EVENTS))
+# The other features treat one failing record like an outage, and pass tombstones to the user's code.
+_SOAK |= set(itertools.product(TABLE, ["dependency_is_down_for_one_record", "data_has_tombstones_and_a_hot_key"]))
+_SOAK -= _STAGES_IN_CI
 
 
 def pairs(*features: type[Feature]) -> list[Any]:

@@ -9,26 +9,28 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from tests.ordinary_events import dependency
+from tests.ordinary_events import dependency, models
 from tests.ordinary_events.events import restore_in_a_new_cluster, wait_for_upload
 from tests.ordinary_events.features import Stream
-from tests.ordinary_events.stage_features import AsyncStage, Stage
-from tests.ordinary_events.table import pairs, run_pair
+from tests.ordinary_events.stage_features import Stage
+from tests.ordinary_events.table import STAGES, pairs, run_pair
 from tests.ordinary_events.world import GROUP, Setup, World
 
 
 @pytest.fixture(scope="module", autouse=True)
 def dependency_in_workers(ray_connection: None) -> Iterator[None]:
-    """Sends the code of the dependency to Ray's workers, which cannot import the tests."""
+    """Sends the code of the dependency and the models to Ray's workers, which cannot import the tests."""
     from ray import cloudpickle
 
-    cloudpickle.register_pickle_by_value(dependency)
+    for module in (dependency, models):
+        cloudpickle.register_pickle_by_value(module)
     yield
-    cloudpickle.unregister_pickle_by_value(dependency)
+    for module in (dependency, models):
+        cloudpickle.unregister_pickle_by_value(module)
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(("feature", "event"), pairs(Stream, Stage, AsyncStage))
+@pytest.mark.parametrize(("feature", "event"), pairs(Stream, *STAGES))
 def test_feature_is_correct_through_event(feature, event, tmp_path):
     run_pair(feature, event, tmp_path)
 

@@ -57,6 +57,7 @@ class World:
 
     Attributes:
         expected: The ids for which there must be a result.
+        latest_ids: The id of the last record with each key, unless a tombstone has followed it.
         connection: The settings with which the application connects.
         patch: Its changes last until the clusters have stopped.
     """
@@ -66,7 +67,8 @@ class World:
         self.store = directory / "store"
         self.dependency = Dependency(directory / "dependency")
         self.expected: set[int] = set()
-        self._directory = directory
+        self.latest_ids: dict[bytes, int] = {}
+        self.directory = directory
         self._ids = itertools.count()
         self._cluster_numbers = itertools.count()
         self._stack = ExitStack()
@@ -83,7 +85,7 @@ class World:
         config = {**_CLUSTER, "remote.storage.uri": self.store, **self.setup.cluster}
         if self.setup.has_users:
             config["token"] = TOKEN
-        directory = self._directory / f"cluster-{next(self._cluster_numbers)}"
+        directory = self.directory / f"cluster-{next(self._cluster_numbers)}"
         return self._stack.enter_context(InProcessCluster(directory, self.setup.brokers, config))
 
     def use(self, cluster: InProcessCluster) -> None:
@@ -114,11 +116,26 @@ class World:
             written.update(ids)
         return written
 
+    def feed_key(self, key: bytes, count: int) -> None:
+        """Writes records with one key to the source."""
+        ids = self.new_ids(count)
+        self.producer.produce_batch(SOURCE, pa.table({"id": ids, "key": [key] * count})).result(TIMEOUT)
+        self.latest_ids[key] = ids[-1]
+
+    def delete_key(self, key: bytes) -> None:
+        """Writes a tombstone to the source."""
+        self.producer.produce(SOURCE, None, key=key).result(TIMEOUT)
+        self.latest_ids.pop(key, None)
+
     def read(self, topic: str, **connection: Any) -> list[int]:
-        """Returns the ids of the committed records of a topic."""
+        """Returns the ids of the committed records of a topic. A tombstone has none."""
+        messages = self.read_messages(topic, **connection)
+        return [message.value["id"] for message in messages if message.value is not None]
+
+    def read_messages(self, topic: str, **connection: Any) -> list[rayqueue.Message]:
         settings = connection or self.superuser
         with rayqueue.Consumer(topic, auto_offset_reset="earliest", stop_at="latest", **settings) as consumer:
-            return [message.value["id"] for message in consumer]
+            return list(consumer)
 
     def problems(self) -> list[str]:
         """Returns what `rayqueue status` lists as problems."""
