@@ -119,9 +119,9 @@ class Operator:
         """Performs random operations until `stop` is set."""
         self._replace()
         while not stop.wait(self._random.expovariate(1 / MEAN_OPERATION_INTERVAL_S)):
-            operations = [self._scale, self._resend, self._resend]
+            operations = [self._scale, self._resend, self._resend, self._deploy_broken]
             if self._may_replace():
-                operations += [self._scale, self._replace, self._replace, self._stop_and_deploy, self._deploy_broken]
+                operations += [self._scale, self._replace, self._replace, self._stop_and_deploy]
             self._random.choice(operations)()
 
     def finish(self) -> None:
