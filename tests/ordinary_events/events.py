@@ -276,6 +276,8 @@ def dependency_is_down(app: Feature) -> None:
 def dependency_is_down_for_one_record(app: Feature) -> None:
     """The record is the first of its partition. A feature that isolates it must process the last one meanwhile."""
     world = app.world
+    if not app.isolates_failures:  # The status reports a loop that has made no progress for this interval.
+        _redeploy_with(app, max_poll_interval_ms=500, heartbeat_interval_ms=100)
     with world.dependency.being_down_for(max(world.expected) + 1):
         last = max(app.feed())
         wait_until(world.dependency.has_affected_a_call, TIMEOUT, "a call of the dependency")
