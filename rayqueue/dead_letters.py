@@ -165,7 +165,8 @@ class DeadLetterClient:
                     raise ConfigError(
                         f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
                         f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
-                        "was resent. Pass force=True if that does no harm."
+                        "was resent. Pass force=True if that does no harm. Otherwise stop the stage, move its offsets "
+                        "back with reset_group_offsets, and deploy it again."
                     )
                 ends[letter.partition] = letter.offset + 1
                 if letter.omitted is None:

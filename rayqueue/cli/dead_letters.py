@@ -12,6 +12,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 from rayqueue.errors import StageNotFound
+from rayqueue.health.stages import replay_advice
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, DeadLetter
@@ -154,6 +155,8 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         if not yes and admin.list_dead_letters(owner, 1):
             _confirm_resend(name, is_queue, stage, total)
             force = stage is not None and stage.is_sink  # Only then has the user seen the warning.
+        elif stage is not None and stage.is_sink:
+            output.info(printable(replay_advice(stage.group_id)))
         try:
             with progress_bar("Resending", total) as advance:
 
@@ -192,7 +195,7 @@ def _confirm_resend(name: str, is_queue: bool, stage: StageDescription | None, t
     if stage is not None:
         if stage.is_sink:
             effect = "The stage is a sink, and processes the letters after newer records. "
-            effect += "A letter with a key can therefore undo a newer write with that key."
+            effect += replay_advice(stage.group_id)
         else:
             targets = ", ".join(stage.targets)
             effect = f"The stage processes the letters again, and writes their results to {targets} after newer ones."

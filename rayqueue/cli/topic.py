@@ -313,7 +313,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
     """Permanently delete topics and all their records.
 
     If one of the topics does not exist, nothing is deleted. A queue is deleted together with its dead letters. The
-    confirmation names the stages that use a topic, as far as you may describe them.
+    command names the stages that use a topic, as far as you may describe them.
 
     Examples:
 
@@ -326,8 +326,8 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         # This raises if a topic does not exist.
         queues = [name for name in names if admin.describe_topic_config(name)["queue.enable"].value == "true"]
         dead_letter_queues = set(map(dead_letter_queue_name, queues)).intersection(queues)
+        _print_stage_uses(admin, names)
         if not yes:
-            _print_stage_uses(admin, names)
             confirm(f"Permanently delete {', '.join(names)} and all records{' and dead letters' if queues else ''}?")
         for name in names:
             try:

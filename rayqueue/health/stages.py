@@ -135,6 +135,14 @@ def topic_uses(stages: Sequence[StageDescription], topic: str) -> list[str]:
     return uses
 
 
+def replay_advice(group_id: str) -> str:
+    """Returns how to repair a sink without resending its dead letters."""
+    return (
+        "A resent record can undo a newer write of a sink with its key. To repeat the records in their order instead, "
+        f"stop the stage, run 'rayqueue group seek {shlex.quote(group_id)} --to start', and deploy it again."
+    )
+
+
 def stage_notes(stage: StageDescription, argument: str) -> list[str]:
     """Returns what may need a person, although it can also be intended. `argument` is from `command_argument`."""
     notes = []
@@ -146,8 +154,9 @@ def stage_notes(stage: StageDescription, argument: str) -> list[str]:
                 f"Dead letters of stage {stage.label!r} were resent, and wait until you deploy it again with map_topic."
             )
     elif stage.waiting_dead_letters and stage.dead_letter_topic and argument:
-        notes.append(
+        note = (
             f"Stage {stage.label!r} has dead letters. Run 'rayqueue stage dead-letters {argument}' to see their "
             f"errors, and 'rayqueue stage resend {argument}' to retry them."
         )
+        notes.append(f"{note} {replay_advice(stage.group_id)}" if stage.is_sink else note)
     return notes

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import summary
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import RayQueueError, TransactionAbortable
 from rayqueue.stage.calls import CallFailed, CallRequest, CallSucceeded, CallSuspected, Cause, Outcome
 from rayqueue.stage.function import UserFunction, is_database_error, is_environment_error
 from rayqueue.stage.records import Batch
@@ -233,4 +233,6 @@ class CallRunner:
 def cannot_continue(error: BaseException) -> CallFailed:
     """Describes an error of the worker itself, which stops the stage."""
     advice = "Remove the cause, and deploy the stage again."
-    return CallFailed.of_deployment(f"The stage cannot continue: {summary(error)}", advice, error)
+    # The message of a failed transaction advises an abort, which is not the user's task here.
+    cause = error.__cause__ if isinstance(error, TransactionAbortable) and error.__cause__ else error
+    return CallFailed.of_deployment(f"The stage cannot continue: {summary(cause)}", advice, error)

@@ -20,6 +20,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from rayqueue._internal.backoff import doubled
+from rayqueue.health.stages import replay_advice
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -343,6 +344,8 @@ class WorkerStateMachine:
                 f"{request.error.reason}"
             )
             advice = "Fix the function, deploy the stage again, and resend its dead letters."
+            if self._spec.keeps_key_order:
+                advice = f"Fix the function. {replay_advice(self._spec.group_id)}"
             self._fail_at(record.lane, replace(request.error, reason=reason, advice=advice))
 
     def on_commit_ended(self, outcome: CommitOutcome, now_s: float) -> None:

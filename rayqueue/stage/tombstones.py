@@ -20,17 +20,21 @@ from rayqueue.format.schema.log_schema import LogSchema, MetadataColumns, Schema
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.stage.spec import StageSpec
 
-CHOICES = (
-    "Deploy the stage with on_tombstone='skip' to ignore deletions, or with on_tombstone='forward' to write them to "
-    "its targets. To handle them in the function, add 'tombstone' to columns."
-)
-
 
 class TombstonePolicy(enum.Enum):
     PASS_TO_FUNCTION = "function"
     FORWARD = "forward"
     SKIP = "skip"
     STOP = "error"
+
+
+def describe_choices(spec: StageSpec) -> str:
+    """Returns the advice for a stage that cannot pass a tombstone."""
+    forwarding = ", or with on_tombstone='forward' to write them to its targets" if spec.targets else ""
+    return (
+        f"Deploy the stage with on_tombstone='skip' to ignore deletions{forwarding}. To handle them in the function, "
+        "add 'tombstone' to columns."
+    )
 
 
 def tombstone_column(spec: StageSpec, source: TopicInfo) -> str:
@@ -88,7 +92,7 @@ def check_tombstones(spec: StageSpec, source: TopicInfo, targets: Sequence[Topic
     if policy is TombstonePolicy.STOP and spec.on_tombstone is None and TopicConfig.parse(source.configs).compacted:
         raise ConfigError(
             f"The source {source.name!r} is compacted, so it can contain tombstones. The stage forwards them by "
-            f"default only to a single target with the same keys. {CHOICES}"
+            f"default only to a single target with the same keys. {describe_choices(spec)}"
         )
 
 

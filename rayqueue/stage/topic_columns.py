@@ -26,7 +26,7 @@ from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.input import ReadRecords
 from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Lane, Positions, Records
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.tombstones import CHOICES, TombstonePolicy
+from rayqueue.stage.tombstones import TombstonePolicy, describe_choices
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -182,7 +182,7 @@ class TopicColumns:
             yield ReadRecords(records.slice(0, row))
         tombstone = records.slice(row, row + 1)
         reason = f"The record at {tombstone.place} has no value, so it is a tombstone"
-        yield ReadRecords(tombstone, CallFailed.of_deployment(reason, CHOICES))
+        yield ReadRecords(tombstone, CallFailed.of_deployment(reason, describe_choices(self._spec)))
 
     def _select_decoded(self, table: pa.Table) -> pa.Table:
         """Selects the columns of the deployment. A field that this worker has not seen in any record is null."""
