@@ -44,7 +44,7 @@ LATENCY_RECORDS_PER_S = 500
 WORKERS = 4
 BACKLOG_RECORDS = 8_000
 BACKLOG_BATCH_SIZE = 64
-MODEL_RECORDS = 2_000
+MODEL_RECORDS = 640
 MODEL_BATCH_SIZE = 32
 TIMEOUT_S = 300.0
 
@@ -202,7 +202,7 @@ def run_model(session: Session) -> dict[Metric, Figure]:
     model = _timed_embedder()
     count = int(session.scaled(MODEL_RECORDS))
     random = np.random.default_rng(0)
-    texts = pa.table({"text": [" ".join(random.choice(_WORDS.split(), 30)) for _ in range(count)]})
+    texts = pa.table({"text": [" ".join(random.choice(_WORDS.split(), 20)) for _ in range(count)]})
     options = {"batch_size": MODEL_BATCH_SIZE, "batch_format": "numpy"}
 
     def with_stage() -> float:

@@ -36,6 +36,7 @@ class Records:
         metadata: What the stage itself needs to know about each record.
         size: The approximate memory of both tables, in bytes.
         partition_column: The name of the column in `table` that equals `PARTITION`, or "" if there is none.
+        may_have_tombstones: False if it is known that `TOMBSTONE` is true in no row, which saves a check in each call.
     """
 
     lane: Lane
@@ -45,6 +46,7 @@ class Records:
     metadata: pa.Table
     size: int
     partition_column: str = ""
+    may_have_tombstones: bool = True
 
     @staticmethod
     def unreadable(lane: Lane, origin: str, position: int) -> Records:
@@ -93,7 +95,15 @@ class Records:
             table=concat_tables([self.table, other.table]),
             metadata=concat_tables([self.metadata, other.metadata]),
             size=self.size + other.size,
+            may_have_tombstones=self.may_have_tombstones or other.may_have_tombstones,
         )
+
+    @property
+    def has_tombstones(self) -> bool:
+        """Whether there are records that the function must not receive."""
+        if not self.may_have_tombstones or TOMBSTONE not in self.metadata.column_names:
+            return False
+        return bool(pc.any(self.metadata[TOMBSTONE]).as_py())
 
     @cached_property
     def keys(self) -> list[bytes | None]:
@@ -109,7 +119,7 @@ class Records:
 
     def end_before_reinsertion(self, rows: range) -> int:
         """Returns the first of some rows whose key an earlier one of them deletes, or else their end."""
-        if not _has_tombstones(self.metadata):
+        if not self.has_tombstones:
             return rows.stop
         deleted = set()
         tombstones = self.metadata[TOMBSTONE].slice(rows.start, len(rows)).to_pylist()
@@ -131,6 +141,7 @@ class Batch:
         table: See `Records`.
         metadata: See `Records`.
         partition_column: See `Records`.
+        has_tombstones: See `Records`.
     """
 
     positions: dict[Lane, Positions]
@@ -138,22 +149,24 @@ class Batch:
     table: pa.Table
     metadata: pa.Table
     partition_column: str
+    has_tombstones: bool
 
     @staticmethod
     def of(parts: Sequence[Records]) -> Batch:
         """Joins records of different lanes that have the same columns. It copies none of them."""
+        table = parts[0].table
+        metadata = parts[0].metadata
+        if len(parts) > 1:
+            table = concat_tables([part.table for part in parts])
+            metadata = concat_tables([part.metadata for part in parts])
         return Batch(
             positions={part.lane: part.positions for part in parts},
             place=parts[0].place,
-            table=concat_tables([part.table for part in parts]),
-            metadata=concat_tables([part.metadata for part in parts]),
+            table=table,
+            metadata=metadata,
             partition_column=parts[0].partition_column,
+            has_tombstones=any(part.has_tombstones for part in parts),
         )
-
-    @property
-    def has_tombstones(self) -> bool:
-        """Whether the batch has records that the function must not receive."""
-        return _has_tombstones(self.metadata)
 
     def without_tombstones(self) -> tuple[pa.Table, pa.Table]:
         """Returns the rows of `table` and of `metadata` for the records that the function receives."""
@@ -173,7 +186,3 @@ class Batch:
 def record_id(lane: Lane, position: int) -> int:
     """Returns a number that identifies a record among all records of the stage, in every worker."""
     return (lane << 64) + position
-
-
-def _has_tombstones(metadata: pa.Table) -> bool:
-    return TOMBSTONE in metadata.column_names and bool(pc.any(metadata[TOMBSTONE]).as_py())

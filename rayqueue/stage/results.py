@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.conversion.large_inputs import divide
+from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import SchemaMismatch
@@ -79,12 +79,17 @@ class ResultBuilder:
         if isinstance(table, Mapping):
             table = {column: _as_array(values) for column, values in table.items()}
         # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
-        declared = self._producer.find_target_columns(name, _column_names(table))
-        for piece in divide(table):
+        names = _column_names(table)
+        declared = self._producer.find_target_columns(name, names)
+        partition_column = self._batch.partition_column
+        # Measuring a small table exactly would take as long as converting it.
+        is_small = isinstance(table, pa.Table | pa.RecordBatch) and table.get_total_buffer_size() <= MAX_PART_BYTES
+        for piece in [table] if is_small else divide(table):
             start = self._row_counts[name]
-            partitions = self._passed_partitions(piece)
-            if partitions is not None and self._batch.partition_column not in declared:
-                piece = _without_position(piece, self._batch.partition_column)
+            partitions = _passed_partitions(piece, partition_column) if partition_column in names else None
+            # The producer would warn that it ignores the column `partition`, unless `offset` goes with it.
+            if partitions is not None and partition_column not in declared and "offset" not in names and len(names) > 1:
+                piece = _without_column(piece, partition_column)
             inherited = None
             if self._spec.keep_key_and_headers:
                 inherited = self._metadata.select([KEY, HEADERS]).slice(start)
@@ -104,18 +109,6 @@ class ResultBuilder:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
             raise
-
-    def _passed_partitions(self, table: Any) -> npt.NDArray[np.int64] | None:
-        """Returns the column `partition` if the function has received it and has passed it on."""
-        name = self._batch.partition_column
-        if not name or name not in _column_names(table):
-            return None
-        try:
-            values = [row.get(name) for row in table] if isinstance(table, list | tuple) else table[name]
-            column = values if isinstance(values, pa.Array | pa.ChunkedArray) else pa.array(values)
-            return np.array(column.cast(pa.int64()).fill_null(UNKNOWN_PARTITION), np.int64)
-        except (*CONVERSION_ERRORS, AttributeError):  # The function uses the name for something else.
-            return None
 
     def _implied_partitions(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Returns the source partitions of results that lack the column `partition`."""
@@ -209,18 +202,26 @@ def _column_names(table: Any) -> set[str]:
     return {name for name in columns if isinstance(name, str)} if isinstance(columns, Iterable) else set()
 
 
-def _without_position(table: Any, partition_column: str) -> Any:
-    """Removes the column `partition` unless `offset` goes with it. The producer would warn that it ignores it."""
-    names = _column_names(table)
-    if "offset" in names or names == {partition_column}:
-        return table
+def _passed_partitions(table: Any, name: str) -> npt.NDArray[np.int64] | None:
+    """Returns the column `partition` of a result, or None if the function uses that name for something else."""
+    try:
+        values = [row.get(name) for row in table] if isinstance(table, list | tuple) else table[name]
+        column = values if isinstance(values, pa.Array | pa.ChunkedArray) else pa.array(values)
+        if column.null_count or not pa.types.is_integer(column.type):
+            column = column.cast(pa.int64()).fill_null(UNKNOWN_PARTITION)
+        return np.array(column.to_numpy(), np.int64)
+    except (*CONVERSION_ERRORS, AttributeError):
+        return None
+
+
+def _without_column(table: Any, column: str) -> Any:
     if isinstance(table, Mapping):
-        return {name: values for name, values in table.items() if name != partition_column}
+        return {name: values for name, values in table.items() if name != column}
     if isinstance(table, list | tuple):
-        return [{name: value for name, value in row.items() if name != partition_column} for row in table]
+        return [{name: value for name, value in row.items() if name != column} for row in table]
     if isinstance(table, pa.Table | pa.RecordBatch):
-        return table.drop_columns([partition_column])
-    return table.drop(columns=partition_column) if hasattr(table, "iloc") else table
+        return table.drop_columns([column])
+    return table.drop(columns=column) if hasattr(table, "iloc") else table
 
 
 def _as_array(column: Any) -> Any:

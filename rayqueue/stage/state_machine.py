@@ -30,7 +30,8 @@ from rayqueue.stage.records import Batch, Lane, record_id
 from rayqueue.stage.schedule import MAX_RETRY_DELAY_S, Call, CallSchedule, Candidate, Run
 from rayqueue.stage.spec import StageSpec
 
-# A read takes at least this many waiting records, even for smaller batches.
+# A read takes up to this many batches of a backlog, and at least this many records even for small batches.
+READ_BATCHES = 8
 MIN_READ_RECORDS = 256
 # While the function is busy, records collect for this time between two reads. Each read competes with it for the GIL.
 READ_PAUSE_S = 0.01
@@ -551,7 +552,7 @@ class WorkerStateMachine:
         if (has_only_paused or not wants_records) and now_s < self._last_read_s + REBALANCE_CHECK_INTERVAL_S:
             return []
         self._input_state = InputState.READING
-        return [Read(max(self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]
+        return [Read(max(READ_BATCHES * self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]
 
     # Reporting
 

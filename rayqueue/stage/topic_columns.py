@@ -168,12 +168,15 @@ class TopicColumns:
             visible = table.select(self._visible)
         metadata = pa.table({PARTITION: table.column(1), **{name: available[name] for name in self._needed}})
         partition_column = table.field(1).name if table.field(1).name in visible.column_names else ""
-        return Records(lane, origin, positions, visible, metadata, visible.nbytes + metadata.nbytes, partition_column)
+        records = Records(
+            lane, origin, positions, visible, metadata, visible.nbytes + metadata.nbytes, partition_column
+        )
+        return replace(records, may_have_tombstones=records.has_tombstones)
 
     def until_tombstone(self, records: Records) -> Iterator[ReadRecords]:
         """Yields the records. If a tombstone must stop the stage, they end with it."""
         row = -1
-        if self.tombstones is TombstonePolicy.STOP and pc.any(records.metadata[TOMBSTONE]).as_py():
+        if self.tombstones is TombstonePolicy.STOP and records.has_tombstones:
             row = records.metadata[TOMBSTONE].to_pylist().index(True)
         if row < 0:
             yield ReadRecords(records)
