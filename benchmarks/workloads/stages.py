@@ -84,12 +84,16 @@ def _running_stage(
         yield stage
 
 
-def _results(system: RayqueueSystem, target: str, expected: int) -> pa.Table:
+def _results(system: RayqueueSystem, target: str, count: int) -> pa.Table:
+    """Waits for a number of results. Polling the stage's status instead would take CPU time from the model."""
+    tables = []
     with rayqueue.Consumer(target, auto_offset_reset="earliest", **system.connection) as consumer:
-        results = pa.concat_tables(consumer.iter_batches(stop_at="latest"))
-    if results.num_rows != expected:
-        raise AssertionError(f"The stage wrote {results.num_rows} records instead of {expected}.")
-    return results
+        while count > 0:
+            tables.append(consumer.consume_arrow(timeout=TIMEOUT_S, columns=["started", "ended"]))
+            if not tables[-1].num_rows:
+                raise AssertionError(f"The stage has not written its last {count} results.")
+            count -= tables[-1].num_rows
+    return pa.concat_tables(tables)
 
 
 # Latency
@@ -150,11 +154,10 @@ def _busy_percent(session: Session, system: RayqueueSystem, partitions: int, hot
     with (
         system.topic(partitions, {"schema": _EVENTS}) as source,
         system.topic(1, {"schema": f"{_EVENTS},{_TIMES}"}) as target,
+        _running_stage(system, _sleep, source, target, WORKERS, **options),
+        rayqueue.Producer(**system.connection) as producer,
     ):
-        with _running_stage(system, _sleep, source, target, WORKERS, **options) as stage:
-            with rayqueue.Producer(**system.connection) as producer:
-                producer.produce_batch(source, pa.table({"user": users, "key": users, "sent": np.zeros(count)}))
-            stage.wait(TIMEOUT_S, until_caught_up=True)
+        producer.produce_batch(source, pa.table({"user": users, "key": users, "sent": np.zeros(count)}))
         results = _results(system, target, count)
     calls = set(zip(results["started"].to_pylist(), results["ended"].to_pylist(), strict=True))
     return 100 * sum(ended_s - started_s for started_s, ended_s in calls) / (WORKERS * _span_s(results))
@@ -206,9 +209,10 @@ def run_model(session: Session) -> dict[Metric, Figure]:
     options = {"batch_size": MODEL_BATCH_SIZE, "batch_format": "numpy"}
 
     def with_stage() -> float:
-        with system.topic(1, {"schema": f"text:string,embedding:fixed_size_list<float>[384],{_TIMES}"}) as target:
-            with _running_stage(system, model, source, target, columns=["text"], **options) as stage:
-                stage.wait(TIMEOUT_S, until_caught_up=True)
+        with (
+            system.topic(1, {"schema": f"text:string,embedding:fixed_size_list<float>[384],{_TIMES}"}) as target,
+            _running_stage(system, model, source, target, columns=["text"], **options),
+        ):
             return count / _span_s(_results(system, target, count))
 
     def with_ray_data() -> float:

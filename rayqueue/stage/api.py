@@ -59,6 +59,7 @@ _ACTOR_OPTIONS = (
 )
 # The options of `map_batches` whose job the supervisor does.
 _RESERVED_ACTOR_OPTIONS = ("max_concurrency", "max_restarts", "max_task_retries")
+MAX_WAIT_INTERVAL_S = 2.0
 _ENDING_STATES = ("stopping", "stopped")
 
 
@@ -336,7 +337,8 @@ class Stage:
             RequestTimeout: The time ran out.
         """
         seconds = timeout_seconds(timeout)
-        deadline_s = math.inf if seconds is None else time.monotonic() + seconds
+        started_s = time.monotonic()
+        deadline_s = math.inf if seconds is None else started_s + seconds
         while True:
             status = self.status()
             if status.state == "failed":
@@ -347,7 +349,9 @@ class Stage:
                 return status
             if time.monotonic() >= deadline_s:
                 raise RequestTimeout(f"The stage is still {status.state} after {seconds:g} s: {status}")
-            time.sleep(STAGE_POLL_INTERVAL_S)
+            # Each status takes CPU time from the workers on a small machine, so a long wait asks less often.
+            interval_s = min(max(STAGE_POLL_INTERVAL_S, (time.monotonic() - started_s) / 10), MAX_WAIT_INTERVAL_S)
+            time.sleep(max(0.0, min(interval_s, deadline_s - time.monotonic())))
 
     def scale(self, concurrency: int | tuple[int, int]) -> None:
         """Changes the number of workers until the stage is deployed again. The call does not wait for them.
