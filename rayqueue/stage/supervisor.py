@@ -12,6 +12,7 @@ import asyncio
 import logging
 import math
 import time
+import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -182,7 +183,7 @@ class Supervisor:
         self._spec = spec_from_fields(spec)
         self._name = SupervisorName.of(self._spec)
         self._old_letters = [LetterRange(*letters) for letters in old_letters]
-        self._is_restarted = ray.get_runtime_context().was_current_actor_reconstructed
+        self._is_restarted = _is_restarted()
         self._legacy_names = [] if self._is_restarted else legacy_names  # A name can have passed to another stage.
         self._changed = asyncio.Event()
         self._cluster = _ClusterView(self._spec)
@@ -552,6 +553,13 @@ class Supervisor:
         elif self._phase is Phase.ACTIVE or self._pool.has_constructed:
             # A worker that starts after the activation aborts the transaction of its predecessor first.
             self._pool.resize(autoscaler.target)
+
+
+def _is_restarted() -> bool:
+    """Returns whether Ray has restarted this actor."""
+    with warnings.catch_warnings():  # Ray's property uses one that Ray has deprecated, and warns the user about that.
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
 def _find_needs(spec: StageSpec) -> list[str]:
