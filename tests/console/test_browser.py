@@ -679,7 +679,7 @@ def test_sink_warns_before_its_letters_are_resent(env, page):
     page.goto(f"/stages?id={name}")
     expect(page.get_by_text("and is a sink.")).to_be_visible()
     click(page, "Resend")
-    expect(page.get_by_text("undo a newer write")).to_be_visible()
+    expect(page.get_by_text("The stage is a sink")).to_be_visible()
     click(page, "Resend dead letters")
     expect(page.get_by_text("Resent 1 dead letter.")).to_be_visible()
 
