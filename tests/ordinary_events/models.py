@@ -72,7 +72,7 @@ class Upsert(Model):
 
 
 class WrongResults(Model):
-    """Returns a table that fits no target, and that a sink must not return."""
+    """Returns a table that fits no target, and that a sink must not return. It is `async` to suit every stage."""
 
-    def __call__(self, batch: pa.Table) -> pa.Table:
+    async def __call__(self, batch: pa.Table) -> pa.Table:
         return pa.table({"misspelled": batch["id"]})
