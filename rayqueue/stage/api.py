@@ -114,8 +114,9 @@ def map_topic(
 
     The call returns when one worker has constructed the class. If the name or the group already has a stage, that
     version keeps running until then, and also after a failure. Its workers then have a minute to finish their batches,
-    and the new ones continue after those. If Ray lacks the resources for both versions, one old worker pauses. A
-    deployment that waits for resources or for a service continues by itself, and the call returns with a warning.
+    and the new ones continue after those. If Ray lacks the resources for both versions, one old worker pauses. If
+    the new worker waits for resources or for a service, the call returns with a warning. The supervisor then completes
+    the deployment in the background.
 
     A duration is a number of seconds, a `timedelta` or a text such as `"5m"`.
 

@@ -62,7 +62,7 @@ PROGRESS_INTERVAL_S = 20.0
 # A letter has its record as JSON, which can be this many times larger.
 LETTER_GROWTH = 4
 
-# Ray ends an actor without a lifetime of its own when its first handle is collected, but a stage runs until it stops.
+# Ray ends an actor that is not detached when its first handle is collected, but a stage must run until it is stopped.
 _unnamed: dict[SupervisorName, SupervisorHandle] = {}
 
 

@@ -418,7 +418,7 @@ class Successors:
         return None
 
     def note(self, now_s: float) -> str:
-        """Returns what the status says about the candidates, or ""."""
+        """Returns the text about the candidates for the status, or ""."""
         if self.failure:
             reason = self.failure.partition("\n")[0]
             return f"A new deployment has failed, so the previous one continues. {reason}"

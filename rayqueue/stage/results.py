@@ -78,8 +78,8 @@ class ResultBuilder:
         target = self._targets[name]
         if isinstance(table, Mapping):
             table = {column: _as_array(values) for column, values in table.items()}
-        # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
         names = _column_names(table)
+        # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
         declared = self._producer.find_target_columns(name, names)
         partition_column = self._batch.partition_column
         # Measuring a small table exactly would take as long as converting it.

@@ -122,7 +122,8 @@ class TopicInput:
 
     def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult:
         parts: list[ReadRecords] = []
-        if self._resending.is_committed:  # The lane is absent from this result, so that the next letters start anew.
+        if self._resending.is_committed:
+            # This result omits the lane. The state machine then forgets its position before the next letters arrive.
             self._resending = _Resending()
         else:
             if max_records:
