@@ -36,7 +36,7 @@ from rayqueue.protocol.metrics import OFFSET_UPLOAD_DELAYS, DiskMetrics, Process
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
-from rayqueue.server.data_files import BrokerIdentity, read_json, write_json
+from rayqueue.server.data_files import UNUSED_FILE, BrokerIdentity, read_json, remove_file, write_json
 from rayqueue.server.health_poller import HealthService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.server import KafkaServer
@@ -163,6 +163,7 @@ class Broker(BrokerActor):
                 f"{options.directory} belongs to broker {identity.broker_id} of cluster {identity.cluster_id}, not to "
                 f"broker {options.broker_id} of cluster {options.cluster_id}. Use another data directory."
             )
+        remove_file(options.directory / UNUSED_FILE)
         return identity
 
     def controlled_shutdown(self, timeout_s: float = CONTROLLED_SHUTDOWN_TIMEOUT_S) -> int:

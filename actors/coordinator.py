@@ -12,12 +12,14 @@ import asyncio
 import dataclasses
 import itertools
 import logging
+import secrets
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 from random import Random
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import pyarrow as pa
 
@@ -41,12 +43,13 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
+from rayqueue.format.backup import BackupStore
 from rayqueue.format.schema.log_schema import LogSchema, evolve
 from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
 from rayqueue.format.schema.schemas import parse_columns, serialize_schema
-from rayqueue.metadata.records import BrokerRecord
+from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord
 from rayqueue.metadata.responses import describe_cluster
-from rayqueue.metadata.state import ClusterState
+from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.net.addresses import format_addresses
 from rayqueue.net.connection import ClientConnection
@@ -55,8 +58,11 @@ from rayqueue.net.tls import load_contexts
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol import registry, security, tiering
 from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.health import ControllerReport, ProcessReport
+from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
+from rayqueue.protocol.health import BackupReport, ControllerReport, ProcessReport
 from rayqueue.server.address_book import AddressBook
+from rayqueue.server.backup.manager import BackupManager
+from rayqueue.server.backup.ownership import CONCURRENT_DELETIONS, check_new_location
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.controller import node as effects
 from rayqueue.server.controller.controller import (
@@ -72,6 +78,7 @@ from rayqueue.server.controller.controller import (
 )
 from rayqueue.server.controller.node import CoordinatorNode
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS
+from rayqueue.server.controller.settings import BACKUP_URI
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
@@ -87,15 +94,18 @@ from rayqueue.server.options import (
     group_coordinator_name,
     replica_name,
 )
+from rayqueue.server.peers import PeerConnections
 from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.server.raft.storage import RaftStorage
 from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
 from rayqueue.server.tiering.iceberg_types import check_table_types
-from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_settings, check_topic_request
+from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_settings, check_store, check_topic_request
 from rayqueue.server.votes import leaving_votes, stacked_votes
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 # A command is never split, so one Raft entry must hold the largest command.
 RAFT_CONFIG = RaftConfig(entry_bytes_max=COMMAND_BYTES_MAX + (1 << 20))
@@ -106,6 +116,8 @@ REQUEST_TIMEOUT_MARGIN_S = 15.0
 FORMAT_TIMEOUT_S = 30.0
 FORMAT_RETRY_S = 0.01
 REOPEN_BACKOFF_S = 1.0
+# After a restore, a start waits this long for the replicas to be in sync.
+RESTORED_ISR_WAIT_S = 10.0
 REGISTER_BACKOFF_MAX_S = 0.5
 
 COMMAND_APIS: tuple[Api[Any, Any], ...] = (
@@ -210,8 +222,11 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._requests: dict[int, asyncio.Future[Any]] = {}
         self._disk_work = asyncio.Event()
         self._metadata_changed = asyncio.Event()
+        self._peers: PeerConnections | None = None
+        self._backups: _ActiveBackups | None = None
 
         self.server.register(rpc.ALTER_CLUSTER_CONFIG, self._handle_alter_cluster_config)
+        self.server.register(CREATE_BACKUP, self._handle_create_backup)
         self.server.register_with_caller(rpc.METADATA, self._handle_metadata)
         for api in COMMAND_APIS:
             if api.members_only and api is not tiering.ATTACH_TOPIC:
@@ -307,6 +322,47 @@ class Coordinator(Actor[CoordinatorOptions]):
         """
         return self.call_on_loop(self._overview)
 
+    def complete_start(self, wants_copy: bool, is_fresh: bool, timeout_s: float) -> None:
+        """Waits until the backup lets the cluster accept writes. The brokers must have started.
+
+        Args:
+            wants_copy: Whether the start has `restore="copy"`.
+            is_fresh: Whether the start has created or restored the cluster. It then also waits for a first backup.
+            timeout_s: The limit for each wait.
+
+        Raises:
+            ConfigError: The caller wants a copy, and this cluster is none.
+            RayQueueError: The store has failed, or another cluster owns it.
+        """
+
+        async def complete() -> None:
+            state = self.current_state()
+            if wants_copy and not state.restore.copied_from:
+                raise ConfigError(
+                    f"The cluster in {self.options.data_dir} is not a copy. For restore='copy', choose another cluster "
+                    "name and an empty data directory."
+                )
+            await self._backup_manager().wait_until_open(timeout_s)
+            if is_fresh and state.restore.owner:
+                await self._spread_restored_leaders()
+            elif is_fresh and state.backup.uri:
+                await self._backup_manager().create(timeout_s)
+
+        self.call_coroutine(complete, 2 * timeout_s + RESTORED_ISR_WAIT_S)
+
+    def finish_backup(self, timeout_s: float) -> bool:
+        """Calls `BackupManager.finish`, and returns whether the cluster has a backup."""
+
+        async def finish() -> bool:
+            await self._backup_manager().finish(timeout_s)
+            return bool(self.current_state().backup.uri)
+
+        return self.call_coroutine(finish, timeout_s + REQUEST_TIMEOUT_MARGIN_S)
+
+    def cancel_shutdown(self) -> None:
+        """Lets the cluster accept the writes again that `finish_backup` has stopped."""
+        self.call_on_loop(lambda: self._backup_manager().cancel_shutdown())
+
     # Starting, and the disk
 
     async def run(self) -> None:
@@ -380,6 +436,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 await self.run_blocking(directory.save_addresses, self._committed_addresses)
 
     def _close_node(self, error: RayQueueError) -> None:
+        self._stop_backups()
         self.node = None
         self._membership = None
         self.quorum_role = ""
@@ -464,7 +521,16 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     async def check_remote_storage(self, given: Mapping[str, str | None]) -> None:
         """Raises `ConfigError` if a change of settings names an object store or a catalog that a node cannot use."""
-        await check_settings(self._open_node().image.state, given, self._ask_brokers)
+        state = self._open_node().image.state
+        await check_settings(state, given, self._ask_brokers)
+        uri = BrokerConfig.parse_changes(given).get(BACKUP_URI)
+        if uri is not None and uri not in (state.backup.uri, state.restore.copied_from):
+            await asyncio.to_thread(check_new_location, uri, state)
+            await self.check_backup_store(uri)
+
+    async def check_backup_store(self, uri: str) -> None:
+        """Raises `ConfigError` if a node cannot use a store for the backup."""
+        await check_store(uri, f"{BACKUP_URI}={uri}", self._ask_brokers)
 
     async def _ask_brokers(self, api: Api[Any, Empty], request: Any) -> str:
         """Sends a check to all brokers that are running. Returns the first failure as a sentence, or ""."""
@@ -504,6 +570,35 @@ class Coordinator(Actor[CoordinatorOptions]):
         self, native: NativeSession, correlation_id: int, request: rpc.RaftRequest, buffers: list[Buffer]
     ) -> None:
         self._post(raft.decode_message(request.message))
+
+    # Backups
+
+    def _start_backups(self, node: CoordinatorNode, epoch: int) -> None:
+        self._stop_backups()
+        self._peers = self._peers or PeerConnections(self)
+        self._backups = _ActiveBackups(self, node, self._peers, epoch)
+
+    def _stop_backups(self) -> None:
+        if self._backups is not None:
+            self._backups.stop()
+            self._backups = None
+
+    def _backup_manager(self) -> BackupManager:
+        if self._backups is None:
+            raise self._open_node().not_controller_error()
+        return self._backups.manager
+
+    async def _handle_create_backup(self, request: CreateBackupRequest) -> BackupReport:
+        return await self._backup_manager().create(max(0, request.timeout_ms) / 1000)
+
+    async def _spread_restored_leaders(self) -> None:
+        """Elects the preferred leaders. Until then, the replica actor that started first leads all its partitions."""
+        deadline_s = self.loop.time() + RESTORED_ISR_WAIT_S
+        while self.loop.time() < deadline_s:
+            if all(len(one.isr) == len(one.replicas) for _, one in self.current_state().partitions()):
+                break
+            await asyncio.sleep(RETRY_BACKOFF_S)
+        await self.submit(rpc.ElectLeadersRequest(None))
 
     # Running the node
 
@@ -565,7 +660,9 @@ class Coordinator(Actor[CoordinatorOptions]):
                 self._set_quorum_role("active")
                 if self.active:  # It may have served clients in an earlier epoch.
                     self.apply_security(node.image.state)
+                    self._start_backups(node, effect.epoch)
             case raft.StepDown():
+                self._stop_backups()
                 log.warning("Stepped down as the active coordinator of epoch %d: %s", effect.epoch, effect.reason)
                 self._publisher.set_epoch(rpc.NOT_ACTIVE)
                 self._wait_for_quorum(node)
@@ -587,6 +684,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         self.store_feature_level(state.feature_level)
         if self.active:
             self.apply_security(state)
+        if self._backups is not None:
+            self._backups.manager.on_metadata()
         # The replay after a restart repeats settings that are older than those of the start.
         if state.settings.version >= self.options.settings.version and state.settings != self._settings:
             self._on_settings_changed(state)
@@ -757,6 +856,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             voters=voters,
             feature_level=state.feature_level,
             obstacles=tuple(obstacles),
+            backup=None if self._backups is None else self._backups.manager.report(),
         )
 
     def _overview(self) -> ClusterOverview:
@@ -814,6 +914,52 @@ class Coordinator(Actor[CoordinatorOptions]):
             if group_actor is None or not controller.has_session(group_actor.incarnation):
                 missing[group_coordinator_name(name, broker_id)] = "has not registered"
         return missing
+
+
+class _ActiveBackups:
+    """Runs a `BackupManager` while a coordinator is active in one epoch. It implements `BackupServices`."""
+
+    def __init__(self, coordinator: Coordinator, node: CoordinatorNode, peers: PeerConnections, epoch: int) -> None:
+        self.epoch = epoch
+        self.incarnation = coordinator.incarnation
+        self._coordinator = coordinator
+        self._node = node
+        self._peers = peers
+        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS, "backup")
+        self.manager = BackupManager(self)
+        self._task = coordinator.spawn(self.manager.run())
+        self._task.add_done_callback(lambda _: self._pool.shutdown(wait=False, cancel_futures=True))
+
+    def stop(self) -> None:
+        self._task.cancel()
+
+    @property
+    def image(self) -> MetadataImage:
+        return self._node.image
+
+    def wall_ms(self) -> int:
+        return wall_ms()
+
+    def random_id(self) -> int:
+        return secrets.randbits(64)
+
+    def open_store(self, uri: str) -> BackupStore:
+        return BackupStore.open(uri)
+
+    def run(self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        return self._coordinator.loop.run_in_executor(self._pool, function, *args)
+
+    async def check_store(self, uri: str) -> None:
+        await self._coordinator.check_backup_store(uri)
+
+    async def call(self, actor: ReplicaActorRecord, api: Api[Any, T], request: Any, timeout_s: float) -> T:
+        return await self._peers.call(actor, api, request, timeout_s)
+
+    async def submit(self, request: Any) -> Any:
+        controller = self._node.controller
+        if controller is None or controller.epoch != self.epoch:
+            raise self._node.not_controller_error()
+        return await self._coordinator.submit(request)
 
 
 class ArrowSchemas:

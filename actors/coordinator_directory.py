@@ -25,6 +25,7 @@ from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.voter import Voter
+from rayqueue.server.backup.ownership import check_new_location
 from rayqueue.server.controller.recovery import QuorumRecovery, recover, replay_log
 from rayqueue.server.controller.settings import StartSettings, plan_start
 from rayqueue.server.data_files import read_json, write_json
@@ -173,7 +174,12 @@ def settings_for_start(data_dir: str, coordinator_id: int, request: StartSetting
         stored = read_state(OsFiles(), path / "metadata", must_exist=bool(identity and identity.cluster_id))
     except OSError as error:
         raise StorageError(f"Failed to read the cluster's settings in {path}: {error}") from error
-    return plan_start(replay_log(RaftLog(stored)).state, request)
+    state = replay_log(RaftLog(stored)).state
+    settings = plan_start(state, request)
+    backup_uri = settings.config().backup_uri
+    if backup_uri is not None and backup_uri != state.backup.uri:
+        check_new_location(backup_uri, state)
+    return settings
 
 
 def current_replicas(replicas: Iterable[MetadataReplica]) -> list[MetadataReplica]:

@@ -60,6 +60,32 @@ def upload_remaining(
     return missing
 
 
+def finish_backup(finish: Callable[[float], object], timeout_s: float) -> str:
+    """Waits for the last backup. It must follow the uploads of the tiered topics, because it stops all writes.
+
+    Args:
+        finish: Calls `Coordinator.finish_backup` on the active coordinator.
+        timeout_s: The time after which the cluster stops without the backup, in seconds.
+
+    Returns:
+        The reason why the backup is incomplete, or "". It has been logged as a warning.
+    """
+    deadline = time.monotonic() + timeout_s
+    progress = ""
+    while True:
+        try:
+            finish(max(0.0, min(deadline - time.monotonic(), PROGRESS_INTERVAL_S)))
+            return ""
+        except RayQueueError as error:
+            if not error.retriable or time.monotonic() >= deadline:
+                log.warning("The backup may lack the last writes, which are still on the disks. %s", error)
+                return str(error)
+            if str(error) != progress:
+                progress = str(error)
+                log.info("%s", progress)
+        time.sleep(ROUND_INTERVAL_S)
+
+
 def check_complete(missing: list[MissingUpload]) -> None:
     """Raises `RemoteStorageError` if a cluster has stopped with incomplete uploads."""
     if missing:

@@ -32,8 +32,9 @@ from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
+from rayqueue.server.backup.participant import BackupParticipant
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
-from rayqueue.server.data_files import open_private, read_json, write_json
+from rayqueue.server.data_files import open_private, read_json, remove_file, write_json
 from rayqueue.server.kafka.fast_produce import FastProduce
 from rayqueue.server.kafka.fetch import FetchApi
 from rayqueue.server.kafka.handlers import serve_kafka_clients
@@ -96,7 +97,12 @@ class ShutdownState(msgspec.Struct, frozen=True):
 
 def shutdown_file(options: BrokerOptions, slot: int) -> Path:
     """Returns the path of a clean-shutdown file. With another pool size, the slot has other partitions and no file."""
-    return options.directory / "shutdown" / f"{options.pool_size}-{slot}.json"
+    return shutdown_file_in(options.directory, options.pool_size, slot)
+
+
+def shutdown_file_in(directory: Path, pool_size: int, slot: int) -> Path:
+    """Works like `shutdown_file` for the directory of a broker that is not running."""
+    return directory / "shutdown" / f"{pool_size}-{slot}.json"
 
 
 class PartitionReplica(BrokerActor):
@@ -168,6 +174,7 @@ class PartitionReplica(BrokerActor):
         nonce = await self.run_blocking(self._create_nonce)
         ReplicaApis(manager, self.server, DataDirectory(str(options.directory), nonce))
         UploadApis(manager).register(self.server)
+        BackupParticipant(manager).register(self.server)
         shares = self.share_manager = self._serve_share_groups(manager, cluster, peers)
         self._share_monitor = ShareMonitor(shares)
         self.spawn(self._share_monitor.run())
@@ -354,9 +361,4 @@ def _write_shutdown_file(path: Path, state: ShutdownState) -> None:
         write_json(path, state)
     except StorageError as error:
         log.warning("The next start will be unclean: %s", error)
-        try:
-            if path.exists():
-                path.unlink()
-                OsFiles().sync_directory(str(path.parent))
-        except OSError as failure:
-            raise StorageError(f"Failed to remove {path}: {failure.strerror}.") from failure
+        remove_file(path)

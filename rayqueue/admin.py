@@ -56,6 +56,7 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
+from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageDescription
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
 from rayqueue.protocol.ledger import RetryRows
@@ -66,6 +67,7 @@ from rayqueue.types import Duration, TopicPartition
 __all__ = [
     "AdminClient",
     "AffectedTopic",
+    "BackupStatus",
     "BrokerDescription",
     "ClusterDescription",
     "ConfigEntry",
@@ -217,6 +219,21 @@ class AdminClient:
             RequestTimeout: The topic was deleted, but a running broker has not removed its replicas in time.
         """
         self._run(topic_operations.delete_topic, name)
+
+    def create_backup(self, timeout: Duration = restores.BACKUP_TIMEOUT_S) -> BackupStatus:
+        """Takes a backup now, and returns when the store has every write that was acknowledged before the call.
+
+        The cluster keeps only its two newest backups, so later ones replace this one.
+
+        Args:
+            timeout: The maximum time to wait, in seconds. The backup continues after it.
+
+        Raises:
+            ConfigError: The cluster has no `backup.uri`.
+            RemoteStorageError: The backup has not finished in time. The message names the cause.
+            RemoteLogFenced: Another cluster has restored the backup, or the disks are older than it.
+        """
+        return self._run(restores.create_backup, timeout)
 
     def list_stored_topics(self, uri: str | os.PathLike[str] | None = None) -> list[StoredTopic]:
         """Returns the topics that can be restored from an object store, in the order of their names.

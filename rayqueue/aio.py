@@ -101,6 +101,7 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerCo
 from rayqueue.consumer import BaseConsumer
 from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, RayQueueError
+from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageDescription
 from rayqueue.health.status import ClusterStatus
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
@@ -214,6 +215,10 @@ class AdminClient:
     async def delete_topic(self, name: str) -> None:
         """Permanently deletes a topic and its records. See `rayqueue.AdminClient.delete_topic`."""
         await self._run(topic_operations.delete_topic, name)
+
+    async def create_backup(self, timeout: Duration = restores.BACKUP_TIMEOUT_S) -> BackupStatus:
+        """Takes a backup now. See `rayqueue.AdminClient.create_backup`."""
+        return await self._run(restores.create_backup, timeout)
 
     async def list_stored_topics(self, uri: str | os.PathLike[str] | None = None) -> list[StoredTopic]:
         """Returns the topics in an object store. See `rayqueue.AdminClient.list_stored_topics`."""

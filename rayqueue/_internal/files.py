@@ -9,14 +9,18 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import functools
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 
 from rayqueue.errors import StorageError
 
 Piece: TypeAlias = "bytes | memoryview"
+# Reads an open file by position and length. The file is closed when the last reference is dropped.
+ReadFile = Callable[[int, int], bytes]
 
 FILE_MODE = 0o600
 DIRECTORY_MODE = 0o700
@@ -105,6 +109,9 @@ class FileSystem(Protocol):
 
     def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
         """Returns `length` bytes from a position, or fewer at the end of the file. A length of -1 reads to the end."""
+
+    def open_read(self, path: str) -> ReadFile:
+        """Opens a file for reading. It stays readable if it is removed or replaced."""
 
 
 class OsFiles:
@@ -204,6 +211,12 @@ class OsFiles:
             return read_at(fd, position, max(0, os.fstat(fd).st_size - position) if length < 0 else length)
         finally:
             os.close(fd)
+
+    def open_read(self, path: str) -> ReadFile:
+        fd = os.open(path, os.O_RDONLY)
+        read = functools.partial(read_at, fd)
+        weakref.finalize(read, os.close, fd)
+        return read
 
 
 def read_at(fd: int, position: int, length: int) -> bytes:

@@ -444,6 +444,20 @@ class BrokerConfig(Config, kind="broker"):
         "Maximum size of all schemas in the schema registry, in bytes. Every process of the cluster keeps them in "
         "memory. With 0, the registry accepts no new schemas.",
     )
+    backup_uri: str | None = setting(
+        None,
+        optional(storage_uri),
+        "Location of the cluster's continuous backup: a directory that all nodes share, `s3://bucket/prefix`, "
+        "`gs://bucket/prefix` or `az://container/prefix`. A start on empty disks restores the backup that it finds "
+        "there. Each cluster needs a separate location.",
+        level=3,
+    )
+    backup_interval_ms: int = setting(
+        10_000,
+        integer(100),
+        "Time between two backups. A sudden loss of all disks costs the writes of this time and of one upload.",
+        level=3,
+    )
     remote_storage_uri: str | None = setting(
         None,
         optional(storage_uri),

@@ -510,6 +510,77 @@ class SettingsRecord(BaseRecord, frozen=True, tag=21):
             ) from error
 
 
+class BackupRecord(BaseRecord, frozen=True, tag=60):
+    """The state of the backup. A change of the setting `backup.uri` resets it. See `server.backup.manager`.
+
+    Attributes:
+        uri: The value of that setting, or "".
+        reserved: The highest number of an entry that this cluster may have written there.
+        sequence: The number of the last entry that it is known to have written, or 0 before its first backup.
+        taken_ms: The time of that entry's newest backup, or -1.
+        seal: While the store may have the clean mark, a random id. Otherwise "".
+        sealed_by: The incarnations of the coordinators that were running during the shutdown.
+        fenced: The reason why the cluster must not continue on its disks, or "".
+    """
+
+    required_level: ClassVar[int] = 3
+
+    uri: str = ""
+    reserved: int = 0
+    sequence: int = 0
+    taken_ms: int = -1
+    seal: str = ""
+    sealed_by: tuple[str, ...] = ()
+    fenced: str = ""
+
+    @property
+    def write_error(self) -> str:
+        """The reason why the cluster rejects all writes, or ""."""
+        if self.fenced:
+            return f"The cluster rejects writes. {self.fenced}"
+        if self.seal:
+            return (
+                "The cluster rejects writes from its shutdown until its next start has reached the backup in "
+                f"{self.uri}. To continue without the backup, run 'rayqueue config unset backup.uri'."
+            )
+        return ""
+
+
+class RestoreRecord(BaseRecord, frozen=True, tag=61):
+    """Describes the last restore of the cluster from a backup.
+
+    Attributes:
+        owner: The random id of the restore, or "" if there has been none.
+        epoch: The first leader epoch after the restore. It is above the epochs of all earlier generations.
+        rollback_epoch: The `epoch` of the last restore that may have lacked acknowledged writes, or -1.
+        copied_from: If the cluster is a copy, the location of the backup. Otherwise "".
+    """
+
+    required_level: ClassVar[int] = 3
+
+    owner: str = ""
+    epoch: int = 0
+    rollback_epoch: int = -1
+    copied_from: str = ""
+
+
+# These records describe where and how the cluster runs at present. A backup omits them.
+DeploymentRecord = (
+    ActorFencingRecord
+    | BackupRecord
+    | BrokerDrainRecord
+    | BrokerFencingRecord
+    | BrokerRecord
+    | ConsoleRecord
+    | ControlledShutdownRecord
+    | CoordinatorRecord
+    | GroupActorRecord
+    | ReassignmentThrottleRecord
+    | ReplicaActorRecord
+    | RetireCoordinatorRecord
+    | UnregisterCoordinatorRecord
+)
+
 Record = (
     ClusterRecord
     | BrokerRecord
@@ -548,6 +619,8 @@ Record = (
     | LoweredMinIsrRecord
     | ConsoleRecord
     | SettingsRecord
+    | BackupRecord
+    | RestoreRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -29,6 +29,7 @@ from rayqueue.metadata.records import (
     AclRecord,
     ActorFencingRecord,
     ActorKey,
+    BackupRecord,
     BaseRecord,
     BrokerDrainRecord,
     BrokerFencingRecord,
@@ -57,6 +58,7 @@ from rayqueue.metadata.records import (
     RemoveTopicRecord,
     RemoveUserRecord,
     ReplicaActorRecord,
+    RestoreRecord,
     RetireCoordinatorRecord,
     SchemaRecord,
     SettingsRecord,
@@ -197,6 +199,8 @@ class ClusterState:
     def __init__(self) -> None:
         self.settings = SettingsRecord()
         self.config = _DEFAULT_CONFIG
+        self.backup = BackupRecord()
+        self.restore = RestoreRecord()
         self.sessions: Counter[str] = Counter()
         self.cluster_id = ""
         self.created_ms = 0
@@ -257,6 +261,12 @@ class ClusterState:
             case SettingsRecord():
                 self.config = record.config()
                 self.settings = record
+                if (uri := self.config.backup_uri or "") != self.backup.uri:
+                    self.backup = BackupRecord(uri)
+            case BackupRecord():
+                self.backup = record
+            case RestoreRecord():
+                self.restore = record
             case CoordinatorRecord():
                 self.coordinators[record.coordinator_id] = record
             case RetireCoordinatorRecord():
@@ -449,6 +459,8 @@ class ClusterState:
         records: list[Record] = []
         records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
         records += [self.settings] if self.settings.version else []
+        records += [self.backup] if self.backup.uri else []
+        records += [self.restore] if self.restore.owner else []
         records += self.coordinators.values()
         records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]
         records += self.brokers.values()
@@ -494,6 +506,11 @@ class ClusterState:
     def topic_defaults(self) -> dict[str, str]:
         """The topic settings that have been set for the whole cluster, as text by dotted name."""
         return self.config.topic_defaults
+
+    @property
+    def backup_owner(self) -> str:
+        """The id under which this generation of the cluster owns its backup."""
+        return self.restore.owner or self.cluster_id
 
     @property
     def has_flushed_topics(self) -> bool:

@@ -5,7 +5,7 @@ higher level, so every release that supports the cluster's level can read everyt
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
 This release needs level 2, which release 0.3 has added. A metadata log can still begin at level 1, and everything that
-was written at that level stays readable.
+was written at that level stays readable. This release adds level 3, which the backup needs.
 """
 
 from __future__ import annotations
@@ -48,4 +48,4 @@ class Release(FrozenApiMessage, frozen=True):
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=2, max_level=2)
+THIS_RELEASE = Release(__version__, min_level=2, max_level=3)

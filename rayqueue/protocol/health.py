@@ -165,6 +165,32 @@ class ProcessReport(ApiMessage):
     restarts: Annotated[tuple[Restart, ...], Since(3, ignorable=True)] = ()
 
 
+class BackupReport(ApiMessage):
+    """The state of the cluster's backup.
+
+    Attributes:
+        taken_ms: The last time at which the store is known to have had everything, or -1. It advances in an idle
+            cluster too, although that writes no backup.
+        age_ms: The time since then by the coordinator's clock, or -1.
+        number: The number of the newest backup, or 0 if it is unknown.
+        size: Its size in bytes.
+        held_ms: The longest hold of the last cut.
+        is_overdue: Whether the next backup should have finished long ago, or cannot succeed.
+        cause: Why the last attempt has failed, or what the running one is waiting for, or "".
+        rejects_writes: The reason why the cluster rejects all writes, or "".
+    """
+
+    uri: str
+    taken_ms: int
+    age_ms: int = -1
+    number: int = 0
+    size: int = 0
+    held_ms: float = 0.0
+    is_overdue: bool = False
+    cause: str = ""
+    rejects_writes: str = ""
+
+
 class ControllerReport(ApiMessage):
     """What only the active coordinator knows.
 
@@ -175,6 +201,7 @@ class ControllerReport(ApiMessage):
         voters: The ids of the coordinators that vote.
         feature_level: The feature level of the cluster.
         obstacles: The reasons not to stop a broker that the metadata does not show.
+        backup: The state of the backup, or None if it is off.
     """
 
     epoch: int
@@ -184,6 +211,7 @@ class ControllerReport(ApiMessage):
     voters: list[int]
     feature_level: int = FIRST_LEVEL
     obstacles: Annotated[tuple[str, ...], Since(3, ignorable=True)] = ()
+    backup: Annotated[BackupReport | None, Since(3, ignorable=True)] = None
 
 
 class ProcessHealth(ApiMessage):

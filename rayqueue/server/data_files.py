@@ -10,6 +10,7 @@
         identity.json           the cluster and the broker that the directory belongs to
         feature-level.json      the last known feature level of the cluster
         coordinators.json       the last known addresses of the coordinators
+        restored-and-unused     exists from a restore until the first start, see `actors.restore`
         lock, locks/            the locks of the broker and of its other processes
         ports/                  the port of each process
         partitions/, markers/   the logs, see `storage.log`
@@ -29,6 +30,7 @@ from typing import TypeVar
 
 import msgspec
 
+from rayqueue._internal.files import OsFiles, storage_errors
 from rayqueue.errors import StorageError, UnsupportedVersion
 from rayqueue.protocol.features import THIS_RELEASE
 
@@ -38,6 +40,7 @@ FORMAT_VERSION = 2
 
 CLUSTER_FILE = "cluster.json"
 IDENTITY_FILE = "identity.json"
+UNUSED_FILE = "restored-and-unused"
 COORDINATORS_FILE = "coordinators.json"
 FEATURE_LEVEL_FILE = "feature-level.json"
 CLIENT_TOKEN_FILE = "token"
@@ -121,6 +124,14 @@ def write_file(path: Path, data: bytes) -> None:
         raise StorageError(
             f"Failed to write {path}: {error.strerror}. Free some space or choose another data directory."
         ) from error
+
+
+def remove_file(path: Path) -> None:
+    """Durably removes a file if it exists. Raises `StorageError` if the disk fails."""
+    with storage_errors(f"Failed to remove {path}"):
+        if path.exists():
+            path.unlink()
+            OsFiles().sync_directory(str(path.parent))
 
 
 def read_json(path: Path, value_type: type[T]) -> T | None:

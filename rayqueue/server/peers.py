@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Coroutine, Sequence
+from typing import Any, Protocol
 
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
-from rayqueue.net.connection import ClientConnection
+from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.api import Api, Request, Response
-from rayqueue.server.process import ServerProcess
 
 CONNECT_TIMEOUT_S = 5.0
 
@@ -31,10 +30,19 @@ class Peer(Protocol):
     def incarnation(self) -> str: ...
 
 
+class CallingProcess(Protocol):
+    """The members of `Actor` that the connections need."""
+
+    loop: asyncio.AbstractEventLoop
+    connector: Connector
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+
 class PeerConnections:
     """Keeps one connection to each process that has been called, until either process stops."""
 
-    def __init__(self, process: ServerProcess) -> None:
+    def __init__(self, process: CallingProcess) -> None:
         self._process = process
         self._connections: dict[str, ClientConnection] = {}  # By incarnation.
         self._connecting: dict[str, asyncio.Task[ClientConnection]] = {}

@@ -16,6 +16,7 @@ from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
 from rayqueue.config.topic import QUEUE_FORMAT, split_list
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import (
+    backup,
     controller,
     groups,
     health,
@@ -381,6 +382,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     # The cluster
     controller.METADATA: Permission(_nothing, _limit_auto_create, _restrict_metadata),
     health.DESCRIBE_HEALTH: Permission(_cluster(DESCRIBE)),
+    backup.CREATE_BACKUP: Permission(_cluster(ALTER)),
     controller.DESCRIBE_CLUSTER_CONFIG: Permission(_cluster(DESCRIBE_CONFIGS)),
     controller.ALTER_CLUSTER_CONFIG: Permission(_cluster(ALTER_CONFIGS), audit=_setting_names()),
     controller.ELECT_LEADERS: Permission(_cluster(ALTER), audit=_fields("unclean")),

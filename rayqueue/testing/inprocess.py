@@ -20,6 +20,7 @@ import msgspec
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.actors import final_uploads
+from rayqueue.actors import restore as restores
 from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
@@ -28,12 +29,13 @@ from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
 from rayqueue.client.arguments import to_seconds
 from rayqueue.config.settings import to_text
-from rayqueue.errors import RequestTimeout
+from rayqueue.errors import NotController, RequestTimeout
 from rayqueue.format.ipc import PREFIX
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
-from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.backup.restore import RestoreMode
+from rayqueue.server.controller.settings import BACKUP_URI, StartSettings
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
@@ -76,6 +78,7 @@ class InProcessCluster:
         replicas: The number of replica actors per broker. This is not the replication factor.
         coordinators: The number of coordinators. A cluster with three coordinators tolerates the loss of one.
         console: Whether to run the web console. It takes the place of the setting `console.enable`.
+        restore: How a start on an empty directory uses the backup in `backup.uri`, as for `rayqueue.start`.
 
     Attributes:
         data_dir: The directory for the cluster's files.
@@ -100,11 +103,15 @@ class InProcessCluster:
         replicas: int = 1,
         coordinators: int = 1,
         console: bool = False,
+        restore: RestoreMode | None = None,
     ) -> None:
         self.data_dir = Path(data_dir)
         arguments, self.token = StartSettings.parse(config)
         changes = {**arguments.changes, "console.enable": to_text(console)}
         self._arguments = dataclasses.replace(arguments, changes=changes)
+        restores.check_mode(restore, arguments)
+        self._first_arguments = self._arguments
+        self._restore = restore
         self._settings = SettingsRecord()
         self._broker_count = brokers
         self._coordinator_count = coordinators
@@ -125,7 +132,11 @@ class InProcessCluster:
         return f"InProcessCluster({str(self.data_dir)!r}, brokers={self._broker_count})"
 
     def __enter__(self) -> InProcessCluster:
-        self.start()
+        try:
+            self.start()
+        except BaseException:
+            self._stop_servers()
+            raise
         return self
 
     def __exit__(
@@ -172,9 +183,14 @@ class InProcessCluster:
             ConfigError: The settings are invalid, or `rayqueue.start` would reject them for the existing cluster.
             UnsupportedVersion: This release cannot use the data directory. Nothing was changed.
             RequestTimeout: A component did not become ready in time.
+            StorageError: The backup cannot be read, or another cluster has restored it.
         """
         timeout_s = to_seconds(timeout_s, "timeout_s")
         check_data_dir(self.data_dir)
+        is_fresh = not restores.has_used_directory(self.data_dir)
+        if is_fresh:
+            self._arguments = self._first_arguments
+            self._restore_backup()
         self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
         # A later start of this object must not undo the changes that were made in the meantime.
         self._arguments = dataclasses.replace(self._arguments, changes={})
@@ -202,12 +218,30 @@ class InProcessCluster:
         if self._settings.config().console_enable:
             self._launch_console(self._brokers[0].options)  # The broker would start it up to a second later.
             _wait_until_ready(self._consoles[0], timeout_s)
+        if self._settings.config().backup_uri or self._restore:
+            _poll(lambda: self.active_coordinator_id is not None, timeout_s, "No coordinator became active")
+            self._active_coordinator().complete_start(self._restore == "copy", is_fresh, timeout_s)
+
+    def _restore_backup(self) -> None:
+        uri = self._arguments.changes.get(BACKUP_URI)
+        chosen = restores.find_backup(uri, self._restore) if uri else None
+        if chosen is not None:
+            brokers = []
+            for broker_id in range(self._broker_count):
+                brokers.append(restores.NewBroker(broker_id, str(self.data_dir), f"node-{broker_id}", self._pool_size))
+            restores.ClusterRestore(self._arguments, self._restore, brokers, restores.run_here).restore(chosen)
+
+    def _active_coordinator(self) -> Coordinator:
+        number = self.active_coordinator_id
+        if number is None:
+            raise NotController("No coordinator is active.")
+        return self._coordinators[number]
 
     def stop(self, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> None:
         """Stops the cluster cleanly and keeps its files. You can start it again.
 
         Args:
-            timeout_s: The maximum time for which the remaining records of tiered topics are uploaded first, in seconds.
+            timeout_s: The maximum time for the last uploads of tiered topics and for the last backup, in seconds each.
                 With 0, the object store stays as it would be after the loss of the cluster.
         """
         timeout_s = to_seconds(timeout_s, "timeout_s")
@@ -227,6 +261,8 @@ class InProcessCluster:
             return [state.topics_by_id[remote.topic_id].name for remote in state.owned_remote_logs()]
 
         final_uploads.upload_remaining(running[0].upload_remaining, tiered_topics, timeout_s)
+        if running[0].metadata.state.backup.uri:
+            final_uploads.finish_backup(lambda wait_s: self._active_coordinator().finish_backup(wait_s), timeout_s)
 
     def _stop_servers(self) -> None:
         # The coordinators stop first, so that they do not elect new leaders during the shutdown.

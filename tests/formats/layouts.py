@@ -45,7 +45,7 @@ from rayqueue.data.topic_range import TopicRange
 from rayqueue.data.train import TrainIterator
 from rayqueue.data.transaction import TransactionPlan
 from rayqueue.data.writer import STRIPE_ROWS, task_producer_id
-from rayqueue.format import batch_header, ipc
+from rayqueue.format import backup, batch_header, ipc
 from rayqueue.format.log import checkpoint, segment
 from rayqueue.format.schema import column_types
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
@@ -238,6 +238,11 @@ def _object_store() -> Layouts:
     yield f"{label}: Parquet NaN counts", f"{parquet_files._NAN_COUNTS_KEY!r}: {encoding(dict[int, int])}"
     yield f"{label}: untyped Parquet columns", describe.columns(file_layout(UNTYPED_SCHEMA).schema)
     yield f"{label}: typed Parquet columns", describe.columns(file_layout(_example_schema(), has_raw_times=True).schema)
+    journal = backup.BackupStore(SimpleNamespace(uri="store")).journal
+    yield f"{label}: {journal._key(1)}", encoding(journal._kind)
+    yield f"{label}: index of a backup", encoding(backup.BackupIndex)
+    yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
+    yield f"{label}: object of a backup", backup.object_name(2, 255, "data")
     yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")
     yield from _constants("Iceberg", iceberg_table, ".*_PROPERTY")
     yield "Iceberg: format version", iceberg_table._TABLE_PROPERTIES["format-version"]

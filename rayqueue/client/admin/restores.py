@@ -1,16 +1,19 @@
-"""The admin client's operations on the topics in an object store, and their results."""
+"""The admin client's operations on the backup and on the topics in an object store, and their results."""
 
 from __future__ import annotations
 
 import logging
 import os
+import sys
 import uuid
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.arguments import check_text, positive_int
+from rayqueue.client.arguments import check_text, positive_int, to_seconds
 from rayqueue.errors import BrokerNotAvailable, ConfigError, NotLeaderOrFollower
+from rayqueue.health.backup import BackupStatus, describe_backup
+from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.tiering import (
     LIST_REMOTE_FILES,
@@ -24,6 +27,7 @@ from rayqueue.protocol.tiering import (
     StoredTopicInfo,
     read_only_error,
 )
+from rayqueue.types import Duration
 
 log = logging.getLogger("rayqueue.client")
 
@@ -32,6 +36,9 @@ RESTORE_TIMEOUT_S = 600.0  # A restore makes several requests to the object stor
 REWRITE_TIMEOUT_S = 10.0
 REWRITE_POLL_S = 0.25
 LEADER_WAIT_S = 10.0
+BACKUP_TIMEOUT_S = 600.0
+# The client waits this much longer than the coordinator, so that it receives the cause of a timeout.
+BACKUP_MARGIN_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -229,3 +236,12 @@ async def list_remote_files(core: AdminCore, name: str) -> list[str]:
 def _store_uri(uri: str | os.PathLike[str] | None) -> str:
     """Returns the location of a store for a request, in which "" stands for the cluster's own store."""
     return "" if uri is None else check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "The URI")
+
+
+async def create_backup(core: AdminCore, timeout: Duration) -> BackupStatus:
+    """Waits until the backup has every write that was acknowledged before the call."""
+    timeout_s = to_seconds(timeout, "timeout")
+    await core.refresh([])  # An unreachable cluster fails here, after `request.timeout.ms`.
+    request = CreateBackupRequest(round(min(timeout_s * 1000, sys.maxsize)))
+    call = core.metadata.call_coordinator(CREATE_BACKUP, request, timeout_s + BACKUP_MARGIN_S)
+    return describe_backup(await core.scheduler.with_timeout(call, timeout_s + BACKUP_MARGIN_S))

@@ -250,6 +250,10 @@ class Segment:
 
     # Reading
 
+    def read_file(self, path: str, position: int, length: int) -> bytes:
+        """Returns bytes of the data file or of the index."""
+        return self._files.read(path, position, length)
+
     def _read_index(self, first: int, count: int) -> bytes:
         """Returns up to `count` index entries from row `first`, without checking their CRCs."""
         written, buffered = self.index
@@ -257,7 +261,7 @@ class Segment:
         if first < written:
             length = min(count, written - first) * ENTRY_SIZE
             try:
-                data = self._files.read(self.index_path, first * ENTRY_SIZE, length)
+                data = self.read_file(self.index_path, first * ENTRY_SIZE, length)
             except FileNotFoundError:
                 raise CorruptIndex(self) from None
             if len(data) < length:
@@ -333,7 +337,7 @@ class Segment:
             return None
         (first,) = parse_entries(entries[:ENTRY_SIZE])
         start = first.position
-        data = read_data(start, length) if read_data else self._files.read(self.data_path, start, length)
+        data = read_data(start, length) if read_data else self.read_file(self.data_path, start, length)
         found: LogSlice | None = LogSlice(entries, data, first.base_offset, next_offset, length)
         if attributes & COMPRESSION_MASK or len(data) < length:
             found = _fitting_batches(entries, data, max_bytes)

@@ -42,7 +42,7 @@ import contextlib
 import re
 from bisect import bisect_right
 from operator import attrgetter
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 import msgspec
@@ -248,7 +248,17 @@ class TableState(_Stored, frozen=True):
         return file.sequence > self.oldest_manifest(partition) or self.is_tagged(partition, file)
 
 
-Entry = TypeVar("Entry", Manifest, TopicDescriptor, ShutdownMark, StoredSubjects, TableState)
+class JournalEntry(Protocol):
+    """The fields that the entries of all journals have."""
+
+    @property
+    def sequence(self) -> int: ...
+
+    @property
+    def version(self) -> int: ...
+
+
+Entry = TypeVar("Entry", bound=JournalEntry)
 
 
 class Journal(Generic[Entry]):

@@ -54,6 +54,7 @@ from rayqueue.protocol import tiering as tiering_messages
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
 from rayqueue.server.controller import (
+    backup,
     brokers,
     drains,
     features,
@@ -235,6 +236,7 @@ COMMANDS: dict[type, _Handler] = {
     messages.ReassignPartitionsRequest: _with_state(partitions.reassign_partitions),
     messages.ControlledShutdownRequest: _with_state(brokers.controlled_shutdown),
     messages.AllocateProducerIds: _with_state(brokers.allocate_producer_ids),
+    backup.UpdateBackup: _with_state(backup.update_backup),
     drains.DrainBroker: _with_state(drains.drain_broker),
     drains.RemoveBroker: _with_state(drains.remove_broker),
     features.RaiseFeatureLevel: _with_state(features.raise_feature_level),
@@ -367,6 +369,7 @@ class Controller:
         try:
             result = self._handle(event.request, wall_ms)
             features.check_records(self.state, result.records)
+            backup.check_not_sealed(self.state, result.records)
             size = sum(len(encode_record(record)) for record in result.records)
             if size > COMMAND_BYTES_MAX:
                 raise RecordTooLarge(

@@ -34,6 +34,7 @@ from rayqueue.server.controller.result import ControllerResult
 from rayqueue.server.controller.topics import check_effective_settings, normalize_overrides, request_limit
 
 TOKEN = "token"
+BACKUP_URI = "backup.uri"
 LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
 
 
@@ -177,11 +178,16 @@ def _next_version(stored: SettingsRecord, changed: SettingsRecord) -> SettingsRe
 
 def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
     stored = state.settings
-    changed = _change(state, request.changes)
+    changes = dict(request.changes)
+    if changes.get(BACKUP_URI) == state.restore.copied_from:  # A copy restarts with the arguments that created it.
+        del changes[BACKUP_URI]
+    changed = _change(state, changes)
     factors = {topic.smallest_factor for topic in state.topics.values() if MIN_INSYNC_REPLICAS not in topic.overrides}
     names = weakening_changes(state.config, changed.config(), factors) if stored.version else []
     if request.has_token is False and stored.token is not TokenSource.NONE:
         names.append(TOKEN)
+    if state.backup.uri and BACKUP_URI not in changed.values:
+        names.append(BACKUP_URI)
     if names:
         name = names[0]
         value = changed.values.get(names[0])
@@ -200,6 +206,10 @@ def _change(state: ClusterState, changes: Mapping[str, str | None]) -> SettingsR
     changed = replace(state.settings, values=values)
     if values != state.settings.values:
         config = BrokerConfig.parse(values)
+        if config.backup_uri == state.restore.copied_from:
+            raise ConfigError(
+                f"This cluster is a copy of the backup in {config.backup_uri}. Choose another backup.uri."
+            )
         _check_cluster(config)
         _check_topics(state, config)
     return changed

@@ -15,6 +15,7 @@ from rayqueue._internal.files import FileSystem
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError
 from rayqueue.format.batch_header import BatchHeader
+from rayqueue.metadata.records import BackupRecord
 from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
@@ -34,6 +35,7 @@ READ_THREADS = 3
 VALIDATION_THREADS = 2
 CONVERSION_THREADS = 2
 REMOTE_THREADS = 4
+BACKUP_THREADS = 4
 CLEANER_NICENESS = 10
 
 
@@ -109,6 +111,8 @@ class ReplicaContext:
         counters: The metrics that all partitions share.
         shutdown_until_s: The time of the loop until which the cluster prepares its shutdown. Tiered partitions then
             accept only the records of transactions. See `tiering.shutdown`.
+        backup: The state of the backup in the latest metadata, which can make the leaders reject all writes.
+        held: While a cut holds the high watermarks, the callbacks that advance them afterwards. Otherwise None.
     """
 
     def __init__(
@@ -139,6 +143,8 @@ class ReplicaContext:
         self.has_flushed_topics = False
         self.cached_bytes = 0
         self.shutdown_until_s = 0.0
+        self.backup = BackupRecord()
+        self.held: Callbacks | None = None
         self.counters = ReplicationCounters()
         self.check_queue_room = check_queue_room
         self.on_delayed_batch = on_delayed_batch
@@ -156,7 +162,9 @@ class ReplicaContext:
         self.validation_pool = ThreadPoolExecutor(VALIDATION_THREADS, "log-validator")
         # Converting the batches of Kafka producers is much slower, and must not delay the validation of native ones.
         self.conversion_pool = ThreadPoolExecutor(CONVERSION_THREADS, "kafka-converter")
-        self.remote_pool = ThreadPoolExecutor(REMOTE_THREADS, "remote-reader")  # Only these threads wait for the store.
+        # Only the threads of these two pools wait for a store.
+        self.remote_pool = ThreadPoolExecutor(REMOTE_THREADS, "remote-reader")
+        self.backup_pool = ThreadPoolExecutor(BACKUP_THREADS, "backup")
         self.recovery_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # Long recoveries leave a thread for fsyncs.
         self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
         self.copy_slot = asyncio.Lock()  # A full disk has room for the copy of only one segment.
@@ -196,6 +204,17 @@ class ReplicaContext:
         else:
             self._deferred_work_scheduled = False
 
+    def hold_watermarks(self) -> None:
+        """Keeps all leaders of this process from advancing their high watermarks, including later ones."""
+        self.held = {}
+
+    def release_watermarks(self) -> None:
+        """Ends `hold_watermarks`."""
+        callbacks = self.held or {}
+        self.held = None
+        for callback in callbacks:
+            callback()
+
     def tick(self, callback: Callable[[float], bool]) -> None:
         """Calls `callback` with the loop's time every `TICK_INTERVAL_S` until it returns False.
 
@@ -234,7 +253,7 @@ class ReplicaContext:
             self._tick_timer.cancel()
         self.client_reads.close()
         pools = self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool
-        for pool in (*pools, self.remote_pool):
+        for pool in (*pools, self.remote_pool, self.backup_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
 

@@ -90,6 +90,7 @@ class Leader:
         tracker: The followers and the ISR.
         finished_ranges: The last argument of `free_finished`.
         probe: The number of calls of `confirm`, which the followers acknowledge.
+        running_deletions: The deletions that clients have requested, and that have not reached the log yet.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class Leader:
         self.tracker = IsrTracker(context.broker_id, unified.log.end_offset, context.config)
         self.finished_ranges: FinishedRanges = ()
         self.probe = 0
+        self.running_deletions: set[asyncio.Task[RayQueueError | None]] = set()
         self._context = context
         self._controller = controller
         self._partition = partition
@@ -156,6 +158,7 @@ class Leader:
         old_end = next_offset = self._log.end_offset
         batches: list[LogBatch] = []
         decompressed_size = record_count = 0
+        backup = self._context.backup
         for pending in ready:
             request = pending.request
             batch = pending.batch
@@ -164,6 +167,8 @@ class Leader:
             try:
                 if isinstance(validated, RayQueueError):
                     raise validated
+                if backup.seal or backup.fenced:
+                    raise NotLeaderOrFollower(backup.write_error)
                 if batch.transactional_id and not self._check_transaction(pending):
                     continue
                 duplicate = self._check_append(pending, next_offset)
@@ -381,7 +386,9 @@ class Leader:
         replicated = self.tracker.replicated_offset(
             self._unified.durable_offset, self._partition.config.min_insync_replicas
         )
-        if replicated > self._unified.high_watermark:
+        if self._context.held is not None:
+            self._context.held[self._advance_if_active] = None
+        elif replicated > self._unified.high_watermark:
             self._unified.set_high_watermark(replicated)
             # Other followers get the high watermark with the next batch or tick, which saves a message per record.
             for follower in self.tracker.followers.values():
@@ -394,6 +401,10 @@ class Leader:
             self._awaiting_commit.popleft()[1].complete()
         while self._awaiting_flush and self._awaiting_flush[0][0] <= self._unified.durable_offset:
             self._awaiting_flush.popleft()[1].complete()
+
+    def _advance_if_active(self) -> None:
+        if self._active:
+            self.advance()
 
     async def confirm(self) -> bool:
         """Returns True if no later leader had committed anything when the call began, and False if that is unknown.
@@ -542,7 +553,11 @@ class Leader:
             StorageError: The leader has failed to delete them.
         """
         loop = self._context.loop
+        if reason := self._context.backup.write_error:
+            raise NotLeaderOrFollower(reason)
         deletion = self._context.spawn(self._retention.delete_for_client(self._log, offset, lambda: self._active))
+        self.running_deletions.add(deletion)
+        deletion.add_done_callback(self.running_deletions.discard)
         await asyncio.wait([deletion], timeout=deadline_s - loop.time())
         if deletion.done() and (error := deletion.result()) is not None:
             raise error

@@ -180,6 +180,11 @@ class ReplicaManager:
             (seed.getrandbits(64), seed.getrandbits(64)),
         )
 
+    def check_serving(self) -> None:
+        """Raises `NotLeaderOrFollower` if this process is starting or stopping."""
+        if not self._started or self._stopping:
+            raise NotLeaderOrFollower("This replica actor is starting or stopping, and leads no partition.")
+
     def get_partition(self, topic_id: bytes, index: int) -> Partition:
         """Returns a hosted partition.
 
@@ -190,8 +195,7 @@ class ReplicaManager:
         partition = self.partitions.get((topic_id, index))
         if partition is not None:
             return partition
-        if not self._started or self._stopping:
-            raise NotLeaderOrFollower("This replica actor is starting or stopping, and leads no partition.")
+        self.check_serving()
         raise UnknownTopicOrPartition(
             f"This replica actor does not host partition {index} of topic id {topic_id.hex()}. Refresh the metadata."
         )
@@ -445,6 +449,7 @@ class ReplicaManager:
         """
         if self._stopping or not self._is_registered(state):
             return
+        self.context.backup = state.backup
         self._update_throttle(state.reassignment_throttle)
         self._update_durability(state.has_flushed_topics)
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)

@@ -99,6 +99,7 @@ from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTra
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
+from rayqueue.server.storage.pin import LogPin
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 
 __all__ = [
@@ -199,6 +200,7 @@ class Log:
         self._failure = ""
         # Odd while files are being replaced or deleted. Readers compare it before and after they read.
         self._files_version = 0
+        self._pin: LogPin | None = None
 
     @classmethod
     def open(
@@ -247,6 +249,8 @@ class Log:
         """Takes the log offline after an error that leaves the content of its files unknown."""
         self._failure = f"The log in {self.directory} is offline after a disk error: {error}. Check the disk."
         self.failed = True
+        if self._pin is not None:
+            self._pin.end(self._failure)
         logger.error("%s", self._failure)
         return StorageError(self._failure)
 
@@ -582,6 +586,32 @@ class Log:
                 return checkpoints.latest_snapshot(self.files, self.directory)
             except OSError as error:
                 raise StorageError(f"Failed to read the producer snapshots in {self.directory}: {error}") from error
+
+    # Pins
+
+    def pin(self, slots: threading.Semaphore) -> LogPin:
+        """Pins the current segments, without any I/O. The previous pin must have ended. See `LogPin` for `slots`."""
+        with self._append_lock:
+            self._pin = LogPin(self.files, self.segments, self.lock, slots)
+            return self._pin
+
+    def _keep_for_pin(self, segments: Sequence[Segment]) -> LogPin | None:
+        """Lets the pin open the files of segments that are about to be removed, and returns that pin."""
+        pin = self._pin
+        if pin is not None:
+            pin.keep(segments)
+        return pin
+
+    @contextlib.contextmanager
+    def _replacing(self, old: Sequence[Segment]) -> Iterator[None]:
+        """Works like `_changing_files` for a block that replaces segments by one with the same readable offsets."""
+        earlier_pin = self._keep_for_pin(old)
+        with self._changing_files():
+            yield
+        with self._append_lock:
+            # The replacement is older than a pin that began within the block, so that pin may read it.
+            if self._pin is not None and self._pin is not earlier_pin:
+                self._pin.segments = self.segments
 
     # Reading
 
@@ -988,6 +1018,7 @@ class Log:
                 self.segments = self.segments[len(deleted) :]
                 if not self.segments:
                     self.active_segment = None
+            self._keep_for_pin(deleted)
             try:
                 for segment in deleted:
                     segment.delete()
@@ -1032,7 +1063,7 @@ class Log:
                     self.rolled = True
                     old.checkpointed = False
             writer = self._copy_batches(old, base_offset, position)
-            with self._changing_files():
+            with self._replacing([old]):
                 for temporary, path in reversed(writer.paths):  # A consumer that finds the data needs its index.
                     self.files.replace(temporary, path)
                 self.files.sync_directory(self.directory)
@@ -1093,6 +1124,8 @@ class Log:
         kept = [one for one in self.segments if one.base_offset < end] if end > self.start_offset else []
         flushed = min(self.flushed_offset, end)
         generation = self.generation + 1
+        if self._pin is not None:
+            self._pin.end(f"The log in {self.directory} was truncated before its upload.")
         self._commit(recovery_point=flushed, end_offset=end, generation=generation, leader_epochs=epochs)
         with self._changing_files():
             checkpoints.remove_snapshots_above(self.files, self.directory, end)
@@ -1171,7 +1204,7 @@ class Log:
         horizon = max(self.tombstone_horizon, tombstone_horizon)
         self._commit(tombstone_horizon=horizon)
         self.tombstone_horizon = horizon
-        with self._changing_files():
+        with self._replacing(old):
             old[0].drop_files()
             self.files.remove(old[0].index_path)
             self.files.sync_directory(self.directory)
@@ -1214,7 +1247,7 @@ class Log:
             self.check_open()
             if new.next_offset > self.flushed_offset:
                 self._flush(force_checkpoint=False)
-            with self._changing_files():
+            with self._replacing(old):
                 old[0].drop_files()
                 self.files.remove(old[0].index_path)
                 self.files.sync_directory(self.directory)
@@ -1258,6 +1291,7 @@ class Log:
         """Closes the log without writing anything. It is idempotent."""
         with self.lock:
             self.closed = True
+            self._keep_for_pin(self.segments)  # The owner may delete the directory next.
             for segment in self.segments:
                 segment.drop_files()
 

@@ -45,7 +45,7 @@ async def check_settings(state: ClusterState, given: Mapping[str, str | None], a
     """
     changes = BrokerConfig.parse_changes(given)
     if uri := changes.get("remote.storage.uri"):
-        await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
+        await check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
     if changes.keys() & _CATALOG_SETTINGS:
         merged = {**state.settings.values, **changes}
         config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
@@ -59,13 +59,13 @@ async def check_topic_request(state: ClusterState, request: Any, ask_brokers: As
     if isinstance(request, AttachTopicRequest) and request.validate_only:  # The old cluster is not fenced yet.
         store_uri, _ = split_topic_uri(request.uri)
         if not request.is_read_only:
-            await _check_store(store_uri, f"the store {store_uri}", ask_brokers)
+            await check_store(store_uri, f"the store {store_uri}", ask_brokers)
         elif problem := await ask_brokers(CHECK_STORE, CheckStoreRequest(request.uri, "", is_read_only=True)):
             raise ConfigError(f"Cannot use the store {store_uri}. {problem}")
     if isinstance(request, AlterConfigRequest) and _is_read_only(state, request.name):
         return  # The checks write to the store. The controller rejects the settings that would need them.
     if (uri := state.config.remote_storage_uri) and (topics := _topics_that_enable(request, "remote.storage.enable")):
-        await _check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
+        await check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
         if new := [name for name in topics if _starts_history(state, request, name)]:
             try:
                 await asyncio.wait_for(check_names_are_free(state, uri, new), CHECK_TIMEOUT_S)
@@ -102,7 +102,7 @@ def _topics_that_enable(request: object, setting: str) -> list[str]:
     ]
 
 
-async def _check_store(uri: str, subject: str, ask_brokers: AskBrokers) -> None:
+async def check_store(uri: str, subject: str, ask_brokers: AskBrokers) -> None:
     """Checks that this process and the brokers can use a store, and that they see the same objects.
 
     A broker that is down finds out by the store's marker whether it sees the right store.
@@ -135,7 +135,7 @@ async def _check_catalogs(
     for catalog in filter(None, set(catalogs.values()) or [catalog_location(config, None)]):
         subject = f"the Iceberg catalog {catalog.uri}"
         if catalog.directory is not None:
-            await _check_store(catalog.directory, subject, ask_brokers)
+            await check_store(catalog.directory, subject, ask_brokers)
         its_topics = [topic for topic in topics if catalogs[topic] == catalog]
         if problem := await ask_brokers(CHECK_CATALOG, CheckCatalogRequest(*catalog, its_topics, own_uris)):
             raise ConfigError(f"Cannot use {subject}. {problem}")

@@ -295,3 +295,7 @@ class SimulatedFiles:
 
     def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
         return bytes(self._file(path).data[position : None if length < 0 else position + length])
+
+    def open_read(self, path: str) -> Callable[[int, int], bytes]:
+        inode = self._file(path)
+        return lambda position, length: bytes(inode.data[position : position + length])

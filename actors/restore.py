@@ -1,0 +1,422 @@
+"""Writes the data directories of a cluster from its backup, before any server starts.
+
+A cluster on Ray and an `InProcessCluster` share this code. Each broker's node works in a staging directory::
+
+    <data_dir>/restore-<broker id>/
+        pieces/        the downloaded pieces, which a repeated restore uses again
+        broker/        becomes <data_dir>/<broker id>
+        coordinator/   becomes <data_dir>/coordinator-0, which completes the restore
+
+A broker's directory has the file `UNUSED_FILE` until the broker first starts. If no coordinator's directory exists,
+such a directory is left from an interrupted restore, and the next one replaces it. A restore replaces nothing else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import shutil
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar, get_args
+
+import google_crc32c
+
+from rayqueue._internal.clock import utc_text, wall_ms
+from rayqueue._internal.files import OsFiles, replace_file, storage_errors
+from rayqueue.actors.coordinator_directory import CoordinatorIdentity
+from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import ConfigError, CorruptRemoteObject, StorageError
+from rayqueue.format.backup import BackupStore, Extent, StoredLog, extents_by_object
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.metadata.records import BrokerRecord
+from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.metadata.voter import Voter
+from rayqueue.server.backup import restore
+from rayqueue.server.backup.restore import ChosenBackup, RestoreMode
+from rayqueue.server.controller.settings import BACKUP_URI, StartSettings
+from rayqueue.server.data_files import (
+    IDENTITY_FILE,
+    UNUSED_FILE,
+    BrokerIdentity,
+    make_private_directory,
+    read_file,
+    write_file,
+    write_json,
+)
+from rayqueue.server.raft.messages import InstallSnapshot, Membership, RaftSnapshot
+from rayqueue.server.raft.storage import RaftStorage
+from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.storage.disk_space import DiskSpace
+from rayqueue.server.storage.log import Log, marker_path
+
+log = logging.getLogger("rayqueue.cluster")
+
+T = TypeVar("T")
+
+# The work of a node is divided into calls of about this size, between which the progress is shown.
+STEP_BYTES = 256 << 20
+STEP_ITEMS = 200
+THREADS = 8
+PROGRESS_INTERVAL_S = 2.0
+
+
+@dataclass(frozen=True)
+class NewBroker:
+    """A broker of the restored cluster. The other attributes are those of `BrokerRecord`.
+
+    Attributes:
+        data_dir: The absolute path of the data directory on its node.
+    """
+
+    broker_id: int
+    data_dir: str
+    node_id: str
+    pool_size: int
+    zone: str = ""
+
+    @property
+    def staging(self) -> Path:
+        return Path(self.data_dir, f"restore-{self.broker_id}")
+
+
+class RunOnNodes(Protocol):
+    def __call__(self, calls: Sequence[tuple[str, Callable[[], T]]]) -> list[T]:
+        """Runs each function on the node with the given id, and returns the results or raises an error."""
+
+
+def run_here(calls: Sequence[tuple[str, Callable[[], T]]]) -> list[T]:
+    """Implements `RunOnNodes` for a cluster in this process."""
+    return [function() for _, function in calls]
+
+
+def check_mode(mode: object, request: StartSettings) -> None:
+    """Raises `ConfigError` if the argument `restore` of a start is invalid."""
+    if mode is not None and mode not in get_args(RestoreMode):
+        raise ConfigError(f"restore must be None, 'force', 'previous' or 'copy', not {mode!r}.")
+    if mode is not None and not request.changes.get(BACKUP_URI):
+        raise ConfigError(f"restore={mode!r} needs the setting backup.uri. Pass it with config or -c.")
+
+
+def has_used_directory(data_dir: Path) -> bool:
+    """Returns whether a data directory has a coordinator, or a broker that has ever started."""
+    return any(not (path.parent / UNUSED_FILE).exists() for path in data_dir.glob(f"*/{IDENTITY_FILE}"))
+
+
+def find_backup(uri: str, mode: RestoreMode | None) -> ChosenBackup | None:
+    """Returns the backup to restore. It must run on a node for brokers. See `choose_backup`."""
+    with _advice_for_damage(mode):
+        return restore.choose_backup(BackupStore.open(uri), mode)
+
+
+@contextlib.contextmanager
+def _advice_for_damage(mode: RestoreMode | None) -> Iterator[None]:
+    try:
+        yield
+    except CorruptRemoteObject as error:
+        advice = "Run 'rayqueue backup verify' to check all objects."
+        if mode in (None, "force"):
+            advice += " If the previous backup is intact, pass restore='previous' (--restore previous)."
+        raise CorruptRemoteObject(f"The backup is damaged, so nothing was restored. {error} {advice}") from error
+
+
+class ClusterRestore:
+    """One restore. The caller must know that no node has a used directory, and that no other restore uses the nodes.
+
+    Args:
+        request: The arguments of the start.
+        mode: The argument `restore` of the start.
+        brokers: The new brokers. The node of the first one also gets the coordinator.
+        run: Runs functions on their nodes.
+    """
+
+    def __init__(
+        self, request: StartSettings, mode: RestoreMode | None, brokers: Sequence[NewBroker], run: RunOnNodes
+    ) -> None:
+        self._request = request
+        self._mode = mode
+        self._brokers = brokers
+        self._run = run
+        self._owner = uuid.uuid4().hex
+        self._directory_ids = {broker: uuid.uuid4().hex for broker in brokers}
+        self._downloaded: dict[NewBroker, set[Extent]] = {broker: set() for broker in brokers}
+
+    def restore(self, chosen: ChosenBackup) -> None:
+        """Writes the directories. An ordinary start of an existing cluster must follow.
+
+        Raises:
+            ConfigError: The arguments of the start do not allow the restore.
+            CorruptRemoteObject: The backup is damaged.
+            RemoteLogFenced: Another restore has become the owner.
+            StorageError: The store or a disk has failed.
+        """
+        self._run([(broker.node_id, partial(_prepare_staging, broker)) for broker in self._brokers])
+        log.info("Restoring the backup of %s from %s...", utc_text(chosen.entry.backups[0].taken_ms), chosen.uri)
+        with _advice_for_damage(self._mode):
+            claimed = restore.next_generation(self._download_newest(chosen), self._owner)
+            if self._mode != "copy":
+                claimed = self._with_store(chosen.uri, restore.claim, self._mode, self._owner)
+            image = self._image(claimed)
+            self._download(claimed, image.state)  # The former owner may have added a backup.
+        self._build_logs(claimed, image.state)
+        if self._mode != "copy":
+            self._with_store(chosen.uri, restore.check_claim, claimed.entry)
+        self._install(image)
+        _report_differences(claimed, image.state)
+
+    def _with_store(self, uri: str, function: Callable[..., T], *args: Any) -> T:
+        """Calls a function with the store on a broker's node, because the caller may lack the credentials."""
+        return self._run([(self._brokers[0].node_id, partial(_call_with_store, uri, function, *args))])[0]
+
+    def _image(self, claimed: ChosenBackup) -> MetadataImage:
+        is_copy = self._mode == "copy"
+        records = []
+        for broker in self._brokers:
+            record = BrokerRecord(
+                broker_id=broker.broker_id,
+                directory_id=self._directory_ids[broker],
+                incarnation=self._directory_ids[broker],
+                host="",
+                port=0,
+                node_id=broker.node_id,
+                pool_size=broker.pool_size,
+                zone=broker.zone,
+            )
+            records.append(record)
+        settings = restore.restored_settings(claimed, self._request, is_copy)
+        return restore.restored_image(claimed, settings, records, is_copy)
+
+    def _download_newest(self, chosen: ChosenBackup) -> ChosenBackup:
+        """Downloads a backup. It moves on to a newer one if a running owner deletes an object in the meantime."""
+        while True:
+            try:
+                self._download(chosen, self._image(restore.next_generation(chosen, self._owner)).state)
+                return chosen
+            except CorruptRemoteObject:
+                if not self._with_store(chosen.uri, _is_superseded, chosen):
+                    raise
+                newer = self._with_store(chosen.uri, restore.choose_backup, self._mode)
+                if newer is None:
+                    raise
+                chosen = newer
+
+    def _download(self, chosen: ChosenBackup, state: ClusterState) -> None:
+        work: dict[NewBroker, list[tuple[int, list[Extent]]]] = {}
+        for broker in self._brokers:
+            work[broker] = []
+            objects = extents_by_object(_logs_of(broker, chosen, state))
+            for name in sorted(objects, reverse=True):  # A running owner replaces its newest objects soonest.
+                if extents := [extent for extent in objects[name] if extent not in self._downloaded[broker]]:
+                    work[broker].append((sum(extent.size for extent in extents), extents))
+        for broker, done in self._run_steps("Downloaded", partial(_download_objects, chosen.uri), work):
+            self._downloaded[broker].update(*done)
+
+    def _build_logs(self, claimed: ChosenBackup, state: ClusterState) -> None:
+        work: dict[NewBroker, list[tuple[int, _NewLog]]] = {}
+        configs = {topic_id: state.configs(topic) for topic_id, topic in state.topics_by_id.items()}
+        for broker in self._brokers:
+            work[broker] = []
+            for stored in _logs_of(broker, claimed, state):
+                topic = state.topics_by_id[stored.topic_id]
+                loss_epoch = topic.partitions[stored.partition].last_loss_epoch
+                new_log = _NewLog(topic.name, topic.schema, configs[topic.topic_id], loss_epoch, stored)
+                work[broker].append((sum(extent.size for extent in stored.extents()), new_log))
+        build = partial(_write_logs, state.config.log_disk_reserved_bytes)
+        for broker, done in self._run_steps("Restored", build, work):
+            log.debug("Broker %d has restored %d logs", broker.broker_id, len(done))
+
+    def _run_steps(
+        self, verb: str, function: Callable[[NewBroker, list[T]], None], work: dict[NewBroker, list[tuple[int, T]]]
+    ) -> Iterator[tuple[NewBroker, list[T]]]:
+        """Passes the items of all brokers to a function, logs the progress, and yields what has been done.
+
+        Each item is given with its size in bytes.
+        """
+        steps = [_divide(broker, items) for broker, items in work.items()]
+        total = sum(size for items in work.values() for size, _ in items)
+        done = 0
+        next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
+        for padded in zip_longest(*steps):
+            concurrent = [step for step in padded if step is not None]
+            self._run([(step.broker.node_id, partial(function, step.broker, step.items)) for step in concurrent])
+            for step in concurrent:
+                done += step.size
+                yield step.broker, step.items
+            if time.monotonic() >= next_progress_s:
+                next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
+                log.info("%s %s of %s MiB of all replicas...", verb, f"{done >> 20:,}", f"{total >> 20:,}")
+
+    def _install(self, image: MetadataImage) -> None:
+        state = image.state
+        calls = []
+        for broker in self._brokers:
+            identity = BrokerIdentity(state.cluster_id, broker.broker_id, self._directory_ids[broker])
+            calls.append((broker.node_id, partial(_install_broker, broker, identity)))
+        self._run(calls)
+        first = self._brokers[0]
+        install = partial(_install_coordinator, first, state.cluster_id, state.restore.epoch, image.dump())
+        self._run([(first.node_id, install)])
+
+
+@dataclass
+class _Step:
+    """The items of one call on a broker's node, and their size in bytes."""
+
+    broker: NewBroker
+    items: list[Any]
+    size: int = 0
+
+
+def _divide(broker: NewBroker, items: Sequence[tuple[int, Any]]) -> list[_Step]:
+    steps: list[_Step] = []
+    for size, item in items:
+        if not steps or steps[-1].size >= STEP_BYTES or len(steps[-1].items) >= STEP_ITEMS:
+            steps.append(_Step(broker, []))
+        steps[-1].items.append(item)
+        steps[-1].size += size
+    return steps
+
+
+def _logs_of(broker: NewBroker, chosen: ChosenBackup, state: ClusterState) -> list[StoredLog]:
+    logs = []
+    for stored in chosen.index.logs:
+        if broker.broker_id in state.partition(*stored.key).replicas and not state.is_read_only(stored.topic_id):
+            logs.append(stored)
+    return logs
+
+
+def _report_differences(claimed: ChosenBackup, state: ClusterState) -> None:
+    """Logs in what way the new cluster differs from the old one."""
+    old = claimed.state()
+    if not claimed.entry.has_shut_down and not state.restore.copied_from:
+        taken = utc_text(claimed.entry.backups[0].taken_ms)
+        log.warning("The cluster has returned to its backup of %s. Any later writes are lost.", taken)
+    for name in ("listen.host", "internal.advertised.host", "external.listen.host"):
+        value = old.settings.values.get(name)
+        if value not in (None, state.settings.values.get(name)):
+            log.warning("The setting %s=%s named an old node, and was not restored.", name, value)
+    reduced = [name for name, topic in state.topics.items() if topic.smallest_factor < old.topics[name].smallest_factor]
+    if reduced:
+        log.warning(
+            "The replication factor of %d topics is now %d, which is the number of brokers.", len(reduced), state.size
+        )
+
+
+# The functions below run on the brokers' nodes.
+
+
+class _NewLog(NamedTuple):
+    topic: str
+    schema: SchemaDefinition
+    configs: dict[str, str]
+    loss_epoch: int
+    stored: StoredLog
+
+
+def _call_with_store(uri: str, function: Callable[..., T], *args: Any) -> T:
+    return function(BackupStore.open(uri), *args)
+
+
+def _is_superseded(store: BackupStore, chosen: ChosenBackup) -> bool:
+    """Returns whether the owner has deleted objects of a backup that it no longer retains."""
+    if restore.is_newest(store, chosen.entry):
+        return False
+    newest = store.newest()
+    return newest is not None and chosen.entry.backups[0] not in newest.backups
+
+
+def _prepare_staging(broker: NewBroker) -> None:
+    """Removes what an interrupted restore has built, and checks that nothing else is in the way."""
+    with storage_errors(f"Failed to prepare the restore in {broker.data_dir}"):
+        for name in ("broker", "coordinator"):
+            if (broker.staging / name).exists():
+                shutil.rmtree(broker.staging / name)
+        make_private_directory(broker.staging / "pieces")
+        for marker in list(Path(broker.data_dir).glob(f"*/{UNUSED_FILE}")):
+            # The rename is atomic, so of the brokers that share this directory, only one removes the files.
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(marker.parent.rename(broker.staging / "broker"))
+        for name in (str(broker.broker_id), "coordinator-0"):
+            path = Path(broker.data_dir, name)
+            if path.exists() and any(path.iterdir()):
+                raise StorageError(f"{path} is not empty, and a restore never replaces data. Use another data_dir.")
+
+
+def _piece_path(broker: NewBroker, extent: Extent) -> Path:
+    return broker.staging / "pieces" / f"{Path(extent.name).name}-{extent.position}"
+
+
+def _read_piece(broker: NewBroker, extent: Extent) -> bytes | None:
+    data = read_file(_piece_path(broker, extent))
+    return data if data is not None and google_crc32c.value(data) == extent.crc else None
+
+
+def _download_objects(uri: str, broker: NewBroker, objects: list[list[Extent]]) -> None:
+    store = BackupStore.open(uri)
+
+    def download(extents: list[Extent]) -> None:
+        if missing := [extent for extent in extents if _read_piece(broker, extent) is None]:
+            for extent, data in zip(missing, store.read(missing), strict=True):
+                with storage_errors(f"Failed to write to {broker.staging}"):
+                    replace_file(OsFiles(), str(_piece_path(broker, extent)), data, durable=False)
+
+    with ThreadPoolExecutor(THREADS, "restore") as pool:
+        list(pool.map(download, objects))
+
+
+def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> None:
+    files = OsFiles()
+    max_segment_bytes = DiskSpace(files, broker.data_dir, lambda: reserved_bytes).max_segment_bytes()
+
+    def take_piece(extent: Extent) -> bytes:
+        data = _read_piece(broker, extent)
+        if data is None:
+            raise StorageError(f"{_piece_path(broker, extent)} has changed since its download. Start again.")
+        _piece_path(broker, extent).unlink()  # The disk then needs no room for a second copy.
+        return data
+
+    def write(new: _NewLog) -> None:
+        directory = partition_directory(str(broker.staging / "broker"), new.topic, *new.stored.key)
+        config = TopicConfig.parse(new.configs)
+        target = Log.open(files, directory, SchemaHistory(new.schema), config, marker_path(directory), unclean=False)
+        target.max_segment_bytes = max_segment_bytes
+        target.loss_epoch = new.loss_epoch
+        with contextlib.closing(target):
+            restore.fill_log(target, new.stored, take_piece, wall_ms())
+
+    with ThreadPoolExecutor(THREADS, "restore") as pool:
+        list(pool.map(write, logs))
+
+
+def _install_broker(broker: NewBroker, identity: BrokerIdentity) -> None:
+    directory = broker.staging / "broker"
+    for slot in range(broker.pool_size):
+        write_json(shutdown_file_in(directory, broker.pool_size, slot), ShutdownState(stopped=True, unclean=False))
+    write_file(directory / UNUSED_FILE, b"")
+    write_json(directory / IDENTITY_FILE, identity)
+    _move_into_place(broker, directory, str(broker.broker_id))
+
+
+def _install_coordinator(broker: NewBroker, cluster_id: str, epoch: int, image: bytes) -> None:
+    directory = broker.staging / "coordinator"
+    voter = Voter(0, uuid.uuid4().hex)
+    write_json(directory / IDENTITY_FILE, CoordinatorIdentity(cluster_id, voter.directory_id))
+    with contextlib.closing(RaftStorage(OsFiles(), directory / "metadata")) as storage:
+        storage.write([InstallSnapshot(0, RaftSnapshot(1, epoch, Membership((voter,)), image))])
+    _move_into_place(broker, directory, "coordinator-0")
+
+
+def _move_into_place(broker: NewBroker, directory: Path, name: str) -> None:
+    target = Path(broker.data_dir, name)
+    with storage_errors(f"Failed to create {target}"):
+        directory.rename(target)  # It fails if the target has any content.
+        OsFiles().sync_directory(broker.data_dir)
+        shutil.rmtree(broker.staging)

@@ -1,0 +1,268 @@
+"""The objects of a cluster's backup. docs/development/backup.md has the rules for writing and deleting them.
+
+::
+
+    <backup.uri>/
+        _rayqueue                                shows that the store has been checked, and that this node sees it
+        backups/<sequence>.json                  `BackupEntry`: the owner, the retained backups and the clean mark
+        objects/<sequence>-<random id>.index     `BackupIndex`: the metadata, and the pieces of each partition
+        objects/<sequence>-<random id>.data      pieces of any partitions, one after the other
+
+A piece of a log is a series of slices. Each slice has two 32-bit lengths, the index entries of some batches, and their
+messages as the segment had them.
+
+Source: Litestream's snapshots and increments.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+
+import google_crc32c
+import msgspec
+
+from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, UnsupportedVersion
+from rayqueue.format.batch_header import parse_entries
+from rayqueue.format.ipc import Bytes, LogBatch
+from rayqueue.format.tiered.manifests import VERSION, Journal, own_objects
+from rayqueue.format.tiered.store import DirectoryStore, ObjectMissing, ObjectStore, open_store
+
+RETAINED_BACKUPS = 2
+SLICE_HEADER = struct.Struct("<II")
+
+_OBJECT_NAME = re.compile(r"(?P<sequence>\d{20})-[0-9a-f]{16}\.(data|index)")
+
+PartitionKey = tuple[bytes, int]
+
+
+class Extent(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A range of the bytes of an object, with its CRC32C."""
+
+    name: str
+    object_size: int
+    position: int
+    size: int
+    crc: int
+
+
+class Piece(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """The batches with the offsets from `start_offset` up to `end_offset`. A batch can reach beyond either offset."""
+
+    start_offset: int
+    end_offset: int
+    extent: Extent
+
+
+class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """One partition in a backup.
+
+    Attributes:
+        leader_epoch: The leader epoch of the cut.
+        start_offset: The start of the log, or the end of the tiered history if that is higher.
+        end_offset: The high watermark of the cut.
+        tombstone_horizon: The highest horizon of the logs from which the pieces were read.
+        pieces: The pieces in ascending order. In a committed backup, they cover all offsets of the log.
+        producers: The snapshot of the producer states below `start_offset`, or None if that offset is 0.
+    """
+
+    topic_id: bytes
+    partition: int
+    leader_epoch: int
+    start_offset: int
+    end_offset: int
+    tombstone_horizon: int = 0
+    pieces: tuple[Piece, ...] = ()
+    producers: Extent | None = None
+
+    @property
+    def key(self) -> PartitionKey:
+        return self.topic_id, self.partition
+
+    def extents(self) -> list[Extent]:
+        """Returns everything that a restore of the log reads."""
+        extents = [piece.extent for piece in self.pieces]
+        if self.producers is not None:
+            extents.append(self.producers)
+        return extents
+
+
+class BackupIndex(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of one backup. It is stored as compressed MessagePack.
+
+    Attributes:
+        records: The encoded records of a snapshot of the metadata, without those about processes.
+        logs: The partitions that have ever had a record.
+    """
+
+    records: list[bytes]
+    logs: list[StoredLog]
+
+
+class Backup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One backup in an entry.
+
+    Attributes:
+        number: The number of the entry that added it.
+        taken_ms: The time of its cut, in milliseconds since the epoch.
+        size: The bytes that a restore reads for one replica of each partition.
+    """
+
+    number: int
+    taken_ms: int
+    size: int
+    index: Extent
+
+
+class Counters(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The highest values that any generation is known to have used. A restore starts far above them.
+
+    Attributes:
+        epoch: The highest leader epoch, partition epoch or Raft epoch.
+    """
+
+    epoch: int = 0
+    producer_id: int = 0
+    metadata_index: int = 0
+    schema_id: int = 0
+
+    def at_least(self, other: Counters) -> Counters:
+        """Returns the higher value of each counter."""
+        return Counters(*map(max, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+
+
+class BackupEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """An entry of the journal. Only the newest one is needed for a restore.
+
+    Attributes:
+        generation: The number of the entry with which the owner took the store.
+        owner: The id of the restore that created the owner, or the cluster id if it has never been restored.
+        backups: The retained backups, with the newest one first. There is at least one.
+        has_shut_down: The clean mark. The newest backup then has every write that any owner has acknowledged.
+    """
+
+    sequence: int
+    generation: int
+    cluster_id: str
+    owner: str
+    backups: tuple[Backup, ...]
+    counters: Counters
+    has_shut_down: bool = False
+    version: int = VERSION
+
+
+def object_name(sequence: int, random_id: int, suffix: str) -> str:
+    """Returns the name of an object that the entry with the number `sequence` will add. `random_id` has 64 bits."""
+    return f"{sequence:020d}-{random_id:016x}.{suffix}"
+
+
+def extents_by_object(logs: Iterable[StoredLog]) -> dict[str, list[Extent]]:
+    """Returns the extents that the logs need of each object."""
+    objects: dict[str, list[Extent]] = {}
+    for log in logs:
+        for extent in log.extents():
+            objects.setdefault(extent.name, []).append(extent)
+    return objects
+
+
+def batches_of(piece: bytes) -> Iterator[LogBatch]:
+    """Yields the batches of a piece whose CRC has been checked."""
+    view = memoryview(piece)
+    position = 0
+    while position < len(piece):
+        entries_size, data_size = SLICE_HEADER.unpack_from(piece, position)
+        entries_at = position + SLICE_HEADER.size
+        message_at = entries_at + entries_size
+        position = message_at + data_size
+        for entry in parse_entries(piece[entries_at:message_at]):
+            body_at = message_at + entry.header_length
+            yield LogBatch(entry.header(), piece[message_at:body_at], view[body_at : message_at + entry.length])
+            message_at += entry.length
+
+
+class BackupStore:
+    """The backups at one location. The methods block, and raise `RemoteStorageError` if the store fails."""
+
+    def __init__(self, store: ObjectStore) -> None:
+        self.store = store
+        self.uri = store.uri
+        self.journal = Journal(store, "backups", BackupEntry)
+
+    @classmethod
+    def open(cls, uri: str) -> BackupStore:
+        """Returns the backups at a value of `backup.uri`, without accessing them."""
+        return cls(open_store(uri))
+
+    def newest(self) -> BackupEntry | None:
+        """Returns the newest entry, or None if no backup has ever been committed here.
+
+        Raises:
+            CorruptRemoteObject: The entry is corrupt, or the journal is missing.
+            UnsupportedVersion: A newer release has written the entry.
+        """
+        entry = self.journal.newest()
+        if entry is not None:
+            return entry
+        if isinstance(self.store, DirectoryStore) and not os.path.isdir(os.path.dirname(self.uri)):
+            raise RemoteStorageError(
+                f"The directory {os.path.dirname(self.uri)} does not exist. Mount it, or create it for a new backup."
+            )
+        if any(sequence > 1 for sequence in self.stored_objects().values()) and not self.journal.sequences():
+            raise CorruptRemoteObject(f"{self.uri} has the objects of a backup, but {self.uri}/backups is empty.")
+        return None
+
+    def stored_objects(self) -> dict[str, int]:
+        """Returns the name of each object, with the number of the entry that was meant to add it."""
+        return dict(own_objects(self.store, "objects", _OBJECT_NAME))
+
+    def create(self, name: str, data: Bytes) -> None:
+        """Writes an object."""
+        self.store.create(f"objects/{name}", data)
+
+    def delete(self, name: str) -> None:
+        """Deletes an object if it exists."""
+        self.store.delete(f"objects/{name}")
+
+    def read(self, extents: list[Extent]) -> list[bytes]:
+        """Returns extents of one object, with one request. Raises `CorruptRemoteObject` if any of them is damaged."""
+        name = extents[0].name
+        if not _OBJECT_NAME.fullmatch(name):
+            raise CorruptRemoteObject(f"A backup in {self.uri} has the invalid object name {name!r}.")
+        start = min(extent.position for extent in extents)
+        end = max(extent.position + extent.size for extent in extents)
+        try:
+            data = self.store.read(f"objects/{name}", start, end)
+        except ObjectMissing:
+            raise ObjectMissing(f"The object {self.uri}/objects/{name} is missing.") from None
+        contents = []
+        for extent in extents:
+            position = extent.position - start
+            content = bytes(data[position : position + extent.size])
+            if google_crc32c.value(content) != extent.crc:
+                raise CorruptRemoteObject(f"The object {self.uri}/objects/{name} does not match its CRC32C.")
+            contents.append(content)
+        return contents
+
+    def write_index(self, name: str, index: BackupIndex) -> Extent:
+        """Writes an index as an object."""
+        data = zlib.compress(msgspec.msgpack.encode(index), level=1)
+        self.create(name, data)
+        return Extent(name, len(data), 0, len(data), google_crc32c.value(data))
+
+    def read_index(self, backup: Backup) -> BackupIndex:
+        """Returns the index of a backup.
+
+        Raises:
+            CorruptRemoteObject: The index is missing or corrupt.
+            UnsupportedVersion: A newer release has written it.
+        """
+        (data,) = self.read([backup.index])
+        try:
+            return msgspec.msgpack.decode(zlib.decompress(data), type=BackupIndex)
+        except (msgspec.DecodeError, zlib.error) as error:
+            raise UnsupportedVersion(
+                f"Backup {backup.number} in {self.uri} has an unknown format ({error}). Upgrade rayqueue."
+            ) from error

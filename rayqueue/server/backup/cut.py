@@ -1,0 +1,205 @@
+"""Takes a cut: the committed metadata and the high watermark of every partition at one instant."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout
+from rayqueue.format.backup import BackupStore, Counters, PartitionKey
+from rayqueue.metadata import records
+from rayqueue.metadata.records import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.protocol import backup as rpc
+from rayqueue.protocol.api import Api
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+REQUEST_TIMEOUT_S = 5.0
+# The limit doubles after a hold that has reached it, so that a busy cluster gets its cuts too.
+MIN_HOLD_LIMIT_MS = 125
+MAX_HOLD_LIMIT_MS = 2_000
+
+
+class BackupServices(Protocol):
+    """What a backup needs from the active coordinator, for one Raft epoch. The simulator has another implementation.
+
+    Attributes:
+        epoch: The Raft epoch.
+        incarnation: The id of the coordinator's process.
+    """
+
+    epoch: int
+    incarnation: str
+
+    @property
+    def image(self) -> MetadataImage:
+        """The committed metadata."""
+
+    def wall_ms(self) -> int:
+        """Returns the time since the epoch, in milliseconds."""
+
+    def random_id(self) -> int:
+        """Returns 64 random bits."""
+
+    def open_store(self, uri: str) -> BackupStore:
+        """Returns the store at a URI, without accessing it."""
+
+    def run(self, function: Callable[..., T], *args: Any) -> Awaitable[T]:
+        """Runs a blocking function on another thread."""
+
+    async def check_store(self, uri: str) -> None:
+        """Raises a `RayQueueError` unless all brokers can use a store."""
+
+    async def call(self, actor: ReplicaActorRecord, api: Api[Any, T], request: Any, timeout_s: float) -> T:
+        """Sends a request to a replica actor."""
+
+    async def submit(self, request: Any) -> Any:
+        """Sends a request to the controller. A response proves that it was still active in `epoch` after the call."""
+
+
+@dataclass(frozen=True)
+class Cut:
+    """A cut. It is valid once a later request to the controller has succeeded.
+
+    Attributes:
+        state: A copy of the metadata.
+        records: The encoded records of that metadata which a restore needs.
+        logs: The partitions, except new ones that cannot have a record yet.
+        held_ms: The longest hold of any actor.
+    """
+
+    cut_id: int
+    taken_ms: int
+    state: ClusterState
+    records: list[bytes]
+    counters: Counters
+    logs: dict[PartitionKey, rpc.HeldLog]
+    held_ms: float
+
+    def check_complete(self) -> None:
+        """Raises a `RayQueueError` if the cut lacks a write that its preparation has waited for."""
+        for (topic_id, number), held in self.logs.items():
+            if not held.is_complete:
+                raise RequestTimeout(
+                    f"Partition {self.state.topic_name(topic_id)}-{number} has records that are not committed. Check "
+                    "that enough of its replicas are in sync."
+                )
+
+
+class CutTaker:
+    """Takes the cuts of one coordinator. The caller must call `end` after each call of `take`."""
+
+    def __init__(self, services: BackupServices) -> None:
+        self._services = services
+        self._hold_limit_ms = MIN_HOLD_LIMIT_MS
+        self._request = rpc.CutRequest(0)
+        self._actors: list[ReplicaActorRecord] = []
+
+    async def take(self, awaits_commits: bool, seal: str) -> Cut:
+        """Returns a cut whose logs are pinned. `PrepareCutRequest` describes the arguments.
+
+        Raises:
+            RayQueueError: The cut is void.
+        """
+        services = self._services
+        cut_id = services.random_id()
+        self._request = rpc.CutRequest(cut_id)
+        self._actors = _participants(services.image.state)
+        await self._call_all(rpc.PREPARE_CUT, rpc.PrepareCutRequest(cut_id, awaits_commits, seal))
+        await self._call_all(rpc.HOLD_CUT, rpc.HoldRequest(cut_id, self._hold_limit_ms))
+        snapshot = services.image.state.snapshot_records()
+        position = Counters(epoch=services.epoch, metadata_index=services.image.end)
+        taken_ms = services.wall_ms()
+        try:
+            responses = await self._call_all(rpc.RELEASE_CUT, self._request)
+        except RequestTimeout:
+            self._hold_limit_ms = min(2 * self._hold_limit_ms, MAX_HOLD_LIMIT_MS)
+            raise
+        reports = dict(zip(self._actors, responses, strict=True))
+        cut = await services.run(_build_cut, cut_id, taken_ms, snapshot, position, reports)
+        if 4 * cut.held_ms < self._hold_limit_ms:
+            self._hold_limit_ms = max(self._hold_limit_ms // 2, MIN_HOLD_LIMIT_MS)
+        return cut
+
+    async def end(self) -> None:
+        """Ends the holds and the pins. An actor that does not receive the request ends them after a timeout."""
+        try:
+            await self._call_all(rpc.END_CUT, self._request)
+        except RayQueueError as error:
+            log.debug("Failed to end a cut: %s", error)
+        self._actors = []
+
+    async def _call_all(self, api: Api[Any, T], request: Any) -> list[T]:
+        return await gather_all(self._services.call(actor, api, request, REQUEST_TIMEOUT_S) for actor in self._actors)
+
+
+async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Works like `asyncio.gather`, but raises the first error only after all calls have ended."""
+    results = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results
+
+
+def _participants(state: ClusterState) -> list[ReplicaActorRecord]:
+    """Returns the actors that lead a partition or can get a new one. Raises an error if a partition is offline."""
+    if state.leaderless or state.fenced_actors:
+        for topic, partition in state.partitions():
+            if not state.is_online(partition, partition.leader):
+                raise NotLeaderOrFollower(
+                    f"Partition {topic.name}-{partition.partition} is offline, and a backup needs all partitions. "
+                    "Bring one of its replicas back, or delete the topic."
+                )
+    return [actor for key, actor in state.replica_actors.items() if key not in state.fenced_actors]
+
+
+def _build_cut(
+    cut_id: int,
+    taken_ms: int,
+    snapshot: list[Record],
+    position: Counters,
+    reports: dict[ReplicaActorRecord, rpc.ReleaseResponse],
+) -> Cut:
+    """Checks the reports against the metadata that was copied during all holds."""
+    state = ClusterState()
+    state.replay_all(snapshot)
+    logs = {}
+    for actor, report in reports.items():
+        for held in report.logs:
+            if held.topic_id not in state.topics_by_id:
+                continue
+            partition = state.partition(held.topic_id, held.partition)
+            if (actor, held.leader_epoch) == (state.leader_actor(partition), partition.leader_epoch):
+                logs[held.topic_id, held.partition] = held
+    epoch = 0
+    for topic, partition in state.partitions():
+        epoch = max(epoch, partition.leader_epoch, partition.partition_epoch)
+        if state.is_read_only(topic.topic_id):  # Its log is always empty.
+            logs.pop((topic.topic_id, partition.partition), None)
+        elif (topic.topic_id, partition.partition) not in logs and not _is_new(state, partition, reports):
+            raise NotLeaderOrFollower(f"The leader of partition {topic.name}-{partition.partition} is changing.")
+    content = []
+    for record in snapshot:
+        if not isinstance(record, records.DeploymentRecord):
+            content.append(records.encode_record(record))
+    counters = Counters(epoch=epoch, producer_id=state.next_producer_id, schema_id=state.registry.next_id)
+    held_ms = max((report.held_ms for report in reports.values()), default=0.0)
+    return Cut(cut_id, taken_ms, state, content, counters.at_least(position), logs, held_ms)
+
+
+def _is_new(
+    state: ClusterState, partition: PartitionRecord, reports: dict[ReplicaActorRecord, rpc.ReleaseResponse]
+) -> bool:
+    """Returns whether the first leader of a partition has held its watermarks since before it began to lead."""
+    actor = state.leader_actor(partition)
+    if partition.partition_epoch != 0 or actor is None or actor not in reports:
+        return False
+    return (partition.topic_id, partition.partition) not in reports[actor].unready

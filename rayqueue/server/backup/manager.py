@@ -1,0 +1,378 @@
+"""`BackupManager`, which takes the backups of a cluster while its coordinator is active.
+
+One task does all the work in *rounds*, so that no two steps overlap. A request only states what it needs, and waits
+for a round that provides it. The phase of the cluster is in the metadata::
+
+    open --- a shutdown ---> sealed --- a start, or an abandoned shutdown ---> open
+      |                        |
+      +------------------------+--- the store has a newer owner or entry ----> fenced
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from rayqueue._internal.backoff import doubled
+from rayqueue._internal.condition import Condition
+from rayqueue.errors import (
+    ClusterMismatch,
+    ConfigError,
+    CorruptRemoteObject,
+    NotController,
+    RayQueueError,
+    RemoteLogFenced,
+    RemoteStorageError,
+    UnsupportedVersion,
+)
+from rayqueue.format.backup import BackupIndex, PartitionKey
+from rayqueue.metadata.records import BackupRecord, ReplicaActorRecord
+from rayqueue.protocol import backup as rpc
+from rayqueue.protocol.health import BackupReport
+from rayqueue.server.backup import pieces
+from rayqueue.server.backup.cut import BackupServices, Cut, CutTaker, gather_all
+from rayqueue.server.backup.ownership import Ownership
+
+log = logging.getLogger(__name__)
+
+# The cluster accepts writes again after this time, if the caller of a shutdown has stopped renewing its request.
+SEAL_TIMEOUT_S = 60.0
+UPLOAD_TIMEOUT_S = 600.0
+MIN_BACKOFF_S = 0.02
+MAX_BACKOFF_S = 5.0
+# While a caller waits, a failed round is repeated at least this often.
+MAX_AWAITED_BACKOFF_S = 0.5
+MAX_SLEEP_S = 60.0
+# A backup is overdue after this many intervals plus the grace period.
+OVERDUE_INTERVALS = 3
+OVERDUE_GRACE_S = 30.0
+# After this many intervals without a change, the previous backup is replaced, because it keeps deleted records.
+IDLE_INTERVALS = 30
+
+# Waiting does not help after these errors.
+_PERMANENT_ERRORS = (ClusterMismatch, CorruptRemoteObject, RemoteLogFenced, UnsupportedVersion)
+
+
+@dataclass
+class _Progress:
+    """The outcome of the rounds for one value of `backup.uri`. Times in seconds are those of the loop.
+
+    Attributes:
+        cut_s: When the last successful round began, or when the first round did.
+        taken_ms: The wall-clock time of the last cut that the store has, or -1.
+        activity: What the running round is waiting for, as a sentence.
+        error: The error of the last round, or None.
+        failures: The number of rounds that have failed since the last success.
+        retry_s: When a failed round is repeated.
+    """
+
+    uri: str
+    cut_s: float
+    taken_ms: int = -1
+    held_ms: float = 0.0
+    activity: str = ""
+    error: RayQueueError | None = None
+    failures: int = 0
+    retry_s: float = 0.0
+    has_warned: bool = False
+
+
+@dataclass
+class _Shutdown:
+    """A shutdown that lasts until a time of the loop, unless its caller renews it."""
+
+    until_s: float
+    is_marked: bool = False
+
+
+class BackupManager:
+    """Takes the backups during one Raft epoch. It must be used on the loop."""
+
+    def __init__(self, services: BackupServices) -> None:
+        self._services = services
+        self._loop = asyncio.get_running_loop()
+        self._cuts = CutTaker(services)
+        self._ownership: Ownership | None = None
+        self._progress = _Progress(self._record.uri, self._loop.time())
+        self._shutdown: _Shutdown | None = None
+        self._requested = 0  # The number of calls of `create`.
+        self._served = 0  # The number of those that a backup has satisfied.
+        self._waiters = 0
+        self._is_stopped = False
+        self._changed = Condition()
+        if services.incarnation in self._record.sealed_by:  # The coordinators of a shutdown stop one after the other.
+            self._shutdown = _Shutdown(self._loop.time() + SEAL_TIMEOUT_S)
+
+    @property
+    def _record(self) -> BackupRecord:
+        return self._services.image.state.backup
+
+    @property
+    def _interval_s(self) -> float:
+        return self._services.image.state.config.backup_interval_ms / 1000
+
+    def on_metadata(self) -> None:
+        """Must be called after each change of the committed metadata."""
+        if self._record.uri != self._progress.uri:
+            self._progress = _Progress(self._record.uri, self._loop.time())
+        self._changed.notify()
+
+    def report(self) -> BackupReport | None:
+        """Returns the state of the backup, or None if it is off."""
+        record = self._record
+        if not record.uri:
+            return None
+        progress = self._progress
+        taken_ms = max(record.taken_ms, progress.taken_ms)
+        report = BackupReport(record.uri, taken_ms, held_ms=progress.held_ms, rejects_writes=record.write_error)
+        if taken_ms >= 0:
+            report.age_ms = max(0, self._services.wall_ms() - taken_ms)
+        if self._ownership is not None and self._ownership.entry is not None and record.sequence:
+            report.number = self._ownership.entry.backups[0].number
+            report.size = self._ownership.entry.backups[0].size
+        report.is_overdue = self._is_overdue()
+        report.cause = self._cause()
+        return report
+
+    def _is_overdue(self) -> bool:
+        if self._record.fenced or isinstance(self._progress.error, _PERMANENT_ERRORS):
+            return True
+        return self._loop.time() - self._progress.cut_s > OVERDUE_INTERVALS * self._interval_s + OVERDUE_GRACE_S
+
+    def _cause(self) -> str:
+        return self._record.fenced or str(self._progress.error or self._progress.activity)
+
+    # Requests
+
+    async def create(self, timeout_s: float) -> BackupReport:
+        """Returns when the store has every write that was acknowledged before the call.
+
+        Raises:
+            ConfigError: The cluster has no `backup.uri`.
+            RayQueueError: See `_wait`.
+        """
+        self._requested += 1
+        number = self._requested
+        await self._wait(lambda: self._served >= number, timeout_s, "The backup has not finished.")
+        report = self.report()
+        if report is None:
+            raise ConfigError("The cluster has no backup. Run 'rayqueue config set backup.uri=URI' first.")
+        return report
+
+    async def wait_until_open(self, timeout_s: float) -> None:
+        """Returns when the cluster accepts writes. A start calls this. It raises the errors of `_wait`."""
+        await self._wait(lambda: not self._record.write_error, timeout_s, self._record.write_error)
+
+    async def finish(self, timeout_s: float) -> None:
+        """Seals the cluster, and returns when its last backup has the clean mark. It raises the errors of `_wait`."""
+        shutdown = self._shutdown or _Shutdown(0.0)
+        shutdown.until_s = self._loop.time() + timeout_s + SEAL_TIMEOUT_S
+        self._shutdown = shutdown
+        await self._wait(lambda: shutdown.is_marked, timeout_s, "The last backup has not finished.")
+
+    def cancel_shutdown(self) -> None:
+        """Lets the cluster accept writes again after `finish`."""
+        self._shutdown = None
+        self._changed.notify()
+
+    async def _wait(self, is_done: Callable[[], bool], timeout_s: float, failure: str) -> None:
+        """Waits until a condition holds or the backup is off.
+
+        Raises:
+            RemoteStorageError: The timeout has passed. The message starts with `failure`, and names the cause.
+            NotController: The coordinator is no longer active.
+            RayQueueError: A round has had an error that needs an operator.
+        """
+        earlier_error = self._progress.error
+
+        def final_error() -> RayQueueError | None:
+            error = self._progress.error
+            if self._is_stopped:
+                return NotController("The coordinator is no longer active. Retry the request.")
+            if self._record.fenced:
+                return RemoteLogFenced(self._record.fenced)
+            return error if error is not earlier_error and isinstance(error, _PERMANENT_ERRORS) else None
+
+        self._progress.retry_s = 0.0
+        self._waiters += 1
+        self._changed.notify()
+        try:
+            await self._changed.wait_for(lambda: final_error() or not self._record.uri or is_done(), timeout_s)
+        finally:
+            self._waiters -= 1
+        if (error := final_error()) is not None:
+            raise error
+        if self._record.uri and not is_done():
+            raise RemoteStorageError(f"{failure} {self._cause()}".strip())
+
+    # Rounds
+
+    async def run(self) -> None:
+        """Runs the rounds until the task is cancelled, which must happen when the coordinator steps down."""
+        try:
+            while True:
+                due_s = self._next_round_s()
+                if due_s <= self._loop.time():
+                    await self._run_round(self._progress)
+                    self._changed.notify()
+                else:
+                    await self._sleep_until(due_s)
+        finally:
+            self._is_stopped = True
+            self._changed.notify()
+
+    async def _sleep_until(self, due_s: float) -> None:
+        timeout_s = min(due_s - self._loop.time(), MAX_SLEEP_S)
+        await self._changed.wait_for(lambda: self._next_round_s() < due_s, timeout_s)
+
+    def _next_round_s(self) -> float:
+        record = self._record
+        progress = self._progress
+        if not record.uri or record.fenced:
+            return math.inf
+        if progress.error is not None:
+            return progress.retry_s
+        if self._served < self._requested:
+            return 0.0
+        if self._shutdown is not None:
+            return self._shutdown.until_s if self._shutdown.is_marked else 0.0
+        if record.seal or progress.taken_ms < 0:
+            return 0.0
+        return progress.cut_s + self._interval_s
+
+    async def _run_round(self, progress: _Progress) -> None:
+        try:
+            await self._round(progress)
+        except RayQueueError as error:
+            max_backoff_s = MAX_AWAITED_BACKOFF_S if self._waiters else MAX_BACKOFF_S
+            progress.error = error.with_traceback(None)
+            progress.retry_s = self._loop.time() + doubled(MIN_BACKOFF_S, progress.failures, max_backoff_s)
+            progress.failures += 1
+            needs_warning = self._is_overdue() and not progress.has_warned
+            log.log(logging.WARNING if needs_warning else logging.DEBUG, "Failed to take a backup: %s", error)
+            progress.has_warned |= needs_warning
+        else:
+            if progress.has_warned:
+                log.info("The backup to %s works again", progress.uri)
+            progress.error = None
+            progress.failures = 0
+            progress.has_warned = False
+        progress.activity = ""
+
+    async def _round(self, progress: _Progress) -> None:
+        if self._ownership is None or self._ownership.record != self._record:
+            self._ownership = Ownership(self._services)
+        ownership = self._ownership
+        if self._shutdown is not None and self._loop.time() >= self._shutdown.until_s:
+            log.warning("The shutdown was abandoned, so the cluster accepts writes again")
+            self._shutdown = None
+        progress.activity = f"The coordinator is waiting for {progress.uri}. Check the store and the network."
+        await ownership.refresh()
+        shutdown = self._shutdown
+        if ownership.entry is not None:  # A seal needs an entry, because only a later entry can end it.
+            await self._update_seal(ownership, is_wanted=shutdown is not None)
+        await self._back_up(ownership, progress)
+        if shutdown is not None and ownership.record.seal:
+            shutdown.is_marked = True
+        self._changed.notify()
+        await ownership.collect_garbage()
+
+    async def _update_seal(self, ownership: Ownership, is_wanted: bool) -> None:
+        assert ownership.entry is not None
+        if is_wanted:
+            coordinators = self._services.image.state.coordinators.values()
+            seal = ownership.record.seal or f"{self._services.random_id():016x}"
+            await ownership.update(seal=seal, sealed_by=tuple(one.incarnation for one in coordinators))
+        elif ownership.record.seal or ownership.entry.has_shut_down:
+            await ownership.set_mark(False)
+            await ownership.update(seal="", sealed_by=())
+            log.info("Removed the mark of the last shutdown from %s", ownership.record.uri)
+
+    async def _back_up(self, ownership: Ownership, progress: _Progress) -> None:
+        """Takes a cut, and commits it unless the store already has its content."""
+        requested = self._requested
+        is_requested = requested > self._served
+        seal = ownership.record.seal
+        if is_requested or seal:
+            ownership.request_listing()
+        await ownership.list_if_due()
+        started_s = self._loop.time()
+        progress.activity = "The coordinator is waiting for the replica actors."
+        try:
+            cut = await self._cuts.take(awaits_commits=is_requested, seal=seal)
+            await ownership.update()  # This confirms the cut.
+            await self._upload(ownership, cut, progress)
+        except RayQueueError:
+            await self._cuts.end()
+            raise
+        await self._cuts.end()
+
+        progress.activity = f"The coordinator is waiting for {progress.uri}. Check the store and the network."
+        index = BackupIndex(cut.records, list(ownership.logs.values()))
+        has_shut_down = bool(seal) and all(held.is_complete for held in cut.logs.values())
+        if not ownership.is_newest(index) or self._has_outdated_backup(ownership, cut):
+            await ownership.add_backup(cut, index, has_shut_down)
+        elif has_shut_down:
+            await ownership.set_mark(True)
+        progress.cut_s = started_s
+        progress.taken_ms = cut.taken_ms
+        progress.held_ms = cut.held_ms
+        if self._waiters or seal:  # Otherwise the callers have given up, and the periodic backups continue.
+            cut.check_complete()
+        self._served = requested
+
+    def _has_outdated_backup(self, ownership: Ownership, cut: Cut) -> bool:
+        """Returns whether an idle cluster should replace its previous backup."""
+        newest = ownership.retained[0]
+        is_idle = cut.taken_ms - newest.backup.taken_ms >= IDLE_INTERVALS * self._interval_s * 1000
+        return is_idle and ownership.retained[-1].index != newest.index
+
+    async def _upload(self, ownership: Ownership, cut: Cut, progress: _Progress) -> None:
+        """Makes `ownership.logs` the complete logs of the cut."""
+        logs = await self._services.run(pieces.plan, ownership.logs, cut.state, cut.logs)
+        ownership.logs = logs
+        led: dict[ReplicaActorRecord, list[PartitionKey]] = {}
+        for key in logs:
+            actor = cut.state.leader_actor(cut.state.partition(*key))
+            assert actor is not None
+            led.setdefault(actor, []).append(key)
+        uploaded_bytes = 0
+
+        async def upload_from(actor: ReplicaActorRecord, keys: list[PartitionKey]) -> None:
+            nonlocal uploaded_bytes
+            while wanted := pieces.wanted_logs(logs, keys):
+                progress.activity = f"The upload to {progress.uri} is running, and has sent {uploaded_bytes >> 20} MiB."
+                request = rpc.UploadRequest(cut.cut_id, progress.uri, ownership.next_sequence, wanted)
+                response = await self._call_while_needed(actor, request)
+                pieces.add_uploads(logs, response)
+                uploaded_bytes += sum(piece.extent.size for _, piece in response.pieces)
+                progress.error = None  # The status shows the progress of a long upload instead of an older error.
+                keys = [(one.topic_id, one.partition) for one in wanted]
+
+        try:
+            await gather_all(upload_from(actor, keys) for actor, keys in led.items())
+        except RayQueueError:
+            ownership.request_listing()  # The failed request may have left objects.
+            raise
+
+    async def _call_while_needed(self, actor: ReplicaActorRecord, request: rpc.UploadRequest) -> rpc.UploadResponse:
+        """Waits long for a slow store, but not for an actor that is fenced or for a store that is no longer used."""
+        key = actor.broker_id, actor.slot
+
+        def is_useless() -> bool:
+            state = self._services.image.state
+            is_gone = key in state.fenced_actors or state.replica_actors.get(key) != actor
+            return is_gone or state.backup.uri != request.uri
+
+        call = self._loop.create_task(self._services.call(actor, rpc.UPLOAD_CUT, request, UPLOAD_TIMEOUT_S))
+        call.add_done_callback(lambda _: self._changed.notify())
+        try:
+            await self._changed.wait_for(lambda: call.done() or is_useless(), UPLOAD_TIMEOUT_S)
+            if not call.done():
+                raise RemoteStorageError(f"Broker {actor.broker_id} has not finished its upload to {request.uri}.")
+            return call.result()
+        finally:
+            call.cancel()

@@ -1,0 +1,150 @@
+"""Decides which pieces the next backup shares with the previous one. This module does no I/O.
+
+There is one mechanism for increments, merges, rewrites and repairs. The plan drops the pieces that it does not want,
+and the leaders upload every range that the remaining ones do not cover.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from rayqueue.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
+from rayqueue.metadata.state import ClusterState
+from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
+
+# The last pieces of a log are merged when they have this many times the size of the first one among them. A byte is
+# therefore uploaded once for each such factor between its first piece and `FULL_PIECE_BYTES`.
+MERGE_FACTOR = 8
+FULL_PIECE_BYTES = 4 << 20
+# The pieces may be this many times larger than their log, and the objects this many times larger than their pieces.
+MAX_AMPLIFICATION = 2
+
+StoredLogs = dict[PartitionKey, StoredLog]
+
+
+def plan(previous: StoredLogs, state: ClusterState, held_logs: Mapping[PartitionKey, HeldLog]) -> StoredLogs:
+    """Returns the logs of a cut, with the pieces that need no upload.
+
+    Args:
+        previous: What the store has from earlier cuts, including ones that were not committed.
+        state: The metadata of the cut.
+        held_logs: The logs of the cut.
+    """
+    logs = {}
+    for key, held in sorted(held_logs.items()):
+        if held.high_watermark:
+            logs[key] = _continue_log(previous.get(key), state, held)
+    logs = without_objects(logs, _sparse_objects(logs))
+    for key, log in logs.items():
+        horizon = held_logs[key].tombstone_horizon
+        ranges = missing_ranges(log)
+        if ranges and ranges[0][0] < max(horizon, log.tombstone_horizon):
+            # One copy of the log may have a record whose tombstone or abort marker the other copy has removed.
+            logs[key] = replace(log, tombstone_horizon=horizon, pieces=(), producers=None)
+    return logs
+
+
+def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog) -> StoredLog:
+    tiered_end = state.topics_by_id[held.topic_id].remote_pointer(held.partition).end_offset
+    start = max(held.start_offset, tiered_end)
+    end = max(start, held.high_watermark)
+    log = StoredLog(held.topic_id, held.partition, held.leader_epoch, start, end, held.tombstone_horizon)
+    if previous is None or previous.end_offset > end or _may_have_diverged(previous, state):
+        return log
+    pieces = [piece for piece in previous.pieces if piece.end_offset > start]
+    # The first piece does not count if it is partly deleted. Retention would otherwise cause a rewrite in every cut.
+    if sum(piece.extent.size for piece in pieces if piece.start_offset >= start) > MAX_AMPLIFICATION * held.size:
+        return log
+    if end > previous.end_offset:
+        pieces = pieces[: _first_to_merge(pieces)]
+    producers = previous.producers if start == previous.start_offset else None
+    return replace(log, tombstone_horizon=previous.tombstone_horizon, pieces=tuple(pieces), producers=producers)
+
+
+def _may_have_diverged(previous: StoredLog, state: ClusterState) -> bool:
+    """Returns whether the partition may have lost committed records since the pieces were read."""
+    loss_epoch = state.partition(*previous.key).last_loss_epoch
+    return loss_epoch > previous.leader_epoch and loss_epoch != state.restore.epoch  # A restore writes these pieces.
+
+
+def _first_to_merge(pieces: Sequence[Piece]) -> int:
+    """Returns the position of the first piece that is uploaded again with the new batches, or the number of pieces."""
+    first = len(pieces)
+    total = 0
+    for position in reversed(range(len(pieces))):
+        size = pieces[position].extent.size
+        if size >= FULL_PIECE_BYTES:
+            break
+        total += size
+        if total >= MERGE_FACTOR * size and len(pieces) - position >= MERGE_FACTOR:
+            first = position
+    return first
+
+
+def _sparse_objects(logs: StoredLogs) -> set[str]:
+    """Returns the objects to give up so that the store stays within its bound. The emptiest ones are chosen first."""
+    objects = []
+    excess = 0
+    for name, extents in extents_by_object(logs.values()).items():
+        size = extents[0].object_size
+        used = sum(extent.size for extent in extents)
+        excess += size - MAX_AMPLIFICATION * used
+        objects.append((used / size, size - used, name))
+    sparse = set()
+    for _, garbage, name in sorted(objects):
+        if excess <= 0:
+            break
+        sparse.add(name)
+        excess -= garbage
+    return sparse
+
+
+def without_objects(logs: StoredLogs, names: Collection[str]) -> StoredLogs:
+    """Returns the logs without their extents in some objects."""
+    if not names:
+        return logs
+    remaining = {}
+    for key, log in logs.items():
+        pieces = tuple(piece for piece in log.pieces if piece.extent.name not in names)
+        producers = log.producers
+        if producers is not None and producers.name in names:
+            producers = None
+        remaining[key] = replace(log, pieces=pieces, producers=producers)
+    return remaining
+
+
+def missing_ranges(log: StoredLog) -> list[tuple[int, int]]:
+    """Returns the ranges of offsets that no piece covers."""
+    ranges = []
+    offset = log.start_offset
+    for piece in log.pieces:
+        if offset < piece.start_offset:
+            ranges.append((offset, piece.start_offset))
+        offset = piece.end_offset
+    if offset < log.end_offset:
+        ranges.append((offset, log.end_offset))
+    return ranges
+
+
+def wanted_logs(logs: StoredLogs, keys: Collection[PartitionKey]) -> list[WantedLog]:
+    """Returns what the store lacks of some logs."""
+    wanted = []
+    for key in keys:
+        log = logs[key]
+        ranges = missing_ranges(log)
+        lacks_producers = log.start_offset > 0 and log.producers is None
+        if ranges or lacks_producers:
+            wanted.append(WantedLog(*key, ranges, log.start_offset if lacks_producers else None))
+    return wanted
+
+
+def add_uploads(logs: StoredLogs, uploads: UploadResponse) -> None:
+    """Adds what a leader has uploaded."""
+    for key, piece in uploads.pieces:
+        pieces = sorted([*logs[key].pieces, piece], key=attrgetter("start_offset"))
+        logs[key] = replace(logs[key], pieces=tuple(pieces))
+    for key, extent in uploads.producers:
+        logs[key] = replace(logs[key], producers=extent)

@@ -1,0 +1,321 @@
+"""Chooses a backup, claims its store, and turns it into metadata and logs. The functions block.
+
+`actors.restore` calls them in the right order and on the right nodes.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from msgspec.structs import replace
+
+from rayqueue._internal.clock import utc_text
+from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
+from rayqueue.format.backup import BackupEntry, BackupIndex, BackupStore, Counters, Extent, StoredLog, batches_of
+from rayqueue.format.ipc import LogBatch
+from rayqueue.format.log.batches import gap_batch, is_gap
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.metadata.records import (
+    BackupRecord,
+    BrokerFencingRecord,
+    BrokerRecord,
+    ClusterSizeRecord,
+    ConfigRecord,
+    LoweredMinIsrRecord,
+    PartitionRecord,
+    ProducerIdsRecord,
+    Record,
+    RegistryIdsRecord,
+    RestoreRecord,
+    SettingsRecord,
+    decode_record,
+)
+from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
+from rayqueue.server.controller.placement import ReplicaPlacer
+from rayqueue.server.controller.recovery import PRODUCER_ID_GAP
+from rayqueue.server.controller.settings import BACKUP_URI, StartSettings, plan_start
+from rayqueue.server.storage.log import Log
+
+logger = logging.getLogger(__name__)
+
+# The values of the argument `restore` of a start, apart from None.
+RestoreMode = Literal["force", "previous", "copy"]
+
+# An owner is assumed to use fewer values than these after its last entry. They allow more than 20,000 restores.
+GAPS = Counters(epoch=100_000, producer_id=PRODUCER_ID_GAP, metadata_index=1_000_000_000, schema_id=10_000)
+
+
+@dataclass(frozen=True)
+class ChosenBackup:
+    """The backup that a restore uses.
+
+    Attributes:
+        entry: The newest entry, without any backup that is newer than the chosen one.
+        index: The content of the first backup of `entry`.
+    """
+
+    uri: str
+    entry: BackupEntry
+    index: BackupIndex
+
+    def state(self) -> ClusterState:
+        """Returns the metadata of the cut. Raises `UnsupportedVersion` if a newer release has written it."""
+        state = ClusterState()
+        state.replay_all(map(decode_record, self.index.records))
+        return state
+
+
+# The store
+
+
+def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup | None:
+    """Returns the backup to restore, or None if a new cluster should start. It changes nothing.
+
+    Raises:
+        ConfigError: The mode does not allow the restore, or it needs a backup that does not exist.
+        CorruptRemoteObject: The journal or the index is damaged.
+        RemoteStorageError: The store has failed.
+        UnsupportedVersion: A newer release has written the backup.
+    """
+    while True:
+        entry = _previous_entry(store) if mode == "previous" else store.newest()
+        if entry is None:
+            if mode in ("previous", "copy"):
+                raise ConfigError(f"{store.uri} has no backup, and restore={mode!r} needs one. Check backup.uri.")
+            return None
+        if mode is None and not entry.has_shut_down:
+            raise ConfigError(
+                f"The cluster that owns the backup in {store.uri} has not shut down cleanly, so it may still be "
+                f"running. Its last backup is from {utc_text(entry.backups[0].taken_ms)}. To move the cluster, shut it "
+                "down first. To test the backup, pass restore='copy' (--restore copy). If the cluster is lost, pass "
+                "restore='force' (--restore force), which gives up its later writes."
+            )
+        try:
+            return ChosenBackup(store.uri, entry, store.read_index(entry.backups[0]))
+        except ObjectMissing:
+            if is_newest(store, entry):  # Otherwise a running owner has deleted the backup.
+                raise
+
+
+def _previous_entry(store: BackupStore) -> BackupEntry | None:
+    """Returns the newest entry without its first backup. If that entry is damaged, an older one takes its place."""
+    sequences = sorted(store.journal.sequences(), reverse=True)
+    for skipped, sequence in enumerate(sequences):
+        try:
+            entry = store.journal.read(sequence)
+        except CorruptRemoteObject as error:
+            logger.warning("Skipping an entry of the backup: %s", error)
+            continue
+        counters = entry.counters
+        for _ in range(skipped):  # Each damaged entry may have been the claim of a restore.
+            counters = _raised(counters, is_rollback=True)
+        # The last backup is the only one if an earlier attempt of this restore has already dropped the newest.
+        backups = entry.backups[:1] if skipped else entry.backups[-1:]
+        return replace(entry, sequence=sequences[0], backups=backups, counters=counters, has_shut_down=False)
+    return store.newest()
+
+
+def is_newest(store: BackupStore, entry: BackupEntry) -> bool:
+    """Returns whether an entry has no successor."""
+    return max(store.journal.sequences(), default=0) <= entry.sequence
+
+
+def _raised(counters: Counters, is_rollback: bool) -> Counters:
+    return Counters(
+        epoch=counters.epoch + GAPS.epoch,
+        producer_id=counters.producer_id + GAPS.producer_id,
+        metadata_index=counters.metadata_index + GAPS.metadata_index,
+        schema_id=counters.schema_id + GAPS.schema_id if is_rollback else counters.schema_id,
+    )
+
+
+def next_generation(chosen: ChosenBackup, owner: str) -> ChosenBackup:
+    """Returns the backup with the entry by which a restore takes the store. A copy never writes that entry."""
+    entry = chosen.entry
+    sequence = entry.sequence + 1
+    counters = _raised(entry.counters, is_rollback=not entry.has_shut_down)
+    claim = replace(entry, sequence=sequence, generation=sequence, owner=owner, counters=counters)
+    return ChosenBackup(chosen.uri, claim, chosen.index)
+
+
+def claim(store: BackupStore, mode: RestoreMode | None, owner: str) -> ChosenBackup:
+    """Starts a new generation, which fences all earlier owners. It raises the errors of `choose_backup`."""
+    while True:
+        chosen = choose_backup(store, mode)
+        if chosen is None:
+            raise CorruptRemoteObject(f"The backup in {store.uri} has disappeared during its restore.")
+        claimed = next_generation(chosen, owner)
+        try:
+            store.journal.append(claimed.entry)
+        except ObjectExists:
+            continue
+        return claimed
+
+
+def check_claim(store: BackupStore, entry: BackupEntry) -> None:
+    """Raises `RemoteLogFenced` if another restore has claimed the store after this entry."""
+    if not is_newest(store, entry):
+        raise RemoteLogFenced(
+            f"Another cluster is restoring the backup in {store.uri} too, and has become its owner. Use that cluster, "
+            "or pass restore='copy' (--restore copy)."
+        )
+
+
+# The metadata
+
+
+def restored_settings(chosen: ChosenBackup, request: StartSettings, is_copy: bool) -> SettingsRecord:
+    """Returns the stored settings with the changes of the start. It raises the errors of `plan_start`.
+
+    The settings that name the addresses or the labels of the old nodes apply only if the start repeats them.
+    """
+    state = chosen.state()
+    values = dict(state.settings.values)
+    if _is_address_of_one_node(values.get("listen.host")):
+        del values["listen.host"]
+    if "{" not in values.get("internal.advertised.host", ""):
+        values.pop("internal.advertised.host", None)
+    if _is_address_of_one_node(values.get("external.listen.host")):
+        values["external.listen.host"] = "127.0.0.1"  # Without the setting, the listener would use all addresses.
+    if is_copy:
+        del values[BACKUP_URI]
+    state.replay(replace(state.settings, values=values, node_selector={}))
+    state.replay(replace(state.restore, copied_from=chosen.uri if is_copy else ""))
+    return plan_start(state, request)
+
+
+def _is_address_of_one_node(host: str | None) -> bool:
+    if host is None or host == "localhost":
+        return False
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return True
+    return not (address.is_loopback or address.is_unspecified)
+
+
+def restored_image(
+    claimed: ChosenBackup, settings: SettingsRecord, brokers: Sequence[BrokerRecord], is_copy: bool
+) -> MetadataImage:
+    """Returns the metadata of the new cluster.
+
+    Args:
+        claimed: The result of `claim` or of `next_generation`.
+        settings: The result of `restored_settings`.
+        brokers: The new brokers.
+        is_copy: Whether the new cluster leaves the store to its owner. Its cluster id is then the id of the restore.
+    """
+    entry = claimed.entry
+    counters = entry.counters
+    old = claimed.state()
+    restore = RestoreRecord(
+        owner=entry.owner,
+        epoch=counters.epoch,
+        rollback_epoch=old.restore.rollback_epoch if entry.has_shut_down else counters.epoch,
+        copied_from=claimed.uri if is_copy else "",
+    )
+    old.cluster_id = entry.owner if is_copy else entry.cluster_id
+    image = MetadataImage()
+    state = image.state
+    state.replay_all(brokers)
+    placer = ReplicaPlacer(state)
+    for record in old.snapshot_records():
+        if isinstance(record, PartitionRecord):
+            topic = old.topics_by_id[record.topic_id]
+            if record.partition == 0:
+                placer.begin_topic(topic.overrides, len(topic.partitions))
+            state.replay(_placed(record, placer, len(brokers), restore))
+        else:
+            state.replay(record)
+    state.replay_all([settings, restore, ClusterSizeRecord(len(brokers))])
+    state.replay_all([ProducerIdsRecord(counters.producer_id), RegistryIdsRecord(counters.schema_id)])
+    state.replay_all(BrokerFencingRecord(broker.broker_id, True) for broker in brokers)
+    state.replay_all(_lowered_min_isr(state))
+    if not is_copy:
+        taken_ms = entry.backups[0].taken_ms
+        state.replay(BackupRecord(claimed.uri, entry.sequence, entry.sequence, taken_ms, seal=entry.owner))
+    image.end = counters.metadata_index
+    return image
+
+
+def _placed(old: PartitionRecord, placer: ReplicaPlacer, brokers: int, restore: RestoreRecord) -> PartitionRecord:
+    """Returns a partition on the new brokers. All its replicas are in sync, because each one gets the whole log."""
+    replicas, slot = placer.place(min(len(old.target or old.replicas), brokers))
+    return PartitionRecord(
+        topic_id=old.topic_id,
+        partition=old.partition,
+        replicas=replicas,
+        slot=slot,
+        isr=sorted(replicas),
+        elr=[],
+        leader=replicas[0],
+        leader_epoch=restore.epoch,
+        partition_epoch=restore.epoch,
+        unclean_epoch=restore.epoch if restore.rollback_epoch == restore.epoch else old.unclean_epoch,
+        loss_epoch=old.loss_epoch,
+    )
+
+
+def _lowered_min_isr(state: ClusterState) -> list[Record]:
+    """Keeps the topics writable that have fewer replicas now. See `controller.recovery`."""
+    records: list[Record] = []
+    for topic_id, topic in state.topics_by_id.items():
+        if state.min_insync_replicas(topic_id) > topic.smallest_factor:
+            lowered = LoweredMinIsrRecord(topic_id, topic.overrides.get(MIN_INSYNC_REPLICAS))
+            records.append(ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, str(topic.smallest_factor)))
+            records.append(state.lowered_min_isr.get(topic_id, lowered))
+    return records
+
+
+# The logs
+
+
+def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_ms: int) -> None:
+    """Writes a partition of a backup to a new log. The caller must close the log, which makes it durable.
+
+    The log counts as never compacted, because an old piece can have aborted records that the original has removed.
+
+    Raises:
+        StorageError: The disk is full or has failed, or the pieces do not form the log.
+    """
+    is_empty = True
+    for piece in stored.pieces:
+        batches = []
+        for batch in batches_of(read(piece.extent)):
+            if batch.header.last_offset >= max(stored.start_offset, log.end_offset):
+                batches.append(batch)
+        if not batches:
+            continue
+        if is_empty:
+            _start_at(log, batches[0].header.base_offset, stored)
+            is_empty = False
+        batches[0] = _continuing(log, batches[0])
+        log.append(batches, now_ms)
+    if is_empty:
+        _start_at(log, stored.start_offset, stored)
+    if log.start_offset > stored.start_offset or log.end_offset != stored.end_offset:
+        raise CorruptRemoteObject(f"The pieces of the backup do not cover the log in {log.directory}.")
+    log.high_watermark = stored.end_offset
+    log.delete_before(stored.start_offset)
+    if stored.producers is not None:
+        log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
+
+
+def _start_at(log: Log, offset: int, stored: StoredLog) -> None:
+    if offset or stored.tombstone_horizon:
+        log.reset(offset, stored.tombstone_horizon)
+
+
+def _continuing(log: Log, batch: LogBatch) -> LogBatch:
+    """Shortens a gap batch that starts before the end of the log."""
+    header = batch.header
+    if header.base_offset >= log.end_offset or not is_gap(header):
+        return batch
+    schema = log.schemas.stored(header.layout)
+    return gap_batch(
+        schema, header.layout, log.end_offset, header.last_offset, header.leader_epoch, header.max_timestamp
+    )

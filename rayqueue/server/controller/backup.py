@@ -1,0 +1,51 @@
+"""The controller's rules for the backup. `server.backup` takes the backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from rayqueue.errors import BrokerNotAvailable
+from rayqueue.metadata.records import (
+    BackupRecord,
+    ClusterSizeRecord,
+    DeploymentRecord,
+    PartitionRecord,
+    ProducerIdsRecord,
+    Record,
+    RemotePointerRecord,
+    SettingsRecord,
+)
+from rayqueue.metadata.state import ClusterState
+from rayqueue.protocol.api import Empty
+from rayqueue.server.controller.result import ControllerResult
+
+
+@dataclass(frozen=True)
+class UpdateBackup:
+    """Replaces the cluster's `BackupRecord` if it is still `expected`."""
+
+    expected: BackupRecord
+    record: BackupRecord
+
+
+def update_backup(state: ClusterState, request: UpdateBackup) -> ControllerResult:
+    """Handles `UpdateBackup`. Raises `BrokerNotAvailable` if the record has changed."""
+    if state.backup != request.expected:
+        raise BrokerNotAvailable("The settings of the backup have changed.")
+    return ControllerResult([] if request.record == state.backup else [request.record], Empty())
+
+
+def check_not_sealed(state: ClusterState, records: Iterable[Record]) -> None:
+    """Raises `BrokerNotAvailable` if the cluster is sealed, and its last backup must not lack one of the records."""
+    if state.backup.seal and not all(_passes_seal(state, record) for record in records):
+        raise BrokerNotAvailable(state.backup.write_error)
+
+
+def _passes_seal(state: ClusterState, record: Record) -> bool:
+    if isinstance(record, SettingsRecord):  # This is how the operator overrides the seal.
+        return record.config().backup_uri != state.backup.uri
+    if isinstance(record, PartitionRecord):
+        topic = state.topics_by_id.get(record.topic_id)
+        return topic is not None and record.partition < len(topic.partitions)
+    return isinstance(record, DeploymentRecord | ClusterSizeRecord | ProducerIdsRecord | RemotePointerRecord)
