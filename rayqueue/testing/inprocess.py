@@ -203,8 +203,9 @@ class InProcessCluster:
         if self._settings.token is TokenSource.GENERATED:
             self.token = read_token(self.data_dir / CLIENT_TOKEN_FILE) or new_token()
         first = self._launch_coordinator(0)
-        if not self._cluster_id:
+        if is_fresh or not self._cluster_id:  # It is the only voter, and the others need its address.
             _wait_until_ready(first, timeout_s)
+        if not self._cluster_id:
             self._cluster_id = first.format()
         # A coordinator can only become ready together with a majority, so launch all of them before waiting.
         for coordinator_id in range(1, self._coordinator_count):
