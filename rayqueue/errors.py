@@ -55,6 +55,16 @@ class ProcessReplaced(ClusterMismatch):
     code = 77
 
 
+class ClusterRolledBack(RayQueueError):
+    """The cluster was restored from a backup that may lack records which this client has read or written.
+
+    New records reuse the lost offsets, so a consumer or a producer cannot continue. Close it, and create a new one.
+    A `Queue` remains usable, but its unfinished tasks have ended.
+    """
+
+    code = 1091
+
+
 class AuthenticationError(RayQueueError):
     """The cluster's token, or a user's name or password, is missing or wrong."""
 

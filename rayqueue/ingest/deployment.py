@@ -153,7 +153,8 @@ def _restored_without_ledger(spec: StageSpec) -> ConfigError:
     options = " ".join(f"--config {name}={value}" for name, value in _LEDGER_CONFIG.items())
     return ConfigError(
         f"The target {spec.targets[0]!r} was restored from an object store, but the source {spec.label!r} has no "
-        "ledger in this cluster. It would repeat the rows that it has written before the restore. Pass a new target. "
+        "ledger in this cluster. It would repeat the rows that it has written before the restore. If the old cluster "
+        "had a backup, start on empty disks with its backup.uri, which restores the ledger too. Or pass a new target. "
         "Or make sure that the target has nothing of the current input, and then start a new ledger with "
         f"'rayqueue topic create {spec.source} --partitions {shards} {options}'."
     )

@@ -554,6 +554,7 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         epoch: The first leader epoch after the restore. It is above the epochs of all earlier generations.
         rollback_epoch: The `epoch` of the last restore that may have lacked acknowledged writes, or -1.
         copied_from: If the cluster is a copy, the location of the backup. Otherwise "".
+        rollback_producer_id: The first producer id after the restore of `rollback_epoch`, or 0.
     """
 
     required_level: ClassVar[int] = 3
@@ -562,6 +563,7 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
     epoch: int = 0
     rollback_epoch: int = -1
     copied_from: str = ""
+    rollback_producer_id: int = 0
 
 
 # These records describe where and how the cluster runs at present. A backup omits them.

@@ -45,7 +45,14 @@ def describe_cluster(
             state.descriptions[name] = describe_topic(state, state.topics[name])
         topics.append(state.descriptions[name])
     return MetadataResponse(
-        state.cluster_id, index, brokers, *coordinator, coordinator_epoch, topics, feature_level=state.feature_level
+        state.cluster_id,
+        index,
+        brokers,
+        *coordinator,
+        coordinator_epoch,
+        topics,
+        feature_level=state.feature_level,
+        rollback_epoch=state.restore.rollback_epoch,
     )
 
 

@@ -180,6 +180,7 @@ class MetadataResponse(ApiMessage):
     Attributes:
         forbidden: The requested names that the user may not describe, whether or not those topics exist.
         feature_level: The level of the cluster, which the clients of release 0.3 read.
+        rollback_epoch: It rises with each restore from a backup that may lack acknowledged writes.
     """
 
     cluster_id: str
@@ -191,6 +192,7 @@ class MetadataResponse(ApiMessage):
     topics: list[TopicInfo]
     forbidden: list[str] = []
     feature_level: int = FIRST_LEVEL
+    rollback_epoch: Annotated[int, Since(3, ignorable=True)] = -1
 
 
 class ChangeResponse(ApiMessage):

@@ -22,6 +22,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -34,7 +35,7 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.consumer.message import Message
 from rayqueue.config.clients import AdminConfig
 from rayqueue.consumer import Consumer
-from rayqueue.errors import RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
+from rayqueue.errors import ClusterRolledBack, RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.serve.messages import TaskId
@@ -113,13 +114,31 @@ class ResultStore:
         _create_topic(admin, self.result_topic, ttl, None, has_retention=True)
         self._queue_name = queue_name
         self._admin = admin
+        self._settings = settings
+        self._cache_lock = threading.Lock()
+        self._connect()
+
+    def _connect(self) -> None:
+        """Creates the clients and an empty cache. Earlier clients close when their last call has ended."""
+        settings = self._settings
         self._producer = Producer(settings, linger_ms=0, buffer_memory=2 * MAX_QUEUE_ITEM_BYTES)
         self._statuses = _RangeReader(self.status_topic, 256 << 10, settings)
         self._results = _RangeReader(self.result_topic, 1 << 10, settings)
-        self._cache_lock = threading.Lock()
         self._blocks: OrderedDict[int, Block] = OrderedDict()  # By number. The most recently used block is last.
         self._first_blocks: dict[int, frozenset[int]] = {}  # For each complete block, where its tasks began.
         self._first_retained_block = 0
+
+    @contextmanager
+    def _reconnecting(self) -> Iterator[None]:
+        """Makes later calls start afresh if the block fails because of a rollback, which reuses the offsets."""
+        producer = self._producer
+        try:
+            yield
+        except ClusterRolledBack:
+            with self._cache_lock:
+                if self._producer is producer:
+                    self._connect()
+            raise
 
     # Writing
 
@@ -127,7 +146,8 @@ class ResultStore:
         """Stores a new pending task. Returns its id, and the time of its creation in seconds since the epoch."""
         token = secrets.randbits(63)
         record = {"token": token, "status": TaskStatus.PENDING.value}
-        stored = self._producer.produce(self.status_topic, record).result()
+        with self._reconnecting():
+            stored = self._producer.produce(self.status_topic, record).result()
         return TaskId(stored.offset, token), stored.timestamp / 1000
 
     def write(self, task_id: TaskId, status: TaskStatus, result: bytes | None = None) -> None:
@@ -153,13 +173,15 @@ class ResultStore:
             self._write_status(task_id, TaskStatus.PENDING, state.result_offset)
 
     def _write_result(self, task_id: TaskId, result: bytes, headers: Mapping[str, str] | None = None) -> int:
-        return self._producer.produce(self.result_topic, result, str(task_id), headers=headers).result().offset
+        with self._reconnecting():
+            return self._producer.produce(self.result_topic, result, str(task_id), headers=headers).result().offset
 
     def _write_status(self, task_id: TaskId, status: TaskStatus, result_offset: int) -> None:
         record = {**task_id._asdict(), "status": status.value}
         if result_offset != _NO_RESULT:
             record["result_offset"] = result_offset
-        self._producer.produce(self.status_topic, record).result()
+        with self._reconnecting():
+            self._producer.produce(self.status_topic, record).result()
 
     def expire_statuses(self) -> float:
         """Deletes the statuses that were written at least the TTL before the oldest unfinished task was enqueued.
@@ -213,7 +235,8 @@ class ResultStore:
 
     def failed_items(self) -> Iterator[bytes]:
         """Yields the items that `write_failure` has stored before this call, if that failure is still the status."""
-        low, high = self._statuses.watermarks()
+        with self._reconnecting():
+            low, high = self._statuses.watermarks()
         for number in range(low // BLOCK_RECORDS, (high - 1) // BLOCK_RECORDS + 1):
             block = self._block(number, low, high)
             for record in block[(block["status"] == TaskStatus.FAILURE.encode()) & (block["offset"] < high)]:
@@ -230,7 +253,8 @@ class ResultStore:
         return next(iter(self._results.read(offset, offset + 1)), None)
 
     def _records(self, task_id: TaskId) -> Iterator[np.void]:
-        low, high = self._statuses.watermarks()
+        with self._reconnecting():
+            low, high = self._statuses.watermarks()
         self._forget_blocks_before(low // BLOCK_RECORDS)
         start = max(low, task_id.first_offset)
         first_block = task_id.first_offset // BLOCK_RECORDS

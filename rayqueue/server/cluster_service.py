@@ -146,7 +146,13 @@ def find_group_coordinator(
     if actor is None:
         raise GroupCoordinatorNotAvailable(f"The group coordinator of broker {partition.leader} is starting.")
     return GroupCoordinatorAddress(
-        number, partition.leader, actor.host, actor.port, actor.incarnation, partition.leader_epoch
+        number,
+        partition.leader,
+        actor.host,
+        actor.port,
+        actor.incarnation,
+        partition.leader_epoch,
+        state.restore.rollback_epoch,
     )
 
 

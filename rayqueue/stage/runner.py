@@ -14,7 +14,7 @@ from typing import NamedTuple
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import summary
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
-from rayqueue.errors import RayQueueError, TransactionAbortable
+from rayqueue.errors import ClusterRolledBack, RayQueueError, TransactionAbortable
 from rayqueue.stage.calls import CallFailed, CallRequest, CallSucceeded, CallSuspected, Cause, Outcome
 from rayqueue.stage.function import UserFunction, is_database_error, is_environment_error
 from rayqueue.stage.records import Batch
@@ -175,7 +175,7 @@ class CallRunner:
             deaths = self._count_deaths(request)
             results = self._create_builder(request.batch)
         except Exception as error:
-            if isinstance(error, RayQueueError) and error.retriable:
+            if isinstance(error, ClusterRolledBack) or (isinstance(error, RayQueueError) and error.retriable):
                 on_outcome(CallFailed.of(Cause.ENVIRONMENT, error))
             else:
                 on_outcome(cannot_continue(error))
@@ -232,7 +232,10 @@ class CallRunner:
                 "the source, select its input with columns."
             )
             return CallFailed.of_deployment(reason, advice, error.__cause__ or error)
-        is_environment = is_environment_error(error, self._spec.retry_exceptions)
+        # After a rollback, the next read ends the worker.
+        is_environment = isinstance(error, ClusterRolledBack) or is_environment_error(
+            error, self._spec.retry_exceptions
+        )
         return CallFailed.of(Cause.ENVIRONMENT if is_environment else Cause.RECORD, error)
 
 

@@ -17,8 +17,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
 
+from rayqueue._internal.error_text import causes
 from rayqueue.data.connection import connect
-from rayqueue.errors import ProducerFenced, RecordTooLarge, StageFailed
+from rayqueue.errors import ClusterRolledBack, ProducerFenced, RecordTooLarge, StageFailed
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage import output
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
@@ -274,7 +275,7 @@ class StageWorker:
         Raises:
             StageFailed: The class cannot be constructed, a record has failed, or the stage cannot continue. The first
                 line of the message contains the cause and the way out, and the traceback follows it.
-            ProducerFenced: Another worker has taken the slot, or must find out the outcome of a commit.
+            ProducerFenced: Another worker has taken the slot, or must continue after a rollback or an unknown outcome.
         """
         try:
             with closing(self._function), ExitStack() as clients:
@@ -290,10 +291,8 @@ class StageWorker:
             return
         except (StageFailed, ProducerFenced):
             raise
-        except InputFailed as error:
-            raise _stage_failed(error.failure) from error
         except Exception as error:
-            raise _stage_failed(cannot_continue(error)) from error
+            raise _stage_failed(_failure_of(error)) from error
         if end.failure is not None:
             raise _stage_failed(end.failure)
         if end.is_outcome_unknown:
@@ -430,7 +429,7 @@ class StageWorker:
         except Stopped:
             return _no_event
         except Exception as error:  # The work that is finished is committed before the stage stops.
-            failure = error.failure if isinstance(error, InputFailed) else cannot_continue(error)
+            failure = _failure_of(error)
             return lambda machine, _: machine.on_input_failed(failure)
         self._runner.meter.add_busy_time(result.busy_s)
         return lambda machine, now_s: machine.on_read(result, now_s)
@@ -464,6 +463,13 @@ class StageWorker:
 
 def _no_event(_: WorkerStateMachine, __: float) -> None:
     """Does nothing. The request to stop has been posted already."""
+
+
+def _failure_of(error: Exception) -> CallFailed:
+    """Describes an error that stops the stage. After a rollback, it raises `ProducerFenced` to get a new worker."""
+    if any(isinstance(cause, ClusterRolledBack) for cause in causes(error)):
+        raise ProducerFenced("The cluster was rolled back. The next worker starts at the stored positions.") from error
+    return error.failure if isinstance(error, InputFailed) else cannot_continue(error)
 
 
 def _stage_failed(failure: CallFailed) -> StageFailed:

@@ -179,6 +179,7 @@ class ConsumerCore:
         self._commit_warned_at = -math.inf
         self._previous_commit_queued: Future[None] | None = None
 
+        metadata.ends_at_rollback = True
         metadata.add_listener(self._on_metadata)
         self.scheduler.on_recovery(self._recover)
 

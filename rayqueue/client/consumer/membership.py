@@ -52,6 +52,7 @@ from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
+    ClusterRolledBack,
     ConfigError,
     FencedInstance,
     GroupMaxSizeReached,
@@ -101,6 +102,7 @@ MIN_WAIT_S = 0.001
 MAX_LISTED_ITEMS = 5
 
 FATAL_ERRORS = (
+    ClusterRolledBack,
     AuthenticationError,
     AuthorizationError,
     ConfigError,

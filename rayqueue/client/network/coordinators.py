@@ -55,6 +55,7 @@ class CoordinatorConnection:
                 self._key, failed_epoch, is_transactional_id=self._is_transactional_id
             )
             address = await self._metadata.call_broker(FIND_GROUP_COORDINATOR, request)
+            self._metadata.check_rollback(address.rollback_epoch)
             if address.leader_epoch < self.epoch:
                 raise GroupCoordinatorNotAvailable(f"The new coordinator of {self._key!r} is not known yet.")
             self._address = address

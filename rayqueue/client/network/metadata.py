@@ -17,6 +17,7 @@ from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import (
     BrokerNotAvailable,
+    ClusterRolledBack,
     NotController,
     NotLeaderOrFollower,
     RayQueueError,
@@ -59,6 +60,11 @@ SLOW_RESPONSE_S = 1.0
 # A background refresh is sent without backoff if the previous one is at least this old.
 BACKOFF_RESET_S = 1.0
 FAILED_BROKER_DELAY_S = 10.0
+
+_ROLLED_BACK = (
+    "The cluster was restored from a backup that may lack the latest records which this client has read or written. "
+    "Close the client, and create a new one."
+)
 
 
 class PartitionQuery(NamedTuple):
@@ -109,6 +115,7 @@ class ClusterMetadata:
         cluster_id: The id of the cluster, or "" before the first response.
         index: The number of metadata records that the cache reflects.
         error: The permanent error of the last background refresh, such as a wrong token, or None.
+        ends_at_rollback: Whether the client keeps offsets, locks or schema versions. See `check_rollback`.
 
     Raises:
         ConfigError: `bootstrap.servers` is malformed.
@@ -127,6 +134,8 @@ class ClusterMetadata:
         self.cluster_id = ""
         self.index = -1
         self.error: RayQueueError | None = None
+        self.ends_at_rollback = False
+        self._rollback_epoch: int | None = None
 
         servers = network.config.bootstrap_servers
         self._bootstrap = [] if servers == "auto" else _bootstrap_endpoints(servers)
@@ -169,7 +178,7 @@ class ClusterMetadata:
         scheduler = self.scheduler
         last_refresh = -math.inf
         repeats = 0
-        while True:
+        while not self.is_rolled_back:
             await scheduler.wait(self._update_requested, self._max_age)
             elapsed = scheduler.now() - last_refresh
             repeats = repeats + 1 if elapsed < BACKOFF_RESET_S else 0
@@ -183,7 +192,8 @@ class ClusterMetadata:
             except RayQueueError as error:
                 if self.error is None:
                     log.warning("Failed to refresh the metadata: %s", error)
-                self.error = error
+                if not self.is_rolled_back:
+                    self.error = error
                 self.request_update()
                 self._notify()
             last_refresh = scheduler.now()
@@ -203,6 +213,7 @@ class ClusterMetadata:
         """
 
         def accept(response: MetadataResponse) -> None:
+            self.check_rollback(response.rollback_epoch)
             if response.cluster_id != self.cluster_id or response.index >= self.index:
                 self._update(response, topics)
             elif topics != []:
@@ -220,6 +231,28 @@ class ClusterMetadata:
                 describe_denial(user, acls.Operation.DESCRIBE, acls.ResourceType.TOPIC, response.forbidden[0])
             )
         return response
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether a rollback has ended the client. Any thread may read this property."""
+        return isinstance(self.error, ClusterRolledBack)
+
+    def check_rollback(self, rollback_epoch: int) -> None:
+        """Checks a response that locates leaders or coordinators, before the client uses it.
+
+        A connection names the incarnation of its server. A client that rejects these responses therefore never reaches
+        a partition or a group in which its offsets have another meaning.
+
+        Raises:
+            ClusterRolledBack: The cluster has been rolled back since the client's first response.
+        """
+        has_risen = self._rollback_epoch is not None and rollback_epoch > self._rollback_epoch
+        self._rollback_epoch = rollback_epoch
+        if has_risen and self.ends_at_rollback:
+            self.error = ClusterRolledBack(_ROLLED_BACK)
+            self._notify()
+        if self.is_rolled_back:
+            raise ClusterRolledBack(_ROLLED_BACK)
 
     def _update(self, response: MetadataResponse, requested: list[str] | None) -> None:
         self.cluster_id = response.cluster_id

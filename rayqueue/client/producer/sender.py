@@ -26,6 +26,7 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
+    ClusterRolledBack,
     DeliveryTimeout,
     FencedLeaderEpoch,
     NotLeaderOrFollower,
@@ -137,6 +138,7 @@ class Sender:
         self._timer: Timer | None = None
         self._run_requested = False
         self._last_sent_at = self._last_leader_check = -math.inf
+        metadata.ends_at_rollback = True
         metadata.add_listener(self._on_metadata)
         self._scheduler.on_recovery(self.recover)
 
@@ -171,6 +173,9 @@ class Sender:
                 _apply_identity(queue, identity)
 
     def _on_metadata(self) -> None:
+        if isinstance(self._metadata.error, ClusterRolledBack):
+            self._on_failure(self._metadata.error)
+            self.abort(self._metadata.error)
         for name, topic in list(self.topics.items()):
             info = self._metadata.topics.get(name)
             if info is None or info.topic_id != topic.info.topic_id:

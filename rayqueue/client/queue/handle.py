@@ -17,7 +17,7 @@ import math
 import time
 import uuid
 import weakref
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.direct import DirectCalls
 from rayqueue.client.network.drivers import BlockingDriver, give_back_all
+from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
@@ -41,6 +42,7 @@ from rayqueue.config.names import check_no_address, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import (
+    ClusterRolledBack,
     InvalidRecordState,
     MissingDependency,
     QueueFull,
@@ -109,6 +111,11 @@ class QueueSession:
             self.core = QueueCore(self.driver.metadata, name, topic_id)
             self.direct_calls = DirectCalls(self.driver)
         self.driver.manage(self, self.core.flush, self.core.flush, self.core.give_back_all)
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether new calls may use the session. Its tasks stay with it, so none can finish an item of a new one."""
+        return not (self.driver.forked or self.driver.metadata.is_rolled_back)
 
     def linger(self) -> None:
         """Keeps the session open for `SESSION_LINGER_S`. The timer holds the reference."""
@@ -202,8 +209,10 @@ class QueueHandle:
     def open(self, timeout: float | None = None) -> Steps[QueueSession]:
         """Returns the session, after creating or looking up the queue if this handle has not done so."""
         session = self._session
-        if session is not None and not session.driver.forked:
+        if session is not None and session.is_usable:
             return session
+        if session is not None and not session.driver.forked:
+            log.warning("The queue %r was restored from a backup, which may lack its latest changes.", self.name)
         topic_id = self._topic_id  # Another thread can call `look_up_again`.
         if not topic_id:
             session = QueueSession(self._settings, self.name, b"")
@@ -219,8 +228,8 @@ class QueueHandle:
             topic_id = topic.topic_id
         key = topic_id, repr(sorted(self._settings.items()))
         shared = _sessions.get(key)
-        if shared is None or shared.driver.forked or shared.driver.scheduler.stopped:
-            if session is not None and not session.driver.forked:  # This call has just created the session.
+        if shared is None or not shared.is_usable or shared.driver.scheduler.stopped:
+            if session is not None and session.is_usable:  # This call has just created the session.
                 shared = _sessions[key] = session
             else:
                 shared = _sessions[key] = QueueSession(self._settings, self.name, topic_id)
@@ -238,27 +247,32 @@ class QueueHandle:
         self._topic_id = b""
         self._session = None
 
+    def _call(self, start: Callable[[QueueCore], Operation[T]], timeout: float | None = None) -> Steps[T]:
+        """Runs an operation, and repeats it in a new session if a rollback has rejected it."""
+        while True:
+            session = yield from self.open(timeout)
+            try:
+                result: T = yield session.driver, start(session.core)
+            except ClusterRolledBack:
+                continue
+            return result
+
     def delete(self) -> Steps[None]:
-        session = yield from self.open()
-        yield session.driver, session.core.delete()
+        yield from self._call(QueueCore.delete)
         self.disconnect()
 
     def size(self) -> Steps[QueueSizeResponse]:
-        session = yield from self.open()
-        response: QueueSizeResponse = yield session.driver, session.core.size()
+        response = yield from self._call(QueueCore.size)
         self.max_size = response.max_size
         return response
 
     def join(self, timeout: Duration | None) -> Steps[None]:
         timeout = _checked_timeout(True, timeout)
         started = time.monotonic()
-        session = yield from self.open(timeout)
-        yield session.driver, session.core.join(_remaining(timeout, started))
+        yield from self._call(lambda core: core.join(_remaining(timeout, started)), timeout)
 
     def purge(self) -> Steps[int]:
-        session = yield from self.open()
-        count: int = yield session.driver, session.core.purge()
-        return count
+        return (yield from self._call(QueueCore.purge))
 
     def put(
         self,
@@ -274,6 +288,7 @@ class QueueHandle:
         started = time.monotonic()
         session = yield from self.open(timeout)
         opened = time.monotonic()
+        items = list(items)
         values = [self._format.encode(item) for item in items]
         started += time.monotonic() - opened  # The timeout does not include the serialization.
         if not values:
@@ -283,6 +298,8 @@ class QueueHandle:
             return
         try:
             yield session.driver, session.core.put(put, block, _remaining(timeout, started))
+        except ClusterRolledBack:  # Nothing was written. An unknown outcome would be a `DeliveryTimeout`.
+            yield from self.put(items, block, _remaining(timeout, started), delay, headers)
         except QueueFull as error:
             raise Full(str(error)) from None
 
@@ -302,6 +319,8 @@ class QueueHandle:
                     return items
                 if (yield session.driver, session.core.accept(wanted, _remaining(timeout, started) or None)):
                     return items
+            except ClusterRolledBack:
+                session = yield from self.open()
             except BaseException:
                 session.driver.submit(session.core.abandon(wanted))
                 raise
@@ -315,6 +334,8 @@ class QueueHandle:
         try:
             (item,) = yield from self._acquire(session, wanted, timeout, started)
             return Task(session, session.core.messages(wanted)[0], item, wanted)
+        except ClusterRolledBack:
+            return (yield from self.receive(block, _remaining(timeout, started)))
         except BaseException:
             session.driver.submit(session.core.abandon(wanted))
             raise
@@ -485,7 +506,7 @@ class Task:
                 log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
             elif self.time_left == 0 and isinstance(failure, InvalidRecordState):
                 log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
-            elif error is None and not isinstance(failure, InvalidRecordState):
+            elif error is None and not isinstance(failure, InvalidRecordState | ClusterRolledBack):
                 raise
             else:
                 log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)

@@ -35,6 +35,7 @@ from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
     ClientClosed,
+    ClusterRolledBack,
     ConfigError,
     GroupNotFound,
     InconsistentGroupProtocol,
@@ -403,7 +404,7 @@ class ShareConsumerCore:
             request = ShareHeartbeatRequest(self.config.group_id, self._fetcher.member_id, LEAVE_EPOCH)
             try:
                 await self._coordinator.call(SHARE_HEARTBEAT, request)
-            except (AuthenticationError, AuthorizationError) as error:
+            except (AuthenticationError, AuthorizationError, ClusterRolledBack) as error:
                 log.warning("Failed to leave the group %r: %s", self.config.group_id, error)
 
 

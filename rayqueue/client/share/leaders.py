@@ -42,6 +42,7 @@ class LeaderClient:
         self._names: list[str] = []
         self._pending: dict[object, _Pending] = {}
         self._timer: Timer | None = None
+        metadata.ends_at_rollback = True
         metadata.add_listener(self._update_topics)
 
     def track(self, names: list[str]) -> None:

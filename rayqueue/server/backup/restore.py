@@ -217,6 +217,7 @@ def restored_image(
         epoch=counters.epoch,
         rollback_epoch=old.restore.rollback_epoch if entry.has_shut_down else counters.epoch,
         copied_from=claimed.uri if is_copy else "",
+        rollback_producer_id=old.restore.rollback_producer_id if entry.has_shut_down else counters.producer_id,
     )
     old.cluster_id = entry.owner if is_copy else entry.cluster_id
     image = MetadataImage()

@@ -99,7 +99,7 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
     if request.next_producer_id > state.next_producer_id:
         records.append(ProducerIdsRecord(request.next_producer_id))
     records += [
-        replace(record, leader_epoch=request.partitions[record.partition].leader_epoch)
+        replace(record, leader_epoch=max(record.leader_epoch, request.partitions[record.partition].leader_epoch))
         if isinstance(record, PartitionRecord)
         else record
         for record in creator.records

@@ -264,7 +264,9 @@ class TopicCreator:
 
         topic_id = spec.topic_id or self._context.new_topic_id()
         self._placer.begin_topic(overrides, count)
-        partitions = _new_partitions(self._placer, topic_id, range(count), factor, spec.assignments or None)
+        partitions = _new_partitions(
+            self._state, self._placer, topic_id, range(count), factor, spec.assignments or None
+        )
         is_restored = remote is not None
         if remote is None and overrides.get(REMOTE_STORAGE_ENABLE) == "true":
             remote = _new_remote_log(self._state, spec.name, topic_id, self._context)
@@ -345,7 +347,12 @@ def topic_size(state: ClusterState, spec: TopicSpec) -> tuple[int, int]:
 
 
 def _new_partitions(
-    placer: ReplicaPlacer, topic_id: bytes, numbers: range, factor: int, chosen: list[ReplicaAssignment] | None
+    state: ClusterState,
+    placer: ReplicaPlacer,
+    topic_id: bytes,
+    numbers: range,
+    factor: int,
+    chosen: list[ReplicaAssignment] | None,
 ) -> list[Record]:
     if chosen is None:
         assignments = [placer.place(factor) for _ in numbers]
@@ -357,7 +364,9 @@ def _new_partitions(
     for number, (replicas, slot) in zip(numbers, assignments, strict=True):
         # A fenced actor starts outside the ISR. It will not be fenced again, so nothing would remove it.
         isr = [broker_id for broker_id in replicas if placer.is_unfenced(broker_id, slot)] or list(replicas)
-        records.append(PartitionRecord(topic_id, number, replicas, slot, isr, [], isr[0], 0, 0))
+        record = PartitionRecord(topic_id, number, replicas, slot, isr, [], isr[0], state.restore.epoch, 0)
+        # A rollback may have lost an earlier partition with this number, whose epochs and offsets a client still has.
+        records.append(replace(record, loss_epoch=state.restore.rollback_epoch) if numbers.start else record)
     return records
 
 
@@ -397,7 +406,7 @@ def added_partitions(
     _check_request_size(len(numbers))
     placer = ReplicaPlacer(state)
     placer.begin_topic(topic.overrides, total, topic.partitions)
-    return _new_partitions(placer, topic.topic_id, numbers, topic.replication_factor, assignments)
+    return _new_partitions(state, placer, topic.topic_id, numbers, topic.replication_factor, assignments)
 
 
 def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> ControllerResult:

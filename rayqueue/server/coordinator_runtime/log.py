@@ -39,6 +39,7 @@ from rayqueue.errors import (
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import decode, unpack_entries
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.metadata.records import RestoreRecord
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol import replica as rpc
@@ -72,6 +73,7 @@ class ShardLeader(NamedTuple):
     port: int
     incarnation: str
     may_have_lost_records: bool = False
+    restore: RestoreRecord = RestoreRecord()
 
 
 class _QueuedAppend(NamedTuple):

@@ -1,11 +1,12 @@
 """The encoding of the records in a coordinator's internal topic, and the records that all such topics have.
 
 Keys and values are MessagePack arrays. A key starts with the record type, and a value starts with its version. A
-record without a value is a tombstone. The runtime reserves two keys:
+record without a value is a tombstone. The runtime reserves three keys:
 
     key          value
     ["owner"]    ShardOwner
     ["barrier"]  none
+    ["restore"]  HandledRestore
 """
 
 from __future__ import annotations
@@ -34,6 +35,16 @@ class OwnerKey(StoredStruct, tag="owner", frozen=True):
 
 class BarrierKey(StoredStruct, tag="barrier", frozen=True):
     """The key of a record without any effect. Its commit proves that the writer still owns the shard."""
+
+
+class RestoreKey(StoredStruct, tag="restore", frozen=True):
+    """The key of the `HandledRestore`."""
+
+
+class HandledRestore(StoredStruct, tag=0, frozen=True):
+    """The `RestoreRecord.epoch` of the last restore to which the shard has adapted its state."""
+
+    epoch: int
 
 
 class ShardOwner(StoredStruct, tag=0, frozen=True):
@@ -101,9 +112,11 @@ def encoded_size(records: Iterable[EncodedRecord]) -> int:
     return sum(len(key) + len(value or b"") for key, value in records)
 
 
-RUNTIME_CODEC = RecordCodec("The shard's log", {OwnerKey: ShardOwner, BarrierKey: type(None)})
+RUNTIME_CODEC = RecordCodec(
+    "The shard's log", {OwnerKey: ShardOwner, BarrierKey: type(None), RestoreKey: HandledRestore}
+)
 BARRIER = RUNTIME_CODEC.encode((BarrierKey(), None))
-RUNTIME_KEYS = frozenset(map(_encode, (OwnerKey(), BarrierKey())))
+RUNTIME_KEYS = frozenset(map(_encode, (OwnerKey(), BarrierKey(), RestoreKey())))
 
 
 def owner_record(owner: ShardOwner) -> EncodedRecord:

@@ -142,7 +142,9 @@ class CoordinatorRuntime(Generic[Machine]):
             return None
         address = actor.broker_id, actor.host, actor.port, actor.incarnation
         has_loss = partition.last_loss_epoch >= 0
-        return ShardLeader(partition.topic_id, partition.partition, partition.leader_epoch, *address, has_loss)
+        return ShardLeader(
+            partition.topic_id, partition.partition, partition.leader_epoch, *address, has_loss, state.restore
+        )
 
     def shard_for(self, key: str) -> Shard[Machine]:
         """Returns the shard of a key, such as a group id. The shard rejects requests unless this process owns it.
@@ -361,7 +363,7 @@ class Shard(Generic[Machine]):
 
     async def _load(self, shard_log: ShardLog, leader: ShardLeader, is_retry: bool) -> None:
         """Replays the log and fences the previous owners. Nothing is appended to a log that cannot be replayed."""
-        self.step(Elected(leader.leader_epoch, leader.may_have_lost_records))
+        self.step(Elected(leader.leader_epoch, leader.may_have_lost_records, leader.restore))
         async for records in shard_log.read():
             self.step(Replay(records))
         previous = self.machine.owner.generation if self.machine.owner else 0

@@ -13,6 +13,9 @@ request arrived. This holds for reads and errors too, because a coordinator that
 would answer them from outdated state. If there is nothing else to append, the shard appends a barrier record.
 The driver omits that record if the partition's leader confirms that it could be committed, so reads and heartbeats
 do not make the log grow.
+
+After a restore from a backup, a shard ends the work of the earlier generations before it handles any request. A record
+then marks that restore as handled. Every load repeats the step until that record is committed.
 """
 
 from __future__ import annotations
@@ -24,17 +27,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rayqueue.errors import NotGroupCoordinator, RayQueueError
+from rayqueue.metadata.records import RestoreRecord
 from rayqueue.server.coordinator_runtime.records import (
     BARRIER,
     RUNTIME_CODEC,
     RUNTIME_KEYS,
     EncodedRecord,
+    HandledRestore,
     OwnerKey,
+    RestoreKey,
     ShardOwner,
 )
 from rayqueue.server.coordinator_runtime.timers import TimerKey, Timers
 
 NO_EPOCH = -1
+NO_RESTORE = RestoreRecord()
 
 # Events
 
@@ -45,10 +52,12 @@ class Elected:
 
     Attributes:
         may_have_lost_records: Whether the partition has ever had a leader that may have lacked committed records.
+        restore: The cluster's last restore from a backup.
     """
 
     epoch: int
     may_have_lost_records: bool = False
+    restore: RestoreRecord = NO_RESTORE
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +193,7 @@ class CoordinatorShard(ABC):
         is_loaded: Whether the shard serves requests.
         owner: The last owner in the replayed log, or None.
         may_have_lost_records: Whether the stored state may be older than a response of a previous owner.
+        restore: The cluster's last restore from a backup.
     """
 
     def __init__(self) -> None:
@@ -191,6 +201,8 @@ class CoordinatorShard(ABC):
         self.is_loaded = False
         self.owner: ShardOwner | None = None
         self.may_have_lost_records = False
+        self.restore = NO_RESTORE
+        self._handled_restore_epoch = NO_RESTORE.epoch
         self._unloaded_error: RayQueueError = _not_coordinator_error()
         self._deferred = DeferredResponses()
         self._timers = Timers()
@@ -238,11 +250,13 @@ class CoordinatorShard(ABC):
                 self._unload()
                 self.epoch = event.epoch
                 self.may_have_lost_records = event.may_have_lost_records
+                self.restore = event.restore
             case Replay():
                 self._replay_all(event.records)
             case Loaded():
                 self.is_loaded = True
                 self._start_serving()
+                self._handle_restore()
             case Unload():
                 self._unload()
                 self._unloaded_error = event.error or _not_coordinator_error()
@@ -279,6 +293,13 @@ class CoordinatorShard(ABC):
     def _start_serving(self) -> None:  # noqa: B027
         """Derives the state that is not stored, such as timers, after the log has been replayed."""
 
+    def _end_earlier_work(self, is_rollback: bool) -> None:  # noqa: B027
+        """Ends what must not continue after a restore. It follows `_start_serving`, and must be safe to repeat.
+
+        Args:
+            is_rollback: Whether the state may lack changes that an earlier generation has confirmed to a client.
+        """
+
     def _begin_step(self) -> None:  # noqa: B027
         """Runs before each event, whether or not the shard is loaded."""
 
@@ -310,6 +331,13 @@ class CoordinatorShard(ABC):
     def _append(self, records: list[EncodedRecord]) -> None:
         """Adds records to the append of this step. The state must already include them."""
         self._records += records
+
+    def _flush(self) -> None:
+        """Ends the current append. A step with an unbounded number of independent changes calls it after each one."""
+        if self._records or self._deferred.needs_barrier:
+            self._deferred.issued += 1
+            self._effects.append(Append(self._deferred.issued, self._records or [BARRIER]))
+            self._records = []
 
     def _respond(self, call: Any, response: Any) -> None:
         """Answers a request once the next append has been committed."""
@@ -349,17 +377,19 @@ class CoordinatorShard(ABC):
             decoded_key, decoded_value = RUNTIME_CODEC.decode(key, value)
             if isinstance(decoded_key, OwnerKey):
                 self.owner = decoded_value
+            elif isinstance(decoded_key, RestoreKey):
+                self._handled_restore_epoch = decoded_value.epoch
 
-    def _flush(self) -> None:
-        if self._records or self._deferred.needs_barrier:
-            self._deferred.issued += 1
-            self._effects.append(Append(self._deferred.issued, self._records or [BARRIER]))
-            self._records = []
+    def _handle_restore(self) -> None:
+        if self._handled_restore_epoch < self.restore.epoch:
+            self._end_earlier_work(is_rollback=self._handled_restore_epoch < self.restore.rollback_epoch)
+            self._append([RUNTIME_CODEC.encode((RestoreKey(), HandledRestore(self.restore.epoch)))])
 
     def _unload(self) -> None:
         self.epoch = NO_EPOCH
         self.is_loaded = False
         self.owner = None
+        self._handled_restore_epoch = NO_RESTORE.epoch
         self._timers = Timers()
         for aborted in self._deferred.abort():
             if isinstance(aborted, Respond):

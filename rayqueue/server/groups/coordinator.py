@@ -64,6 +64,7 @@ from rayqueue.protocol.kafka_groups import (
     KafkaHeartbeatRequest,
     KafkaHeartbeatResponse,
     LeaveGroupRequest,
+    MemberIdentity,
     SyncGroupRequest,
 )
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
@@ -402,6 +403,21 @@ class GroupCoordinatorShard(CoordinatorShard):
         for topic_id in sorted(topic_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
         self._timers.set(("retention",), self._now_ms + config.retention_check_interval_ms)
+
+    def _end_earlier_work(self, is_rollback: bool) -> None:
+        """Removes the members after a rollback, because their positions may be those of lost records."""
+        if not is_rollback:
+            return
+        for member in list(self._sessions):
+            self._evict(member, "the cluster was restored from a backup")
+            self._flush()
+        for group_id in list(self._classic_groups):
+            with self._classic_group(group_id) as classic:
+                classic.leave(LeaveGroupRequest(group_id, list(map(MemberIdentity, classic.stored.members))))
+            self._flush()
+        for member in list(self._share_heartbeats_ms):
+            self._remove_share_member(member)
+            self._flush()
 
     def _reset(self) -> None:
         self.state = ShardState()

@@ -15,6 +15,9 @@ After another producer has initialized with its transactional id, it is fenced p
 
 If the log has lost committed records, the partitions may have seen later epochs and transaction numbers than the stored
 ones, and would reject the producer. The next producer of each transactional id therefore gets a new producer id.
+
+A restore from a backup aborts the ongoing transactions. A rollback also fences every earlier producer by its id,
+because the shard cannot know which epochs and transactional ids it has lost.
 """
 
 from __future__ import annotations
@@ -228,6 +231,12 @@ class TransactionCoordinatorShard(CoordinatorShard):
                 self._send_markers(name)
         self._timers.set(("expiration",), self._now_ms + self._config.expiration_check_interval_ms)
 
+    def _end_earlier_work(self, is_rollback: bool) -> None:
+        for name in self.participants:
+            if self.transactions[name].state is ONGOING:
+                self._abort(name, may_recover=not is_rollback)
+                self._flush()
+
     def _handle_event(self, event: TransactionCoordinatorConfig | MarkersWritten) -> None:
         if isinstance(event, TransactionCoordinatorConfig):
             self._config = event
@@ -273,6 +282,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
 
     def _checked(self, name: str, producer: ProducerIdAndEpoch) -> TransactionMetadata:
         """Returns the state of a transactional id, after checking that `producer` is its current producer."""
+        self._check_not_rolled_back(name, producer)
         transaction = self.transactions.get(name)
         if transaction and producer == transaction.producer and producer.producer_epoch <= MAX_PRODUCER_EPOCH:
             return transaction
@@ -295,6 +305,13 @@ class TransactionCoordinatorShard(CoordinatorShard):
             "ended, or the id has expired. Create a new producer."
         )
 
+    def _check_not_rolled_back(self, name: str, producer: ProducerIdAndEpoch) -> None:
+        if 0 <= producer.producer_id < self.restore.rollback_producer_id:
+            raise ProducerFenced(
+                f"The cluster was restored from a backup that may lack the latest transactions of {name!r}. Close this "
+                "producer, and create a new one."
+            )
+
     def _check_not_ending(self, name: str) -> None:
         if self.transactions[name].state in COMPLETED:
             raise _concurrent_error(name)
@@ -312,6 +329,8 @@ class TransactionCoordinatorShard(CoordinatorShard):
                 f"transaction.timeout.ms must be from 1 to {self._config.max_timeout_ms}, not {timeout_ms}. Lower it, "
                 "or raise the cluster's transaction.max.timeout.ms."
             )
+        if current is not None:
+            self._check_not_rolled_back(name, current)
         transaction = self.transactions.get(name)
         if transaction is None:
             producer = ProducerIdAndEpoch(new_id, 0)
@@ -408,6 +427,7 @@ class TransactionCoordinatorShard(CoordinatorShard):
     def _end(self, request: EndTransactionRequest, new_id: int | None) -> ProducerIdAndEpoch:
         name = request.transactional_id
         producer = request.producer
+        self._check_not_rolled_back(name, producer)  # The stored outcome may be that of an earlier transaction.
         transaction = self.transactions.get(name)
         if transaction is None or transaction.outcome is None or transaction.outcome.producer != producer:
             self._decide_as_requested(request, new_id)

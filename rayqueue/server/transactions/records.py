@@ -1,6 +1,6 @@
 """The records of `__transaction_state`.
 
-`rayqueue.server.coordinator_runtime.records` describes the encoding, and the two records that the runtime adds.
+`rayqueue.server.coordinator_runtime.records` describes the encoding, and the records that the runtime adds.
 
     key                                            value
     ["transaction", transactional id]              TransactionMetadata
