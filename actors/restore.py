@@ -40,7 +40,7 @@ from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
-from rayqueue.server.backup import restore
+from rayqueue.server.backup import restore, tiered
 from rayqueue.server.backup.restore import ChosenBackup, RestoreMode
 from rayqueue.server.controller.settings import BACKUP_URI, StartSettings
 from rayqueue.server.data_files import (
@@ -168,6 +168,7 @@ class ClusterRestore:
             self._download(claimed, image.state)  # The former owner may have added a backup.
         self._build_logs(claimed, image.state)
         if self._mode != "copy":
+            self._take_tiered_topics(claimed, image.state)
             self._with_store(chosen.uri, restore.check_claim, claimed.entry)
         self._install(image)
         _report_differences(claimed, image.state)
@@ -192,7 +193,17 @@ class ClusterRestore:
             )
             records.append(record)
         settings = restore.restored_settings(claimed, self._request, is_copy)
-        return restore.restored_image(claimed, settings, records, is_copy)
+        image = restore.restored_image(claimed, settings, records, is_copy)
+        if is_copy:
+            image.state.replay_all(tiered.records_for_copy(claimed.state(), image.state.restore))
+        return image
+
+    def _take_tiered_topics(self, claimed: ChosenBackup, state: ClusterState) -> None:
+        store_uri = state.config.remote_storage_uri
+        records, warnings = self._with_store(claimed.uri, tiered.take_history, claimed, state.restore, store_uri)
+        state.replay_all(records)
+        for warning in warnings:
+            log.warning("%s", warning)
 
     def _download_newest(self, chosen: ChosenBackup) -> ChosenBackup:
         """Downloads a backup. It moves on to a newer one if a running owner deletes an object in the meantime."""
@@ -209,6 +220,9 @@ class ClusterRestore:
                 chosen = newer
 
     def _download(self, chosen: ChosenBackup, state: ClusterState) -> None:
+        if self._mode != "copy":
+            check = partial(tiered.check_history, chosen, state.config.remote_storage_uri)
+            self._run([(self._brokers[0].node_id, check)])
         work: dict[NewBroker, list[tuple[int, list[Extent]]]] = {}
         for broker in self._brokers:
             work[broker] = []

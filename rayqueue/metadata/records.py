@@ -521,6 +521,9 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         seal: While the store may have the clean mark, a random id. Otherwise "".
         sealed_by: The incarnations of the coordinators that were running during the shutdown.
         fenced: The reason why the cluster must not continue on its disks, or "".
+        oldest_manifests: By the directory of a tiered topic and by partition, the number of the oldest manifest that a
+            retained or a future backup can need. A partition that is not listed must keep all of its manifests.
+        released_deletions: The directories of deleted topics that no such backup needs.
     """
 
     required_level: ClassVar[int] = 3
@@ -532,6 +535,8 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
     seal: str = ""
     sealed_by: tuple[str, ...] = ()
     fenced: str = ""
+    oldest_manifests: dict[str, dict[int, int]] = {}
+    released_deletions: tuple[str, ...] = ()
 
     @property
     def write_error(self) -> str:
@@ -546,6 +551,37 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         return ""
 
 
+class Rewind(msgspec.Struct, array_like=True, frozen=True):
+    """How a restore has returned a tiered topic to a cut. It has undone the manifests between the two numbers.
+
+    Attributes:
+        cut: By partition, the number of the manifest in the cut.
+        published: The number of the manifest that has the same files again. It includes the undone partitions.
+        schema_version: The version of the topic's schema in the cut.
+    """
+
+    cut: tuple[int, ...]
+    published: tuple[int, ...]
+    schema_version: int
+
+    def has_undone(self, partition: int, manifest: int) -> bool:
+        """Returns whether the manifest with this number was written between the cut and the restore."""
+        cut = self.cut[partition] if partition < len(self.cut) else 0
+        return partition < len(self.published) and cut < manifest < self.published[partition]
+
+    def is_after(self, manifests: list[int]) -> bool:
+        """Returns whether the restore came after the manifests with these numbers, by partition."""
+        return not manifests or manifests[0] < self.published[0]
+
+
+class AbandonedTopic(msgspec.Struct, array_like=True, frozen=True):
+    """The directory of a tiered topic that was created after the cut of a restored backup."""
+
+    name: str
+    uri: str
+    generation: int
+
+
 class RestoreRecord(BaseRecord, frozen=True, tag=61):
     """Describes the last restore of the cluster from a backup.
 
@@ -554,6 +590,10 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         epoch: The first leader epoch after the restore. It is above the epochs of all earlier generations.
         rollback_epoch: The `epoch` of the last restore that may have lacked acknowledged writes, or -1.
         copied_from: If the cluster is a copy, the location of the backup. Otherwise "".
+        original_stores: The stores of the original's tiered topics, to which a copy must not write.
+        original_namespaces: Likewise the Iceberg namespaces of the original, each after the URI of its catalog.
+        rewinds: By the directory of a tiered topic, the restores that its Iceberg table may lack, oldest first.
+        abandoned: The directories that no longer reserve the names of their topics and their tables.
     """
 
     required_level: ClassVar[int] = 3
@@ -562,6 +602,10 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
     epoch: int = 0
     rollback_epoch: int = -1
     copied_from: str = ""
+    original_stores: tuple[str, ...] = ()
+    original_namespaces: tuple[tuple[str, str], ...] = ()
+    rewinds: dict[str, tuple[Rewind, ...]] = {}
+    abandoned: tuple[AbandonedTopic, ...] = ()
 
 
 # These records describe where and how the cluster runs at present. A backup omits them.

@@ -6,6 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.exceptions import NoSuchTableError
 from pyiceberg.table import Table
 
 from rayqueue.testing import wait_until
@@ -25,7 +26,10 @@ def wait_for_table(env: Env, topic: str, rows: int, **properties: str) -> Table:
     tables: list[Table] = []
 
     def has_rows() -> bool:
-        tables[:] = [catalog.load_table(name)] if catalog.table_exists(name) else []
+        try:
+            tables[:] = [catalog.load_table(name)]
+        except NoSuchTableError:
+            return False
         return any((one := table.current_snapshot()) and one.summary["total-records"] == str(rows) for table in tables)
 
     wait_until(has_rows, TIMEOUT)

@@ -9,6 +9,7 @@
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
             shutdown/<generation>.json              `ShutdownMark`: the owner has uploaded everything, and has stopped
+            restores/<generation>.json              `RestoreMark`: the restore of a backup has started the generation
             subjects/<sequence>.json                `StoredSubjects`: its schemas from the schema registry
             skipped-subjects/<sequence>.json        the `StoredSubjects` that restores have left out
             iceberg/<sequence>.json                 `TableState`: the Iceberg table's name, and the files that it needs
@@ -30,8 +31,8 @@ manifest N is committed, a file whose number is at most N is garbage unless mani
 add such a file, so the rule needs no clock, and it is safe for a process that has been replaced. Objects with other
 names are never deleted.
 
-A manifest keeps listing a merged or expired file as *retired*, until readers have had time to finish and no snapshot of
-the Iceberg table needs it.
+A manifest keeps listing a merged or expired file as *retired*, until readers have had time to finish, and neither a
+snapshot of the Iceberg table nor a backup of the cluster needs it.
 
 Source: the transaction log of Delta Lake, and the metadata files of Apache Iceberg.
 """
@@ -57,6 +58,8 @@ VERSION = 1
 STORE_MARKER = "_rayqueue"
 # A journal keeps this many entries before the current one, for readers whose metadata is slightly behind.
 KEPT_ENTRIES = 8
+# The leader epoch in the empty manifest of a partition that was added after the cut of a restored backup.
+UNDONE_PARTITION_EPOCH = -2
 
 _ENTRY_NAME = re.compile(r"(?P<sequence>\d{20})\.json")
 _DATA_NAME = re.compile(r"\d{20}-(?P<sequence>\d+)-[0-9a-f]{16}\.parquet")
@@ -163,7 +166,7 @@ class TopicDescriptor(_Stored, frozen=True):
     """What a restore needs in addition to the manifests.
 
     Attributes:
-        generation: The sequence number of the descriptor with which the owner took the topic.
+        generation: The sequence number of the descriptor with which the owner began to take the topic.
         overrides: The settings that were set on the topic, as text by dotted name.
         retention: The effective settings that decide when its files are deleted. A new cluster can have other defaults.
         has_pending_groups: Whether the topic was restored, and its owner has not committed `groups` yet.
@@ -199,6 +202,17 @@ class ShutdownMark(_Stored, frozen=True):
     sequence: int
     descriptor: int
     end_offsets: tuple[int, ...]
+    version: int = VERSION
+
+
+class RestoreMark(_Stored, frozen=True):
+    """Records that the restore of a cluster's backup has started the generation `sequence`.
+
+    A later restore of that cluster may take the topic again. It leaves a topic alone that `restore_topic` has taken.
+    """
+
+    sequence: int
+    cluster_id: str
     version: int = VERSION
 
 
@@ -276,7 +290,7 @@ class Journal(Generic[Entry]):
             CorruptRemoteObject: The entry is missing or corrupt.
             UnsupportedVersion: A newer release has written it.
         """
-        key = self._key(sequence)
+        key = self.key(sequence)
         line, _, rest = bytes(self._store.read(key)).partition(b"\n")
         if rest != b"%08x\n" % google_crc32c.value(line):
             raise CorruptRemoteObject(f"The object {self._store.uri}/{key} does not match its CRC32C.")
@@ -309,7 +323,7 @@ class Journal(Generic[Entry]):
             ObjectExists: Another writer has used the number. The caller must read the newest entry again.
         """
         self.create(entry)
-        key = self._key(entry.sequence)
+        key = self.key(entry.sequence)
         # The number is also free if its entry has been pruned, which a writer that was paused would not notice.
         sequences = self.sequences()
         if max(sequences, default=0) > entry.sequence:
@@ -318,18 +332,18 @@ class Journal(Generic[Entry]):
             # The write has probably gone to an empty mount point, where no other node would find it.
             self._store.delete(key)
             raise RemoteStorageError(
-                f"The object {self._store.uri}/{self._key(entry.sequence - 1)} has disappeared. Check that the store "
+                f"The object {self._store.uri}/{self.key(entry.sequence - 1)} has disappeared. Check that the store "
                 "is mounted on this node."
             )
 
     def create(self, entry: Entry) -> None:
         """Writes an entry that needs no predecessor. Raises `ObjectExists` if its number is in use."""
         line = msgspec.json.encode(entry)
-        self._store.create(self._key(entry.sequence), b"%b\n%08x\n" % (line, google_crc32c.value(line)))
+        self._store.create(self.key(entry.sequence), b"%b\n%08x\n" % (line, google_crc32c.value(line)))
 
     def delete(self, sequence: int) -> None:
         """Deletes an entry if it exists."""
-        self._store.delete(self._key(sequence))
+        self._store.delete(self.key(sequence))
 
     def prune(self, current: int) -> None:
         """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry with the number `current`."""
@@ -345,7 +359,8 @@ class Journal(Generic[Entry]):
     def _newest_sequence(self) -> int:
         return max(self.sequences(), default=0)
 
-    def _key(self, sequence: int) -> str:
+    def key(self, sequence: int) -> str:
+        """Returns the key of an entry in the store."""
         return f"{self._directory}/{sequence:020d}.json"
 
 
@@ -357,6 +372,7 @@ class RemoteTopic:
         name_prefix: The topic's name as the directory has it, which is only the start of a long name.
         descriptors: The journal of the topic.
         shutdown_marks: The marks of its owners, by generation.
+        restore_marks: The marks of the restores of backups, by generation.
         subjects: The journal of its schemas from the schema registry. It is empty if it has never had any.
         skipped_subjects: The entries of `subjects` that a restore has left out. They may be the only copy of their
             schemas, so this journal is never pruned.
@@ -369,6 +385,7 @@ class RemoteTopic:
         self.name_prefix = directory.rpartition("-")[0]
         self.descriptors = Journal(store, f"{directory}/topic", TopicDescriptor)
         self.shutdown_marks = Journal(store, f"{directory}/shutdown", ShutdownMark)
+        self.restore_marks = Journal(store, f"{directory}/restores", RestoreMark)
         self.subjects = Journal(store, f"{directory}/subjects", StoredSubjects)
         self.skipped_subjects = Journal(store, f"{directory}/skipped-subjects", StoredSubjects)
         self.table_states = Journal(store, f"{directory}/iceberg", TableState)
@@ -482,7 +499,7 @@ class RemoteTopic:
         for partition in self.stored_partitions():
             self._delete_directory(f"{self._directory}/manifests/{partition}", _ENTRY_NAME)
             self._delete_directory(f"{self._directory}/data/{partition}", _DATA_NAME)
-        for journal in ("shutdown", "subjects", "skipped-subjects", "topic"):
+        for journal in ("shutdown", "restores", "subjects", "skipped-subjects", "topic"):
             self._delete_directory(f"{self._directory}/{journal}", _ENTRY_NAME)
         for directory in (f"{self._directory}/manifests", f"{self._directory}/data", self._directory):
             self.store.delete_directory(directory)

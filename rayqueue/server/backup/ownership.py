@@ -34,6 +34,7 @@ from rayqueue.format.tiered.manifests import KEPT_ENTRIES
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.cut import BackupServices, Cut, gather_all
 from rayqueue.server.backup.pieces import StoredLogs, without_objects
+from rayqueue.server.backup.tiered import TieredNeeds, combined_needs, needs_of
 from rayqueue.server.controller.backup import UpdateBackup
 
 log = logging.getLogger(__name__)
@@ -49,15 +50,16 @@ _CONTINUE_ADVICE = (
 
 @dataclass(frozen=True)
 class Retained:
-    """A retained backup, with its index and the names of all its objects."""
+    """A retained backup, with its index, the names of all its objects, and its tiered history."""
 
     backup: Backup
     index: BackupIndex
     objects: frozenset[str]
+    tiered: TieredNeeds
 
 
 def _retained(backup: Backup, index: BackupIndex) -> Retained:
-    return Retained(backup, index, frozenset([backup.index.name, *extents_by_object(index.logs)]))
+    return Retained(backup, index, frozenset([backup.index.name, *extents_by_object(index.logs)]), needs_of(index))
 
 
 def check_owner(uri: str, entry: BackupEntry | None, state: ClusterState) -> None:
@@ -250,7 +252,14 @@ class Ownership:
 
     async def _record_entry(self) -> None:
         assert self.entry is not None
-        await self.update(sequence=self.entry.sequence, taken_ms=self.entry.backups[0].taken_ms)
+        is_readable = len(self.retained) == len(self.entry.backups)  # Otherwise all tiered files stay.
+        needs = combined_needs([one.tiered for one in self.retained] if is_readable else [])
+        await self.update(
+            sequence=self.entry.sequence,
+            taken_ms=self.entry.backups[0].taken_ms,
+            oldest_manifests=needs.oldest_manifests,
+            released_deletions=tuple(sorted(needs.released_deletions)),
+        )
 
     # Garbage
 

@@ -217,6 +217,8 @@ def restored_image(
         epoch=counters.epoch,
         rollback_epoch=old.restore.rollback_epoch if entry.has_shut_down else counters.epoch,
         copied_from=claimed.uri if is_copy else "",
+        original_stores=old.restore.original_stores,
+        original_namespaces=old.restore.original_namespaces,
     )
     old.cluster_id = entry.owner if is_copy else entry.cluster_id
     image = MetadataImage()

@@ -49,7 +49,7 @@ def commit_remote_log(state: ClusterState, request: CommitRemoteLogRequest) -> C
     start = max(old.start_offset, new.start_offset)
     end = max(old.end_offset, new.end_offset, start)
     pointer = replace(new if new.sequence > old.sequence else old, start_offset=start, end_offset=end)
-    records: list[Record] = [] if pointer == old else [_pointer_record(request.topic_id, request.partition, pointer)]
+    records: list[Record] = [] if pointer == old else [pointer_record(request.topic_id, request.partition, pointer)]
     return ControllerResult(records, ChangeResponse(-1))
 
 
@@ -104,7 +104,7 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
         else record
         for record in creator.records
     ]
-    records += [_pointer_record(topic_id, number, one.pointer) for number, one in enumerate(request.partitions)]
+    records += [pointer_record(topic_id, number, one.pointer) for number, one in enumerate(request.partitions)]
     return await_leaders(records, results, creator.waits, timeout_ms=30_000)
 
 
@@ -122,7 +122,7 @@ def refresh_topic(state: ClusterState, request: RefreshTopicRequest) -> Controll
         if not is_successor(pointer, old):
             continue
         start = max(old.start_offset, pointer.start_offset)
-        records.append(_pointer_record(topic.topic_id, number, replace(pointer, start_offset=start)))
+        records.append(pointer_record(topic.topic_id, number, replace(pointer, start_offset=start)))
         # A leader moves its empty log to the end of the files when its epoch starts.
         partition = topic.partitions[number] if number < len(topic.partitions) else None
         if partition is not None and partition.leader != NO_LEADER and pointer.end_offset > old.end_offset:
@@ -138,7 +138,8 @@ def is_successor(pointer: RemotePointer, old: RemotePointer) -> bool:
     return pointer.sequence > old.sequence and pointer.end_offset >= old.end_offset
 
 
-def _pointer_record(topic_id: bytes, partition: int, pointer: RemotePointer) -> RemotePointerRecord:
+def pointer_record(topic_id: bytes, partition: int, pointer: RemotePointer) -> RemotePointerRecord:
+    """Returns the record that sets the pointer of a partition."""
     return RemotePointerRecord(
         topic_id,
         partition,

@@ -9,13 +9,19 @@ This module imports pyiceberg only when a topic has a table, and only on the thr
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Hashable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from rayqueue._internal.dependencies import ICEBERG
-from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
+from rayqueue.config.iceberg import (
+    ORIGINAL_NAMESPACE_MESSAGE,
+    CatalogLocation,
+    catalog_location,
+    missing_catalog_message,
+)
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RemoteStorageError
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -28,6 +34,8 @@ from rayqueue.server.tiering.remote_files import CommittedManifests, ManifestSer
 
 if TYPE_CHECKING:  # pyiceberg is optional.
     from rayqueue.server.tiering.iceberg_table import IcebergTable, TableOutcome
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -113,6 +121,7 @@ class TableCommitter:
             self._manifests = CommittedManifests(services, self._remote)
         next_check_ms = started_ms + CHECK_INTERVAL_MS
         if catalog is not None and identifier is not None:
+            await self._free_name(catalog, identifier)
             if recorded is None:  # With this entry, the deletion of the topic finds the table.
                 recorded = TableState(sequence=1, identifier=identifier)
                 await services.run(directory.table_states.append, recorded)
@@ -128,6 +137,22 @@ class TableCommitter:
         self._started_ms = started_ms
         self._next_check_ms = next_check_ms
 
+    async def _free_name(self, catalog: CatalogLocation, identifier: tuple[str, str]) -> None:
+        """Drops the table of an abandoned topic with this name. Raises `RemoteStorageError` for an original's name."""
+        services = self._services
+        restore = services.state.restore
+        if (catalog.uri, catalog.namespace) in restore.original_namespaces:
+            raise RemoteStorageError(ORIGINAL_NAMESPACE_MESSAGE)
+        if self._snapshots:  # The name already belongs to this topic.
+            return
+        for abandoned in restore.abandoned:
+            if catalog.identifier(abandoned.name) == identifier:
+                directory = RemoteTopic.open(abandoned.uri)
+                stored = await services.run(directory.descriptors.newest)
+                if stored is not None and stored.generation == abandoned.generation:
+                    log.info("The Iceberg table %s no longer shows %s", ".".join(identifier), abandoned.uri)
+                    await services.run_on_catalog(drop_table, catalog, identifier, directory)
+
     async def _update(
         self, directory: RemoteTopic, catalog: CatalogLocation, recorded: TableState, manifests: list[Manifest]
     ) -> TableOutcome:
@@ -136,13 +161,14 @@ class TableCommitter:
             raise ObjectExists(f"The table of {directory.uri} is newer than this broker's metadata.")
         self._schemas.update(self._topic().schema)
         retention_ms = self._topic_config().iceberg_snapshot_retention_ms
+        rewinds = services.state.restore.rewinds.get(directory.uri, ())
 
         def update_table() -> TableOutcome:
             with ICEBERG.importing():
                 from rayqueue.server.tiering.iceberg_table import IcebergTable, TableContent
 
             self._table = self._table or IcebergTable(directory)
-            content = TableContent(manifests, self._schemas.version(self._schemas.latest), retention_ms)
+            content = TableContent(manifests, self._schemas.version(self._schemas.latest), retention_ms, rewinds)
             return self._table.update(catalog, recorded.identifier, content)
 
         outcome = await services.run_on_catalog(update_table)

@@ -12,7 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from rayqueue.format.tiered.manifests import DataFile, Manifest, parse_data_file_name
+from rayqueue.metadata.records import Rewind
 
 
 class TableFile(NamedTuple):
@@ -67,6 +70,30 @@ def earlier_files(manifests: Sequence[Manifest], numbers: Sequence[int], describ
             if retired.was_in(number) and (file := describe(partition, retired.name)):
                 files.append(file)
     return [file for file in files if file.records]
+
+
+def rewound_numbers(shown: Sequence[int], rewinds: Sequence[Rewind]) -> list[int]:
+    """Returns the numbers of the manifests from which a table continues. They differ if restores have undone some."""
+    numbers = list(shown)
+    for rewind in rewinds:
+        if rewind.is_after(numbers):
+            del numbers[len(rewind.cut) :]
+            for partition, number in enumerate(numbers):
+                if rewind.has_undone(partition, number):
+                    numbers[partition] = rewind.published[partition]
+    return numbers
+
+
+def without_undone_files(manifests: Sequence[Manifest], rewinds: Sequence[Rewind]) -> list[Manifest]:
+    """Returns the manifests without the retired files that restores have undone, which a table must not append."""
+    remaining = []
+    for partition, manifest in enumerate(manifests):
+        retired = []
+        for file in manifest.retired:
+            if not any(one.has_undone(partition, parse_data_file_name(file.name).sequence) for one in rewinds):
+                retired.append(file)
+        remaining.append(replace(manifest, retired=tuple(retired)))
+    return remaining
 
 
 def plan_changes(

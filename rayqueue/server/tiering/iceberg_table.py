@@ -44,6 +44,7 @@ from rayqueue.format.tiered.manifests import (
 from rayqueue.format.tiered.parquet_columns import file_layout, system_field_id
 from rayqueue.format.tiered.parquet_files import FileFooter
 from rayqueue.format.tiered.store import ObjectExists, intended_name
+from rayqueue.metadata.records import Rewind
 from rayqueue.server.tiering.iceberg_catalog import (
     LOCATION_PROPERTY,
     StoreFileIO,
@@ -52,7 +53,15 @@ from rayqueue.server.tiering.iceberg_catalog import (
     open_catalog,
     to_location,
 )
-from rayqueue.server.tiering.iceberg_changes import Change, TableFile, current_files, earlier_files, plan_changes
+from rayqueue.server.tiering.iceberg_changes import (
+    Change,
+    TableFile,
+    current_files,
+    earlier_files,
+    plan_changes,
+    rewound_numbers,
+    without_undone_files,
+)
 from rayqueue.server.tiering.iceberg_statistics import file_statistics
 
 log = logging.getLogger(__name__)
@@ -84,11 +93,13 @@ class TableContent:
         manifests: A committed manifest of each partition.
         schema: A version of the topic's schema that is at least as new as those of the files.
         snapshot_retention_ms: The time for which a replaced snapshot is kept.
+        rewinds: The restores of a backup that the table may not show yet.
     """
 
     manifests: Sequence[Manifest]
     schema: LogSchema
     snapshot_retention_ms: int
+    rewinds: Sequence[Rewind] = ()
 
 
 @dataclass(frozen=True)
@@ -126,6 +137,12 @@ class IcebergTable:
         earlier_tables = self._topic.stored_tables()
         with open_catalog(location) as catalog:
             table = load_own_table(catalog, identifier, [self._topic.uri]) or self._create(catalog, identifier)
+            if _has_undone_columns(content, table):
+                log.warning(
+                    "Replacing the Iceberg table of %s, because a restore has undone its columns", self._topic.uri
+                )
+                catalog.drop_table(identifier)
+                table = self._create(catalog, identifier)
             _check_not_older(content, table)
             _update_schema(table, content.schema)
             stored_names = set(self._topic.store.list_objects(self._metadata_directory(table)))
@@ -156,7 +173,7 @@ class IcebergTable:
         now_ms = wall_ms()
         expired = [one for one, ms in _expiry_times(table, content.snapshot_retention_ms).items() if ms <= now_ms]
         updates: list[update.TableUpdate] = [update.RemoveSnapshotsUpdate(snapshot_ids=expired)] if expired else []
-        for snapshot in self._write_snapshots(table, content.manifests, stored_names):
+        for snapshot in self._write_snapshots(table, content, stored_names):
             branch = update.SetSnapshotRefUpdate(
                 ref_name=MAIN_BRANCH, type=SnapshotRefType.BRANCH, snapshot_id=snapshot.snapshot_id
             )
@@ -164,14 +181,19 @@ class IcebergTable:
         if updates:
             _commit(table, updates)
 
-    def _write_snapshots(self, table: Table, manifests: Sequence[Manifest], stored_names: set[str]) -> list[Snapshot]:
-        """Writes the Avro files of the snapshots that lead to `manifests`. There are none if the table is current."""
+    def _write_snapshots(self, table: Table, content: TableContent, stored_names: set[str]) -> list[Snapshot]:
+        """Writes the Avro files of the snapshots that lead to `content`. There are none if the table is current."""
+        manifests = without_undone_files(content.manifests, content.rewinds)
         current = table.current_snapshot()
         numbers = [manifest.sequence for manifest in manifests]
         files = _DataFiles(self._topic, manifests, table.schema())
         reusable = None if current is None else self._reusable_manifests(current, stored_names)
-        writer = _SnapshotWriter(self._avro, table, reusable or [], files.entries)
         old_numbers = _shown_numbers(table)
+        if old_numbers is not None and (rewound := rewound_numbers(old_numbers, content.rewinds)) != old_numbers:
+            log.warning("Returning the Iceberg table of %s to the restored backup", self._topic.uri)
+            old_numbers = rewound
+            reusable = None
+        writer = _SnapshotWriter(self._avro, table, reusable or [], files.entries)
         if old_numbers is None:
             writer.write(Change("append" if current is None else "overwrite", current_files(manifests)), numbers)
             return writer.snapshots
@@ -548,11 +570,29 @@ def _is_complete(table: Table) -> bool:
     return (current.schema_id, current.summary.operation) == (table.metadata.current_schema_id, Operation.APPEND)
 
 
+def _newest_numbers(table: Table) -> list[int]:
+    """Returns the numbers of the manifests in the last commit, even if another writer has undone it, or []."""
+    newest = max(_own_snapshots(table), key=lambda snapshot: snapshot.sequence_number or 0, default=None)
+    if newest is None:
+        return []
+    return _manifest_numbers(newest) or []
+
+
+def _has_undone_columns(content: TableContent, table: Table) -> bool:
+    """Returns whether a restore has undone the table's schema. The topic reuses its field ids, and a table must not."""
+    version = int(table.properties.get(_SCHEMA_VERSION_PROPERTY, 0))
+    numbers = _newest_numbers(table)
+    if not any(rewind.is_after(numbers) and version > rewind.schema_version for rewind in content.rewinds):
+        return False
+    fields = pyarrow_to_schema(file_layout(content.schema).schema).fields
+    return version != content.schema.version or table.schema().fields != fields
+
+
 def _check_not_older(content: TableContent, table: Table) -> None:
     """Raises `ObjectExists` if a committer with newer metadata has updated the table."""
-    shown = (_manifest_numbers(snapshot) or () for snapshot in table.snapshots())
+    shown = rewound_numbers(_newest_numbers(table), content.rewinds)
     wanted = [manifest.sequence for manifest in content.manifests]
-    has_newer_manifest = any(old > new for numbers in shown for old, new in zip_longest(numbers, wanted, fillvalue=-1))
+    has_newer_manifest = any(old > new for old, new in zip_longest(shown, wanted, fillvalue=-1))
     if has_newer_manifest or int(table.properties.get(_SCHEMA_VERSION_PROPERTY, 0)) > content.schema.version:
         raise ObjectExists(f"The Iceberg table {'.'.join(table.name())} is newer than this broker's metadata.")
 

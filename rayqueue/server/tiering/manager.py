@@ -6,6 +6,7 @@ topic's descriptor and commits its Iceberg table, or refreshes the topic if it i
 id deletes the files of deleted topics. When a broker starts, it deletes the marks of the last shutdown.
 
 Each of these is a *job* that is derived from the metadata. A job that fails is tried again, and `status` reports it.
+A cluster that its backup has sealed or fenced may not be the owner, so it starts no job that writes to a store.
 """
 
 from __future__ import annotations
@@ -125,6 +126,7 @@ class RemoteLogManager:
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
         self._marked: set[RemoteLogRecord] = set()  # The directories that may have a mark of this cluster.
+        self._kept_for_backups: set[str] = set()  # The directories whose deletion has begun, and now waits.
         self._shutdown_until_s = 0.0
         self._next_refreshes_s: dict[RemoteLogRecord, float] = {}
         self._outdated_topics: set[bytes] = set()
@@ -194,8 +196,12 @@ class RemoteLogManager:
 
     # Jobs
 
-    def _start(self, key: Hashable, action: str, job: Callable[[], Awaitable[None]]) -> None:
+    def _start(
+        self, key: Hashable, action: str, job: Callable[[], Awaitable[None]], runs_while_sealed: bool = False
+    ) -> None:
         """Starts a job unless it is running, or has failed a moment ago. `action` completes "Failed to"."""
+        if self._metadata.state.backup.write_error and not runs_while_sealed:
+            return
         failure = self._failures.get(key)
         if key not in self._running and (failure is None or self._process.loop.time() >= failure.retry_s):
             self._running.add(key)
@@ -288,10 +294,16 @@ class RemoteLogManager:
             return None
         return (topic, remote) if topic.partitions[status.partition].leader_epoch == status.leader_epoch else None
 
-    def _upload_state(self, topic: Topic, status: rpc.UploadStatus, is_urgent: bool) -> UploadState:
+    def _upload_state(
+        self, topic: Topic, remote: RemoteLogRecord, status: rpc.UploadStatus, is_urgent: bool
+    ) -> UploadState:
         state = self._metadata.state
         pointer = topic.remote_pointer(status.partition)
-        return UploadState(state.topic_config(topic), pointer, first_descriptor(state, topic), status, is_urgent)
+        oldest = None
+        if state.backup.uri:
+            oldest = state.backup.oldest_manifests.get(remote.uri, {}).get(status.partition, 0)
+        descriptor = first_descriptor(state, topic)
+        return UploadState(state.topic_config(topic), pointer, descriptor, status, is_urgent, oldest)
 
     def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
         """Returns the uploader of a partition, or None if it cannot have one yet."""
@@ -307,7 +319,7 @@ class RemoteLogManager:
                 log.debug("Failed to open the store of topic %s: %s", topic.name, error)
                 return None
         if key not in self._running:
-            current = self._upload_state(topic, status, is_disk_low or self._is_shutting_down())
+            current = self._upload_state(topic, remote, status, is_disk_low or self._is_shutting_down())
             if uploader.has_work(current):
                 action = f"upload partition {topic.name}-{status.partition}, whose records stay on the local disks"
                 self._start(key, action, partial(self._upload, topic, remote, uploader, current))
@@ -378,7 +390,7 @@ class RemoteLogManager:
                 if is_outdated or now_s >= next_s or remote in self._failures:
                     next_s = now_s + state.topic_config(topic).remote_upload_interval_ms / 1000
                     job = partial(self._restorer.refresh, topic, remote)
-                    self._start(remote, f"refresh the read-only topic {topic.name}", job)
+                    self._start(remote, f"refresh the read-only topic {topic.name}", job, runs_while_sealed=True)
                 self._next_refreshes_s[remote] = next_s
         return list(self._next_refreshes_s)
 
@@ -406,7 +418,7 @@ class RemoteLogManager:
             return []
         for remote in self._marked:
             action = f"record in the store that topic {state.topic_name(remote.topic_id)} is in use again"
-            self._start((ShutdownMark, remote), action, partial(self._delete_mark, remote))
+            self._start((ShutdownMark, remote), action, partial(self._delete_mark, remote), runs_while_sealed=True)
         return [(ShutdownMark, remote) for remote in state.remote_logs.values()]
 
     def _note_mark(self, remote: RemoteLogRecord) -> None:
@@ -453,12 +465,22 @@ class RemoteLogManager:
         state = self._metadata.state
         if self._broker_id != min(state.brokers_in_service() - state.fenced_brokers, default=None):
             return []
+        self._kept_for_backups = set(filter(self._is_in_a_backup, self._kept_for_backups))
         for uri, deletion in state.remote_deletions.items():
+            if uri in self._kept_for_backups:
+                continue
             self._start(uri, "delete the files of a deleted topic", partial(self._delete, uri, deletion.generation))
         return list(state.remote_deletions)
 
+    def _is_in_a_backup(self, uri: str) -> bool:
+        """Returns whether a backup can still need the directory of a deleted topic."""
+        state = self._metadata.state
+        return bool(state.backup.uri) and uri in state.remote_deletions and uri not in state.backup.released_deletions
+
     async def _delete(self, uri: str, generation: int) -> None:
-        await self._delete_objects(RemoteTopic.open(uri), generation)
+        if not await self._delete_objects(RemoteTopic.open(uri), generation):
+            self._kept_for_backups.add(uri)
+            return
         request = rpc.FinishRemoteDeletionRequest(uri)
         response = await self._process.coordinator.call(rpc.FINISH_REMOTE_DELETION, request, COORDINATOR_TIMEOUT_S)
         await self._metadata.wait_for(response.index, METADATA_WAIT_S)
@@ -466,17 +488,23 @@ class RemoteLogManager:
 
     async def _delete_objects(
         self, directory: RemoteTopic, generation: int, table: tuple[str, str] | None = None
-    ) -> None:
+    ) -> bool:
         """Deletes the table and the objects of a topic, unless another cluster has restored it.
 
         `table` names a table that may have been created after its entry in the store was deleted.
+
+        Returns:
+            False if the objects must stay for a backup. The names of the topic and its table are free in any case.
         """
         if await self.run(directory.start_deletion, generation):
             recorded = await self.run(directory.table_states.newest)
             if identifier := (recorded.identifier if recorded else table):
                 catalog = catalog_location(self._metadata.state.config, directory.store.uri)
                 await self.run_on_catalog(drop_table, catalog, identifier, directory)
+            if self._is_in_a_backup(directory.uri):
+                return False
             await self.run(directory.delete)
+        return True
 
     # Requests
 
@@ -508,7 +536,7 @@ class RemoteLogManager:
                 topic, remote = found
                 uploader = PartitionUploader(self, RemoteTopic.open(remote.uri), remote.generation, status)
                 async with self._upload_slots:
-                    rebuilt[status.partition] = await uploader.rebuild(self._upload_state(topic, status, True))
+                    rebuilt[status.partition] = await uploader.rebuild(self._upload_state(topic, remote, status, True))
                 self._failures.pop((status.topic_id, status.partition), None)
         return rpc.RebuildManifestsResponse(rebuilt)
 

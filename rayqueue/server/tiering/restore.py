@@ -18,6 +18,7 @@ from rayqueue.format.log.batches import int64_values
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.format.tiered.manifests import (
+    UNDONE_PARTITION_EPOCH,
     DataFile,
     GroupOffsets,
     Manifest,
@@ -85,6 +86,10 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
     if descriptor is None or descriptor.is_deleted:
         raise UnknownTopicOrPartition(f"{topic.uri} has no topic, or the topic has been deleted.")
     partitions = max([descriptor.partitions, *(number + 1 for number in numbers)])
+    while partitions > descriptor.partitions:
+        if newest_manifest(topic, partitions - 1).leader_epoch != UNDONE_PARTITION_EPOCH:
+            break
+        partitions -= 1
     return replace(descriptor, partitions=partitions)
 
 

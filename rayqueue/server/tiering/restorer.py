@@ -101,6 +101,13 @@ class TopicRestorer:
     async def _attach(self, request: rpc.RestoreTopicRequest) -> rpc.RestoreTopicResponse:
         directory = await self._run(restore.locate_topic, self._store_uri(request.uri), request.name)
         check_attachable(self._metadata.state, request.name, directory.uri, request.read_only)
+        if directory.store.uri in self._metadata.state.restore.original_stores and not (
+            request.read_only or request.force
+        ):
+            raise ConfigError(
+                f"This cluster is a copy, and {directory.uri} is in the store of its original. Pass read_only=True "
+                "(--read-only). To take the topic away from the original, pass force=True (--force)."
+            )
         descriptor = await self._run(restore.describe_stored, directory)
         partitions = restore.stored_partitions(directory, descriptor)
         manifests = await self._map(partial(restore.StoredPartition.check, recovers=not request.read_only), partitions)

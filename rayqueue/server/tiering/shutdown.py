@@ -99,7 +99,7 @@ class ShutdownUploader:
         self._rounds.add(task)
         task.add_done_callback(self._rounds.discard)
         remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
-        if not remotes:
+        if not remotes or state.backup.fenced:
             return []
         reports = await self._prepare(PREPARATION_S, rejects_commits=False)
         missing = [upload for topic, _ in remotes for upload in self._missing_records(topic, reports)]
@@ -158,6 +158,8 @@ class ShutdownUploader:
             return None
         if self._metadata.state.topic_config(topic).remote_log_copy_disable:
             return MissingUpload(topic.name, number, offsets, "The topic has remote.log.copy.disable=true.", True)
+        if reason := self._metadata.state.backup.write_error:
+            return MissingUpload(topic.name, number, offsets, reason, True)
         if (failure := reports.failures.get((topic.topic_id, number))) is not None:
             return MissingUpload(topic.name, number, offsets, failure.message, failure.is_permanent)
         if topic.topic_id in reports.transactions:

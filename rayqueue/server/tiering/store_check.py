@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.iceberg import catalog_location
+from rayqueue.config.iceberg import ORIGINAL_NAMESPACE_MESSAGE, catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.format.tiered.manifests import RemoteTopic, mark_store
@@ -44,7 +44,7 @@ async def check_settings(state: ClusterState, given: Mapping[str, str | None], a
         ConfigError: A check has failed.
     """
     changes = BrokerConfig.parse_changes(given)
-    if uri := changes.get("remote.storage.uri"):
+    if (uri := changes.get("remote.storage.uri")) and uri not in state.restore.original_stores:
         await check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
     if changes.keys() & _CATALOG_SETTINGS:
         merged = {**state.settings.values, **changes}
@@ -62,17 +62,23 @@ async def check_topic_request(state: ClusterState, request: Any, ask_brokers: As
             await check_store(store_uri, f"the store {store_uri}", ask_brokers)
         elif problem := await ask_brokers(CHECK_STORE, CheckStoreRequest(request.uri, "", is_read_only=True)):
             raise ConfigError(f"Cannot use the store {store_uri}. {problem}")
-    if isinstance(request, AlterConfigRequest) and _is_read_only(state, request.name):
-        return  # The checks write to the store. The controller rejects the settings that would need them.
-    if (uri := state.config.remote_storage_uri) and (topics := _topics_that_enable(request, "remote.storage.enable")):
-        await check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
-        if new := [name for name in topics if _starts_history(state, request, name)]:
+    topics = _topics_that_enable(state, request, "remote.storage.enable")
+    if (uri := state.config.remote_storage_uri) and topics:
+        new = [name for name in topics if _starts_history(state, request, name)]
+        if uri not in state.restore.original_stores:
+            await check_store(uri, f"remote.storage.uri={uri}", ask_brokers)
+        elif new:
+            raise ConfigError(
+                f"Topic {new[0]!r} cannot be tiered, because this cluster is a copy, and {uri} is the store of its "
+                "original. Run 'rayqueue config set remote.storage.uri=URI' with another location."
+            )
+        if new:
             try:
                 await asyncio.wait_for(check_names_are_free(state, uri, new), CHECK_TIMEOUT_S)
             except (StorageError, TimeoutError) as error:
                 problem = str(error) or f"It did not respond within {CHECK_TIMEOUT_S:g} s."
                 raise ConfigError(f"Cannot list the topics in remote.storage.uri={uri}. {problem}") from error
-    if topics := _topics_that_enable(request, ICEBERG_ENABLE):
+    if topics := _topics_that_enable(state, request, ICEBERG_ENABLE):
         await _check_catalogs(state, state.config, topics, ask_brokers)
 
 
@@ -87,8 +93,11 @@ def _is_read_only(state: ClusterState, name: str) -> bool:
     return name in state.topics and state.is_read_only(state.topics[name].topic_id)
 
 
-def _topics_that_enable(request: object, setting: str) -> list[str]:
-    """Returns the topics for which a request sets a setting to true. The controller reports an invalid value."""
+def _topics_that_enable(state: ClusterState, request: object, setting: str) -> list[str]:
+    """Returns the topics for which a request sets a setting to true. The controller reports an invalid value.
+
+    It leaves out read-only topics, because the checks write to the store. The controller rejects what would need them.
+    """
     topics: Sequence[AlterConfigRequest | TopicSpec] = []
     if isinstance(request, AlterConfigRequest):
         topics = [request]
@@ -97,6 +106,7 @@ def _topics_that_enable(request: object, setting: str) -> list[str]:
     return [
         topic.name
         for topic in topics
+        if not _is_read_only(state, topic.name)
         for name, value in topic.configs.items()
         if name.replace("_", ".") == setting and str(value).strip().lower() == "true"
     ]
@@ -128,12 +138,17 @@ async def _check_catalogs(
 ) -> None:
     """Checks that the brokers can create the tables of topics. Topics in several directories have several catalogs."""
     own_uris = [*state.remote_deletions, *(remote.uri for remote in state.owned_remote_logs())]
+    own_uris += [topic.uri for topic in state.restore.abandoned]
     for uri in filter(None, map(state.store_uri, topics)):
         if set(uri) & set("#?%"):  # Iceberg's libraries parse each location as a URI, and do not agree on escaping.
             raise ConfigError(f"An Iceberg table cannot be in {uri}. Use a store without #, ? and % in its location.")
     catalogs = {topic: catalog_location(config, state.store_uri(topic)) for topic in topics}
     for catalog in filter(None, set(catalogs.values()) or [catalog_location(config, None)]):
         subject = f"the Iceberg catalog {catalog.uri}"
+        if (catalog.uri, catalog.namespace) in state.restore.original_namespaces:
+            if topics:
+                raise ConfigError(ORIGINAL_NAMESPACE_MESSAGE)
+            continue
         if catalog.directory is not None:
             await check_store(catalog.directory, subject, ask_brokers)
         its_topics = [topic for topic in topics if catalogs[topic] == catalog]

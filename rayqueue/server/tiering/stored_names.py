@@ -6,7 +6,7 @@ import asyncio
 import shlex
 
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnsupportedVersion
-from rayqueue.format.tiered.manifests import RemoteTopic, topic_directories
+from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor, topic_directories
 from rayqueue.format.tiered.store import open_store
 from rayqueue.metadata.records import FIRST_GENERATION
 from rayqueue.metadata.state import ClusterState
@@ -22,7 +22,8 @@ async def check_names_are_free(state: ClusterState, uri: str, names: list[str]) 
         ConfigError: It has one.
         StorageError: The store cannot be read.
     """
-    deleted = {(one.uri, one.generation) for one in state.remote_deletions.values()}
+    given_up = {(one.uri, one.generation) for one in state.remote_deletions.values()}
+    given_up.update((one.uri, one.generation) for one in state.restore.abandoned)
     owned = {remote.uri for remote in state.owned_remote_logs()}
 
     async def check(directory: RemoteTopic) -> None:
@@ -35,10 +36,9 @@ async def check_names_are_free(state: ClusterState, uri: str, names: list[str]) 
         if stored is None or stored.is_deleted or stored.name not in names:
             return
         # A late upload can briefly bring back a directory that this cluster has deleted and forgotten.
-        was_created_here = directory.uri.startswith(f"{uri}/{directory_prefix(state, stored.name)}")
-        if was_created_here and stored.generation == FIRST_GENERATION:
+        if was_created_by(state, directory, stored):
             return
-        if (directory.uri, stored.generation) not in deleted:
+        if (directory.uri, stored.generation) not in given_up:
             raise _name_in_use(state, stored.name, directory)
 
     # A topic that was restored under another name keeps its directory, so only the descriptor has the name.
@@ -46,6 +46,12 @@ async def check_names_are_free(state: ClusterState, uri: str, names: list[str]) 
     others = [directory for directory in directories if directory.uri not in owned]
     for first in range(0, len(others), CONCURRENT_READS):
         await asyncio.gather(*map(check, others[first : first + CONCURRENT_READS]))
+
+
+def was_created_by(state: ClusterState, directory: RemoteTopic, stored: TopicDescriptor) -> bool:
+    """Returns whether a cluster has created a directory, and no restore has taken it since then."""
+    prefix = f"{directory.store.uri}/{directory_prefix(state, stored.name)}"
+    return directory.uri.startswith(prefix) and stored.generation == FIRST_GENERATION
 
 
 def _name_in_use(state: ClusterState, name: str, directory: RemoteTopic) -> ConfigError:

@@ -29,6 +29,8 @@ from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.tiered.manifests import (
+    KEPT_ENTRIES,
+    UNDONE_PARTITION_EPOCH,
     DataFile,
     Manifest,
     RemoteTopic,
@@ -90,6 +92,7 @@ class UploadState:
         pointer: The committed pointer. It is from metadata that has the uploader's leader epoch.
         descriptor: The first descriptor of the topic, in case the store has none yet.
         is_urgent: Whether new records must not wait for the interval, because of a full disk or a shutdown.
+        oldest_in_backups: The item of `BackupRecord.oldest_manifests`, or None if the backup is off.
     """
 
     config: TopicConfig
@@ -97,6 +100,12 @@ class UploadState:
     descriptor: TopicDescriptor
     status: rpc.UploadStatus
     is_urgent: bool
+    oldest_in_backups: int | None = None
+
+    @property
+    def oldest_needed(self) -> int:
+        """The number of the oldest manifest that a backup can need, even if it was turned on after this moment."""
+        return self.pointer.sequence if self.oldest_in_backups is None else self.oldest_in_backups
 
 
 class PartitionUploader:
@@ -178,7 +187,7 @@ class PartitionUploader:
             has_garbage = self._has_orphans or not set(manifest.retired) <= set(changed.retired)
             manifest = await self._append(changed)
             await self._commit(manifest)
-            await self._services.run(self._journal.prune, manifest.sequence)
+            await self._prune(manifest, state)
             if has_garbage:
                 await self._collect_garbage(manifest)
             self._may_merge = True
@@ -203,7 +212,10 @@ class PartitionUploader:
             raise self._lost_manifest_error(state)
         manifest = newest
         if newest.sequence > committed:
-            if (newest.generation, newest.leader_epoch) == (self.generation, self.leader_epoch):
+            if newest.generation == self.generation and newest.leader_epoch in (
+                self.leader_epoch,
+                UNDONE_PARTITION_EPOCH,
+            ):
                 await self._commit(newest)
             else:
                 try:
@@ -213,7 +225,7 @@ class PartitionUploader:
         self._checked_ms = self._services.wall_ms()
         self._next_sequence = newest.sequence + 1
         self._loaded_ms = self._services.wall_ms()
-        await run(self._journal.prune, manifest.sequence)
+        await self._prune(manifest, state)
         await self._collect_garbage(manifest)
         self._has_orphans |= manifest is not newest
         self._may_merge = True  # An attempt that seemed to fail may have changed the files or the start offset.
@@ -241,6 +253,9 @@ class PartitionUploader:
                 self._topic_id, self._partition, self.leader_epoch, self.topic.uri, pointer_to(manifest)
             )
         )
+
+    async def _prune(self, committed: Manifest, state: UploadState) -> None:
+        await self._services.run(self._journal.prune, min(committed.sequence, state.oldest_needed + KEPT_ENTRIES))
 
     async def _collect_garbage(self, committed: Manifest) -> None:
         self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
@@ -317,12 +332,14 @@ class PartitionUploader:
         return max(start, manifest.files[expired - 1].end_offset) if expired else start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
+        if file.sequence > state.oldest_needed:
+            return False
         if self._table is not None:
             is_needed = self._table.needs(self._partition, file)
         else:
             # A new table can show the file only if it was enabled before the file was retired. Metadata that has the
             # retirement therefore also has that setting.
-            is_needed = state.config.iceberg_enable or file.sequence > state.pointer.sequence
+            is_needed = state.config.iceberg_enable
         return not is_needed and self._has_delay_passed(file, state)
 
     def _is_tagged(self, file: RetiredFile) -> bool:

@@ -1,0 +1,374 @@
+"""The tiered history of a backup: what must stay in the store, and how a restore takes it. The functions block.
+
+A backup does not copy that history. Its metadata has the number of one manifest for each tiered partition.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from rayqueue._internal.clock import wall_ms
+from rayqueue.errors import CorruptRemoteObject, StorageError, UnsupportedVersion
+from rayqueue.format.backup import BackupIndex, BackupStore
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.tiered.manifests import (
+    UNDONE_PARTITION_EPOCH,
+    DataFile,
+    Manifest,
+    RemoteTopic,
+    RestoreMark,
+    RetiredFile,
+    TopicDescriptor,
+    check_marker,
+    topic_directories,
+)
+from rayqueue.format.tiered.parquet_files import FileReader
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.metadata.records import (
+    FIRST_GENERATION,
+    AbandonedTopic,
+    ConfigRecord,
+    ReadOnlyRemoteLogRecord,
+    Record,
+    RemoteDeletionRecord,
+    RemoteLogRecord,
+    RemotePointerRecord,
+    RestoreRecord,
+    Rewind,
+    decode_record,
+)
+from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
+from rayqueue.server.backup.restore import ChosenBackup, check_claim
+from rayqueue.server.controller.tiering import pointer_record
+from rayqueue.server.tiering.checkpoints import without_progress
+from rayqueue.server.tiering.publisher import first_descriptor
+from rayqueue.server.tiering.stored_names import was_created_by
+
+log = logging.getLogger(__name__)
+
+THREADS = 8
+# An Iceberg table can miss this many restores in a row, for example while its catalog is down.
+KEPT_REWINDS = 8
+
+
+# Retention
+
+
+@dataclass(frozen=True)
+class TieredNeeds:
+    """What some backups need. The attributes are described in `BackupRecord`."""
+
+    oldest_manifests: dict[str, dict[int, int]]
+    released_deletions: frozenset[str]
+
+
+def needs_of(index: BackupIndex) -> TieredNeeds:
+    """Returns the needs of one backup."""
+    by_topic: dict[bytes, dict[int, int]] = {}
+    manifests = {}
+    deletions = set()
+    for record in map(decode_record, index.records):
+        if isinstance(record, RemoteLogRecord) and not record.is_read_only:
+            manifests[record.uri] = by_topic.setdefault(record.topic_id, {})
+        elif isinstance(record, RemotePointerRecord) and record.sequence:
+            by_topic.setdefault(record.topic_id, {})[record.partition] = record.sequence
+        elif isinstance(record, RemoteDeletionRecord):
+            deletions.add(record.uri)
+    return TieredNeeds(manifests, frozenset(deletions))
+
+
+def combined_needs(newest_first: Sequence[TieredNeeds]) -> TieredNeeds:
+    """Returns the needs of the retained backups. They cover all later cuts, because a pointer never goes back."""
+    manifests: dict[str, dict[int, int]] = {}
+    deletions: set[str] = set()
+    for needs in newest_first:
+        deletions.update(needs.released_deletions)
+        for uri, numbers in needs.oldest_manifests.items():
+            manifests.setdefault(uri, {}).update(numbers)
+    return TieredNeeds(manifests, frozenset(deletions - manifests.keys()))
+
+
+# Checks
+
+
+def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
+    """Checks that the objects exist which `take_history` needs. It changes nothing.
+
+    Raises:
+        CorruptRemoteObject: An object is missing, or an entry of a journal is corrupt.
+        RemoteStorageError: A store has failed, or it is not mounted.
+    """
+    state = chosen.state()
+    if store_uri is not None:
+        topic_directories(open_store(store_uri))
+    for remote in state.owned_remote_logs():
+        topic = state.topics_by_id[remote.topic_id]
+        directory = RemoteTopic.open(remote.uri)
+        try:
+            if _is_still_owned(state, remote, directory):
+                with ThreadPoolExecutor(THREADS, "restore") as pool:
+                    list(pool.map(partial(_check_partition, directory, topic), topic.remote_pointers))
+        except CorruptRemoteObject as error:
+            raise CorruptRemoteObject(
+                f"The history of the tiered topic {topic.name!r} is incomplete. {error} If you cannot put the object "
+                "back, restore='copy' (--restore copy) restores the cluster with read-only tiered topics."
+            ) from error
+
+
+def _check_partition(directory: RemoteTopic, topic: Topic, partition: int) -> None:
+    stored = directory.stored_files(partition)
+    for file in _needed_files(directory, topic, partition):
+        if file.name not in stored:
+            key = directory.data_key(partition, file.name)
+            raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
+
+
+def verify_tiered(state: ClusterState) -> Iterator[tuple[str, int, str]]:
+    """Reads each manifest and each data file that the metadata of a backup needs.
+
+    Yields:
+        The URI of an object, its size in bytes or 0 if it is unreadable, and its problem or "".
+    """
+    for remote in state.owned_remote_logs():
+        topic = state.topics_by_id[remote.topic_id]
+        try:
+            directory = RemoteTopic.open(remote.uri)
+            is_needed = _is_still_owned(state, remote, directory)
+        except (StorageError, UnsupportedVersion) as error:
+            yield remote.uri, 0, str(error)
+            continue
+        for partition, pointer in sorted(topic.remote_pointers.items()):
+            if is_needed and pointer.sequence:
+                yield from _verify_partition(directory, topic, partition)
+
+
+def _verify_partition(directory: RemoteTopic, topic: Topic, partition: int) -> Iterator[tuple[str, int, str]]:
+    store = directory.store
+    key = directory.manifests(partition).key(topic.remote_pointer(partition).sequence)
+    try:
+        files = _needed_files(directory, topic, partition)
+        yield f"{store.uri}/{key}", len(store.read(key)), ""
+    except (StorageError, UnsupportedVersion) as error:
+        yield f"{store.uri}/{key}", 0, str(error)
+        return
+    schemas = SchemaHistory(topic.schema)
+    for file in files:
+        key = directory.data_key(partition, file.name)
+        try:
+            reader = FileReader(store, key, file, schemas)
+            for number in range(len(reader.row_groups)):
+                reader.read(number)
+            yield f"{store.uri}/{key}", file.size, ""
+        except StorageError as error:
+            yield f"{store.uri}/{key}", 0, str(error)
+
+
+def _manifest_of_cut(directory: RemoteTopic, topic: Topic, partition: int) -> Manifest:
+    sequence = topic.remote_pointer(partition).sequence
+    return directory.manifests(partition).read(sequence) if sequence else Manifest()
+
+
+def _needed_files(directory: RemoteTopic, topic: Topic, partition: int) -> Sequence[DataFile]:
+    pointer = topic.remote_pointer(partition)
+    return _manifest_of_cut(directory, topic, partition).files_between(pointer.start_offset, pointer.end_offset)
+
+
+def _is_still_owned(state: ClusterState, remote: RemoteLogRecord, directory: RemoteTopic) -> bool:
+    """Returns False if another cluster has taken a topic with `restore_topic`."""
+    stored = directory.descriptors.newest()
+    if stored is not None:
+        return stored.generation == remote.generation or _was_restored_by(state, directory, stored)
+    check_marker(directory.store)
+    if any(pointer.sequence for pointer in state.topics_by_id[remote.topic_id].remote_pointers.values()):
+        raise CorruptRemoteObject(f"The objects in {directory.uri}/topic are missing.")
+    return True
+
+
+def _was_restored_by(state: ClusterState, directory: RemoteTopic, stored: TopicDescriptor) -> bool:
+    """Returns whether a restore of this cluster's backup has started the generation of a descriptor."""
+    try:
+        return directory.restore_marks.read(stored.generation).cluster_id == state.cluster_id
+    except ObjectMissing:
+        return False
+
+
+# A copy
+
+
+def records_for_copy(original: ClusterState, restore: RestoreRecord) -> list[Record]:
+    """Returns the records that keep a copy from changing the original's objects and tables."""
+    records: list[Record] = []
+    stores = {*original.restore.original_stores, original.config.remote_storage_uri}
+    for remote in original.owned_remote_logs():
+        stores.add(remote.store_uri)
+        records += _as_read_only(original.topics_by_id[remote.topic_id], remote)
+    for deletion in original.remote_deletions.values():
+        records.append(replace(deletion, is_finished=True))
+    namespaces = original.restore.original_namespaces
+    if original.config.iceberg_catalog_uri is not None:
+        namespaces += ((original.config.iceberg_catalog_uri, original.config.iceberg_namespace),)
+    uris = tuple(sorted(filter(None, stores)))
+    return [*records, replace(restore, original_stores=uris, original_namespaces=namespaces)]
+
+
+def _as_read_only(topic: Topic, remote: RemoteLogRecord) -> list[Record]:
+    return [
+        ConfigRecord(topic.topic_id, ICEBERG_ENABLE, None),
+        ReadOnlyRemoteLogRecord(topic.topic_id, remote.uri, 0, has_schemas=True),
+        *topic.remote_pointers.values(),
+    ]
+
+
+# An owning restore
+
+
+def take_history(
+    store: BackupStore, claimed: ChosenBackup, restore: RestoreRecord, store_uri: str | None
+) -> tuple[list[Record], list[str]]:
+    """Fences the tiered topics, and publishes the files of the cut as their newest manifests. It deletes no file.
+
+    Args:
+        store: The store of the backup.
+        claimed: The result of `claim`.
+        restore: The record in the result of `restored_image`.
+        store_uri: The `remote.storage.uri` of the new cluster.
+
+    Returns:
+        The records that the metadata of the new cluster needs, and the warnings for the operator.
+
+    Raises:
+        RemoteLogFenced: Another restore has become the owner.
+    """
+    state = claimed.state()
+    with_local_records = {stored.topic_id for stored in claimed.index.logs if stored.pieces}
+    records: list[Record] = []
+    warnings = []
+    rewinds = {}
+    for remote in state.owned_remote_logs():
+        topic = state.topics_by_id[remote.topic_id]
+        takeover = _Takeover(state, remote, partial(check_claim, store, claimed.entry))
+        taken = takeover.run(restore.epoch, is_exact=claimed.entry.has_shut_down)
+        if taken is None:
+            outcome = "It has records that were never uploaded, and 'rayqueue status' explains what to do with them."
+            if topic.topic_id not in with_local_records:
+                outcome = "It is read-only here, and follows that cluster."
+                records += _as_read_only(topic, remote)
+            warnings.append(f"Another cluster has restored the tiered topic {topic.name!r}. {outcome}")
+            continue
+        generation, rewind = taken
+        records.append(replace(remote, generation=generation))
+        for number in range(len(topic.partitions)):
+            pointer = replace(topic.remote_pointer(number), sequence=rewind.published[number])
+            records.append(pointer_record(topic.topic_id, number, pointer))
+        earlier = state.restore.rewinds.get(remote.uri, ()) if state.topic_config(topic).iceberg_enable else ()
+        rewinds[remote.uri] = (*earlier, rewind)[-KEPT_REWINDS:]
+    abandoned = []
+    for uri, stored in _later_topics(state, store_uri):
+        if stored.is_deleted:
+            records.append(RemoteDeletionRecord(uri, stored.generation))
+            continue
+        abandoned.append(AbandonedTopic(stored.name, uri, stored.generation))
+        warnings.append(
+            f"The backup lacks a tiered history of topic {stored.name!r}, whose files stay in the store. To read them "
+            f"or to delete them, run 'rayqueue topic restore NEW_NAME {uri} --force' first."
+        )
+    return [*records, replace(restore, rewinds=rewinds, abandoned=tuple(abandoned))], warnings
+
+
+def _later_topics(state: ClusterState, store_uri: str | None) -> Iterator[tuple[str, TopicDescriptor]]:
+    """Yields the location and the descriptor of each directory that the cluster has created after a restored cut."""
+    if store_uri is None:
+        return
+    known = {*state.remote_deletions, *(remote.uri for remote in state.owned_remote_logs())}
+    for directory in topic_directories(open_store(store_uri)):
+        if directory.uri in known:
+            continue
+        try:
+            stored = directory.descriptors.newest()
+            if stored and (was_created_by(state, directory, stored) or _was_restored_by(state, directory, stored)):
+                yield directory.uri, stored
+        except (CorruptRemoteObject, UnsupportedVersion) as error:
+            log.warning("Skipping a directory that the backup does not need: %s", error)
+
+
+class _Takeover:
+    """Takes the directory of one topic.
+
+    Each write reads the end of its journal, then checks the claim, and then appends the next number. It therefore
+    never follows an entry of a restore with a later claim.
+    """
+
+    def __init__(self, state: ClusterState, remote: RemoteLogRecord, check_claim: Callable[[], None]) -> None:
+        self._state = state
+        self._remote = remote
+        self._check_claim = check_claim
+        self._topic = state.topics_by_id[remote.topic_id]
+        self._directory = RemoteTopic.open(remote.uri)
+
+    def run(self, leader_epoch: int, is_exact: bool) -> tuple[int, Rewind] | None:
+        """Returns the new generation and its manifests, or None if the topic belongs to another cluster."""
+        started = self._start_generation(is_exact)
+        if started is None:
+            return None
+        generation, replaced = started
+        self._directory.shutdown_marks.delete(replaced.generation)
+        topic = self._topic
+        cut = tuple(topic.remote_pointer(number).sequence for number in range(len(topic.partitions)))
+        count = max(len(cut), replaced.partitions, max(self._directory.stored_partitions(), default=0) + 1)
+        with ThreadPoolExecutor(THREADS, "restore") as pool:
+            published = tuple(pool.map(partial(self._publish, generation, leader_epoch), range(count)))
+        return generation, Rewind(cut, published, topic.schema.version)
+
+    def _start_generation(self, is_exact: bool) -> tuple[int, TopicDescriptor] | None:
+        """Appends the descriptor of the cut. Returns its generation, and the descriptor that it has replaced."""
+        journal = self._directory.descriptors
+        described = first_descriptor(self._state, self._topic)
+        generation = FIRST_GENERATION
+        while True:
+            stored = journal.newest()
+            if not _is_still_owned(self._state, self._remote, self._directory):
+                return None
+            self._check_claim()
+            with contextlib.suppress(ObjectExists):
+                if stored is None:
+                    journal.append(described)
+                    continue
+                sequence = stored.sequence + 1
+                if generation <= stored.generation:
+                    # The repeated descriptor reserves a number, so the mark cannot name another cluster's generation.
+                    journal.append(replace(stored, sequence=sequence))
+                    self._directory.restore_marks.create(
+                        RestoreMark(sequence=sequence, cluster_id=self._state.cluster_id)
+                    )
+                    generation = sequence
+                    continue
+                groups = stored.groups if is_exact else without_progress(stored.groups, ())
+                journal.append(replace(described, sequence=sequence, generation=generation, groups=groups))
+                return generation, stored
+
+    def _publish(self, generation: int, leader_epoch: int, partition: int) -> int:
+        """Appends a manifest with the files of the cut, in which all later files are retired. Returns its number."""
+        journal = self._directory.manifests(partition)
+        if partition >= len(self._topic.partitions):
+            leader_epoch = UNDONE_PARTITION_EPOCH
+        cut = _manifest_of_cut(self._directory, self._topic, partition)
+        manifest = replace(cut, generation=generation, leader_epoch=leader_epoch, schema=self._topic.schema)
+        while True:
+            sequence = max(journal.sequences(), default=0) + 1
+            stored = self._directory.stored_files(partition)
+            retired = [file for file in cut.retired if file.name in stored]
+            for name, added_in in stored.items():
+                if cut.sequence < added_in < sequence:
+                    retired.append(RetiredFile(name=name, retired_ms=wall_ms(), sequence=sequence))
+            self._check_claim()
+            self._directory.check_owner(generation)
+            with contextlib.suppress(ObjectExists):
+                journal.append(replace(manifest, sequence=sequence, retired=tuple(retired)))
+                return sequence
