@@ -218,6 +218,8 @@ def restored_image(
         rollback_epoch=old.restore.rollback_epoch if entry.has_shut_down else counters.epoch,
         copied_from=claimed.uri if is_copy else "",
         rollback_producer_id=old.restore.rollback_producer_id if entry.has_shut_down else counters.producer_id,
+        original_stores=old.restore.original_stores,
+        original_namespaces=old.restore.original_namespaces,
     )
     old.cluster_id = entry.owner if is_copy else entry.cluster_id
     image = MetadataImage()
