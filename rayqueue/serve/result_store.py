@@ -17,14 +17,14 @@ long. The workers therefore delete the statuses, as far as the progress of the q
 
 from __future__ import annotations
 
+import functools
 import secrets
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -40,6 +40,9 @@ from rayqueue.producer import Producer
 from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.serve.messages import TaskId
 from rayqueue.types import TopicPartition, Watermarks
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 DEFAULT_TTL_S = 24 * 3600.0
 # Retention deletes whole segments, so a record outlives its time by at most one of this many parts.
@@ -97,6 +100,21 @@ class TaskState(NamedTuple):
     result_offset: int = _NO_RESULT
 
 
+def _across_rollbacks(method: Callable[Concatenate[ResultStore, P], T]) -> Callable[Concatenate[ResultStore, P], T]:
+    """Repeats a method with new clients after a rollback. No argument may be the offset of a result."""
+
+    @functools.wraps(method)
+    def call(store: ResultStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        generation = store.generation
+        try:
+            return method(store, *args, **kwargs)
+        except ClusterRolledBack:
+            store.reconnect(generation)
+            return method(store, *args, **kwargs)
+
+    return call
+
+
 class ResultStore:
     """The two topics of one queue. The constructor creates them. All methods are thread-safe.
 
@@ -116,7 +134,15 @@ class ResultStore:
         self._admin = admin
         self._settings = settings
         self._cache_lock = threading.Lock()
+        self.generation = 0  # The number of times that the clients have been replaced.
         self._connect()
+
+    def reconnect(self, generation: int) -> None:
+        """Replaces the clients of a generation, unless another thread has done so."""
+        with self._cache_lock:
+            if self.generation == generation:
+                self._connect()
+                self.generation += 1
 
     def _connect(self) -> None:
         """Creates the clients and an empty cache. Earlier clients close when their last call has ended."""
@@ -128,28 +154,17 @@ class ResultStore:
         self._first_blocks: dict[int, frozenset[int]] = {}  # For each complete block, where its tasks began.
         self._first_retained_block = 0
 
-    @contextmanager
-    def _reconnecting(self) -> Iterator[None]:
-        """Makes later calls start afresh if the block fails because of a rollback, which reuses the offsets."""
-        producer = self._producer
-        try:
-            yield
-        except ClusterRolledBack:
-            with self._cache_lock:
-                if self._producer is producer:
-                    self._connect()
-            raise
-
     # Writing
 
+    @_across_rollbacks
     def create(self) -> tuple[TaskId, float]:
         """Stores a new pending task. Returns its id, and the time of its creation in seconds since the epoch."""
         token = secrets.randbits(63)
         record = {"token": token, "status": TaskStatus.PENDING.value}
-        with self._reconnecting():
-            stored = self._producer.produce(self.status_topic, record).result()
+        stored = self._producer.produce(self.status_topic, record).result()
         return TaskId(stored.offset, token), stored.timestamp / 1000
 
+    @_across_rollbacks
     def write(self, task_id: TaskId, status: TaskStatus, result: bytes | None = None) -> None:
         """Stores a status with its result, and returns when both have been replicated.
 
@@ -158,6 +173,7 @@ class ResultStore:
         """
         self._write_status(task_id, status, _NO_RESULT if result is None else self._write_result(task_id, result))
 
+    @_across_rollbacks
     def write_failure(self, task_id: TaskId, error: str, item: bytes) -> None:
         """Stores the status `FAILURE`, and keeps the task's item for `failed_items` as long as the error.
 
@@ -173,16 +189,15 @@ class ResultStore:
             self._write_status(task_id, TaskStatus.PENDING, state.result_offset)
 
     def _write_result(self, task_id: TaskId, result: bytes, headers: Mapping[str, str] | None = None) -> int:
-        with self._reconnecting():
-            return self._producer.produce(self.result_topic, result, str(task_id), headers=headers).result().offset
+        return self._producer.produce(self.result_topic, result, str(task_id), headers=headers).result().offset
 
     def _write_status(self, task_id: TaskId, status: TaskStatus, result_offset: int) -> None:
         record = {**task_id._asdict(), "status": status.value}
         if result_offset != _NO_RESULT:
             record["result_offset"] = result_offset
-        with self._reconnecting():
-            self._producer.produce(self.status_topic, record).result()
+        self._producer.produce(self.status_topic, record).result()
 
+    @_across_rollbacks
     def expire_statuses(self) -> float:
         """Deletes the statuses that were written at least the TTL before the oldest unfinished task was enqueued.
 
@@ -206,6 +221,7 @@ class ResultStore:
 
     # Reading
 
+    @_across_rollbacks
     def state(self, task_id: TaskId) -> TaskState:
         """Returns the state of a task. It reflects every write that had returned before this call."""
         state = TaskState()
@@ -224,6 +240,7 @@ class ResultStore:
                     break
         return state
 
+    @_across_rollbacks
     def state_with_result(self, task_id: TaskId) -> tuple[TaskState, bytes | None]:
         """Returns the state of a task and its result, which is None if the status has none."""
         state = self.state(task_id)
@@ -235,8 +252,7 @@ class ResultStore:
 
     def failed_items(self) -> Iterator[bytes]:
         """Yields the items that `write_failure` has stored before this call, if that failure is still the status."""
-        with self._reconnecting():
-            low, high = self._statuses.watermarks()
+        low, high = self._status_range()
         for number in range(low // BLOCK_RECORDS, (high - 1) // BLOCK_RECORDS + 1):
             block = self._block(number, low, high)
             for record in block[(block["status"] == TaskStatus.FAILURE.encode()) & (block["offset"] < high)]:
@@ -248,13 +264,16 @@ class ResultStore:
                 if item_offset and (item := self._read_result(int(item_offset))) is not None:
                     yield item.value
 
+    @_across_rollbacks
+    def _status_range(self) -> Watermarks:
+        return self._statuses.watermarks()
+
     def _read_result(self, offset: int) -> Message | None:
         """Returns a record of the result topic, or None if it has expired."""
         return next(iter(self._results.read(offset, offset + 1)), None)
 
     def _records(self, task_id: TaskId) -> Iterator[np.void]:
-        with self._reconnecting():
-            low, high = self._statuses.watermarks()
+        low, high = self._statuses.watermarks()
         self._forget_blocks_before(low // BLOCK_RECORDS)
         start = max(low, task_id.first_offset)
         first_block = task_id.first_offset // BLOCK_RECORDS

@@ -25,11 +25,21 @@ from rayqueue.testing import wait_until
 from tests.ordinary_events.dependency import SLOW_CALL_S
 from tests.ordinary_events.feature import Feature
 from tests.ordinary_events.stage_features import Stage
-from tests.ordinary_events.world import GROUP, PARTITIONS, PASSWORD, SOURCE, TARGET, TIERED, TIMEOUT, Setup, World
+from tests.ordinary_events.world import (
+    GROUP,
+    HOUR_MS,
+    PARTITIONS,
+    PASSWORD,
+    SOURCE,
+    TARGET,
+    TIERED,
+    TIMEOUT,
+    Setup,
+    World,
+)
 
 # An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
 OUTAGE_S = 3.5
-HOUR_MS = 3_600_000
 MONTH_S = 31 * 24 * 3600
 HOT_KEY_RECORDS = 30
 # The records of one call of `feed` together exceed `max.message.bytes`, but those for one partition do not.
@@ -462,6 +472,50 @@ def restore_is_tested(app: Feature) -> None:
         admin.delete_topic(topic)
     trial.stop()
     assert set(world.read(topic)) == world.expected
+
+
+@event(has_backup=True)
+def cluster_is_restored_after_a_clean_end(app: Feature) -> None:
+    """The workers keep running."""
+    world = app.world
+    with world.dependency.being("hanging"):
+        _feed_until_a_call_is_affected(app)
+        world.cluster.stop()
+    world.use(world.start_cluster())
+
+
+@event(has_backup=True)
+def cluster_is_lost_and_restored_with_force(app: Feature) -> None:
+    """The backup lacks the results of some records, and further records altogether. The workers keep running."""
+    world = app.world
+    with world.dependency.being("hanging"):
+        _feed_until_a_call_is_affected(app)
+        world.admin.create_backup()
+    later = app.feed()
+    app.catch_up()
+    world.cluster.stop(timeout_s=0)
+    world.use(world.start_cluster("force"))
+    app.continue_after_rollback(later)
+
+
+@event(has_backup=True, is_tiered=True)
+def copy_is_started(app: Feature) -> None:
+    """Someone starts a copy from the backup, and deletes its topics. The original can still be restored."""
+    world = app.world
+    for topic in (SOURCE, TARGET):
+        world.admin.alter_topic_config(topic, {"local.retention.bytes": 0})
+        wait_for_upload(world, topic)
+    world.admin.create_backup()
+    copy = world.start_cluster("copy")
+    with rayqueue.AdminClient(copy.bootstrap_servers) as admin:
+        assert admin.list_topics() == world.admin.list_topics()
+        for topic in (SOURCE, TARGET):
+            assert sorted(world.read(topic, bootstrap_servers=copy.bootstrap_servers)) == sorted(world.read(topic))
+        app.keep_working()
+        for topic in (SOURCE, TARGET):
+            admin.delete_topic(topic)
+    copy.stop()
+    cluster_is_restored_after_a_clean_end(app)
 
 
 def wait_for_upload(world: World, topic: str = SOURCE) -> None:

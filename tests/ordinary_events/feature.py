@@ -11,7 +11,8 @@ from typing import Any, ClassVar, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue import Acl
+from rayqueue import Acl, errors
+from rayqueue._internal.error_text import causes
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.world import GROUP, PARTITIONS, PASSWORD, SOURCE, TIMEOUT, World, expire
 
@@ -82,6 +83,7 @@ class Feature(ABC):
     has_workers: ClassVar[bool] = True  # Otherwise the cluster does the work.
     runs_user_code: ClassVar[bool] = True  # Whether the work calls the world's dependency.
     isolates_failures: ClassVar[bool] = False  # Whether other records get results while one keeps failing.
+    ends_at_rollback: ClassVar[bool] = False  # Whether the user's code has the clients that a rollback ends.
     needs_tiering: ClassVar[bool] = False
     # The permissions of the application's user, as the arguments of `Acl` without the user.
     permissions: ClassVar[tuple[str, ...]] = (f"read topic {SOURCE}", f"read group {GROUP}")
@@ -154,6 +156,16 @@ class Feature(ABC):
     def start_after_restore(self) -> None:
         """Starts the application in a cluster that has restored the tiered topics."""
         self.scale(1)
+
+    def continue_after_rollback(self, lost_ids: set[int]) -> None:
+        """Forgets the input that the backup lacks, and restarts the workers that the rollback ends."""
+        self.world.expected -= lost_ids
+        self.may_repeat = not self.is_exactly_once
+        if self.ends_at_rollback:
+            wait_until(lambda: all(worker.error for worker in self._workers), TIMEOUT, "the workers to end")
+            for worker in self._workers:
+                assert any(isinstance(cause, errors.ClusterRolledBack) for cause in causes(worker.error)), worker.error
+            self._workers = [self._start_worker(worker.number) for worker in self._workers]
 
     def client_settings(self) -> dict[str, Any]:
         return _IMPATIENT_CLIENT if self.world.setup.is_impatient else {}

@@ -19,6 +19,7 @@ class ConsumerGroup(Feature):
     """Consumers with automatic commits, which store their results outside the cluster."""
 
     is_exactly_once = False
+    ends_at_rollback = True
 
     def __init__(self, world: World, report: Reported | None) -> None:
         super().__init__(world, report)
@@ -52,6 +53,7 @@ class TransactionalLoop(Feature):
     """Consumers and producers that copy the source to the target in `transaction()` blocks."""
 
     permissions = (*Feature.permissions, f"write topic {TARGET}", "write transactional_id loop- prefixed")
+    ends_at_rollback = True
 
     def work(self, worker: Worker) -> None:
         member = {"auto_offset_reset": "earliest", "enable_auto_commit": False} | self.member_settings()
@@ -86,6 +88,7 @@ class Stream(Feature):
     """Streams of datasets that pass all columns on to the target with `stream.write`. They catch no error."""
 
     permissions = (*Feature.permissions, f"write topic {TARGET}", f"write transactional_id stream-{GROUP}- prefixed")
+    ends_at_rollback = True
 
     def work(self, worker: Worker) -> None:
         stream = rayqueue.stream_topic(SOURCE, GROUP, POLL_S, override_num_blocks=1, **self.member_settings())

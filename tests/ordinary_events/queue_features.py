@@ -22,7 +22,7 @@ DELAY_S = 0.2
 
 
 class QueueFeature(Feature):
-    """What a queue and the Serve adapter have in common. No event may make them run a task twice."""
+    """What a queue and the Serve adapter have in common. Only a rollback may make them run a task twice."""
 
     source = QUEUE
     has_group = has_retention = False
@@ -49,6 +49,10 @@ class QueueFeature(Feature):
 
     def wait_for_members(self) -> None:
         self.wait_for(lambda: self.started >= set(self._workers), "all workers to start")
+
+    def continue_after_rollback(self, lost_ids: set[int]) -> None:
+        super().continue_after_rollback(lost_ids)
+        self.may_repeat = True
 
     def status_text(self) -> str:
         """Includes the list of the queues, because dead letters and long tasks do not make the cluster unhealthy."""

@@ -102,6 +102,9 @@ class Source(Stage):
         self.may_repeat = False
         self.scale(1)
 
+    def continue_after_rollback(self, lost_ids: set[int]) -> None:
+        """Does nothing, because the input is outside the cluster. The source must write the lost rows again."""
+
     def rehearse(self, trial: InProcessCluster) -> None:
         """Runs the deployment script against the trial, whose target is read-only. Production must keep its workers."""
         self.wait_for_members()

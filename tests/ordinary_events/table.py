@@ -34,7 +34,7 @@ _NO_TARGET = NotApplicable("The results are not stored in a topic.")
 _NO_WORKERS = NotApplicable("The cluster does the work, so there is no application to deploy or to scale.")
 _NO_USER_CODE = NotApplicable("The cluster runs no code of the user.")
 _NO_SCHEMA = NotApplicable("A queue has one partition, and its items have no schema.")
-_NO_RESTORE = NotApplicable("A queue cannot be tiered, so it is not restored.")
+_NO_RESTORE = NotApplicable("A queue cannot be tiered, so only a backup restores it.")
 _NO_KEYS = NotApplicable("The items of a queue have no keys, so there are no tombstones either.")
 _SERVICE_IS_DOWN = "ConnectionError: The service is down"
 _DEAD_ITEMS = Reported("rayqueue queue resend")
@@ -74,7 +74,7 @@ _STAGE_WITH_TARGET = {
 _TOMBSTONE = Reported("on_tombstone='skip'", ends_workers=True)
 STAGES = (Stage, AsyncStage, UnorderedStage, Sink)
 _NO_MODEL = NotApplicable("A source runs no code of the user.")
-# The deployment is rejected, because a restore does not return the ledger.
+# The deployment is rejected, because the restore of a tiered topic does not return the ledger.
 _NO_LEDGER = Reported("has no ledger in this cluster")
 _SOURCE: dict[str, Reported | NotApplicable] = {
     "model_loads_slowly": _NO_MODEL,
@@ -198,6 +198,12 @@ _SOAK |= set(itertools.product([*STAGES, *SOURCES], EVENTS))
 _SOAK |= set(itertools.product(TABLE, ["data_has_nulls_and_large_records"]))
 # The other features treat one failing record like an outage, and pass tombstones to the user's code.
 _SOAK |= set(itertools.product(TABLE, ["dependency_is_down_for_one_record", "data_has_tombstones_and_a_hot_key"]))
+_BACKUP_EVENTS = ("cluster_is_restored_after_a_clean_end", "cluster_is_lost_and_restored_with_force", "copy_is_started")
+_SOAK |= set(itertools.product(TABLE, _BACKUP_EVENTS))
+_SOAK -= {
+    (WorkQueue, "cluster_is_restored_after_a_clean_end"),
+    (TransactionalLoop, "cluster_is_lost_and_restored_with_force"),
+}
 _SOAK -= _STAGES_IN_CI
 
 

@@ -15,14 +15,17 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
+from rayqueue.server.backup.restore import RestoreMode
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.dependency import Dependency
+from tests.wire.listener_support import free_first_port
 
 SOURCE, TARGET, GROUP = "orders", "results", "application"
 SCHEMA = pa.schema({"id": pa.int64()})
 PARTITIONS = 2
 # The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
 TIMEOUT = 60.0
+HOUR_MS = 3_600_000
 TOKEN = "secret-token-0123456789"
 PASSWORD = "a password"
 TIERED = {"remote.storage.enable": True, "remote.upload.interval.ms": 100}
@@ -45,6 +48,7 @@ class Setup:
         is_impatient: Whether the application's timeouts are so short that a few seconds stand for ten minutes. On a
             loaded machine they can expire at any time, so a feature without transactions may repeat results.
         has_users: Whether the cluster has a token, and the application is a user with only the documented permissions.
+        has_backup: Whether the cluster takes backups on request. A restored cluster has the same address.
     """
 
     brokers: int = 1
@@ -52,6 +56,7 @@ class Setup:
     is_tiered: bool = False
     is_impatient: bool = False
     has_users: bool = False
+    has_backup: bool = False
 
 
 class Origin(NamedTuple):
@@ -82,6 +87,7 @@ class World:
         self._ids = itertools.count()
         self._cluster_numbers = itertools.count()
         self._other_origin: Origin | None = None
+        self._port = free_first_port() if setup.has_backup else 0
         self._stack = ExitStack()
         self.patch = self._stack.enter_context(pytest.MonkeyPatch.context())
         self.use(self.start_cluster())
@@ -104,13 +110,17 @@ class World:
     def close(self) -> None:
         self._stack.close()
 
-    def start_cluster(self) -> InProcessCluster:
+    def start_cluster(self, restore: RestoreMode | None = None) -> InProcessCluster:
         """Starts a cluster with an empty data directory. All clusters have the same object store."""
         config = {**_CLUSTER, "remote.storage.uri": self.store, **self.setup.cluster}
         if self.setup.has_users:
             config["token"] = TOKEN
+        if self.setup.has_backup:
+            config["backup.uri"] = str(self.directory / "backup")
+            config["backup.interval.ms"] = HOUR_MS
+            config["port"] = 0 if restore == "copy" else self._port
         directory = self.directory / f"cluster-{next(self._cluster_numbers)}"
-        return self._stack.enter_context(InProcessCluster(directory, self.setup.brokers, config))
+        return self._stack.enter_context(InProcessCluster(directory, self.setup.brokers, config, restore=restore))
 
     def use(self, cluster: InProcessCluster) -> None:
         """Makes the operator, and the workers that start from now on, connect to a cluster."""
