@@ -75,6 +75,7 @@ nav:
       - guides/typed-topics.md
       - guides/schema-evolution.md
       - guides/tiered-storage.md
+      - guides/backups.md
       - guides/kafka-clients.md
       - guides/schema-registry.md
       - guides/decoding.md
@@ -123,6 +124,7 @@ nav:
       - development/invariants.md
       - development/protocol.md
       - development/storage-format.md
+      - development/backup.md
       - development/testing.md
       - development/benchmarks.md
       - development/decisions.md

@@ -5,6 +5,7 @@ Workloads that use the same number of brokers are adjacent, because they share t
 
 from benchmarks.workloads import (
     asyncio_client,
+    backup,
     batches,
     calls,
     connections,
@@ -79,11 +80,16 @@ WORKLOADS: list[Workload] = [
     security.QUOTAS,
     tiering.READ,
     tiering.PRODUCE,
+    backup.PRODUCE,
+    backup.LATENCY,
+    backup.REQUESTS,
+    backup.RESTORE,
     # Three brokers
     batches.BURST_RF3,
     batches.SUSTAINED_RF3,
     latency.RF3,
     latency.RF3_12_PARTITIONS,
+    backup.HOLD,
     failover.WORKLOAD,
     failover.WITH_MANY_PARTITIONS,
 ]

@@ -40,7 +40,7 @@ def _admin_with_store(session: Session) -> Iterator[rayqueue.AdminClient]:
         yield admin
 
 
-def _write(settings: Settings, topic: str, records: int) -> float:
+def write_tables(settings: Settings, topic: str, records: int) -> float:
     """Returns the rate. The tables together are larger than a page of Parquet, so they do not compress."""
     table, count = random_table(10 * TABLE_ROWS, VALUE_SIZE), records // TABLE_ROWS
     with rayqueue.Producer(settings) as producer:
@@ -69,7 +69,7 @@ def run_read(session: Session) -> dict[Metric, Figure]:
         return records / seconds
 
     with _admin_with_store(session) as admin, system.topic(PARTITIONS) as topic:
-        session.worker(session.nodes[0]).run(_write, system.connection, topic, records)
+        session.worker(session.nodes[0]).run(write_tables, system.connection, topic, records)
         admin.alter_topic_config(topic, TIERED | {"local.retention.bytes": 0, "file.delete.delay.ms": 0})
         directory = Path(admin.describe_topic(topic).remote_uri or "", "data")
 
@@ -95,9 +95,9 @@ def run_produce(session: Session) -> dict[Metric, Figure]:
             session.prepare_page_cache(records * VALUE_SIZE, replicas=2)  # The store has the second copy.
             worker = session.worker(session.node_apart_from(system.leader_node(topic)))
             if config:  # The uploader must be running when the clock starts.
-                worker.run(_write, system.connection, topic, 0)
+                worker.run(write_tables, system.connection, topic, 0)
                 wait_until(lambda: bool(admin.describe_topic(topic).partitions[0].tiered_offset), "the first upload")
-            rate = worker.run(_write, system.connection, topic, records)
+            rate = worker.run(write_tables, system.connection, topic, records)
             system.check_message_count(topic, records + 1 + bool(config))
             uri = admin.describe_topic(topic).remote_uri
         wait_until(lambda: uri is None or not Path(uri).exists(), "the uploaded files to be deleted")

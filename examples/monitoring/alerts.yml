@@ -114,6 +114,22 @@ groups:
         annotations:
           summary: "A partition of {{ $labels.topic }} has waited {{ $value | humanizeDuration }} for an upload."
 
+      - alert: RayqueueBackupOverdue
+        expr: rayqueue_backup_overdue == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backup is overdue. 'rayqueue status' shows its age and the cause."
+
+      - alert: RayqueueBackupRejectsWrites
+        expr: rayqueue_backup_rejects_writes == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The cluster rejects all writes, because it waits for its backup or has been replaced."
+
       - alert: RayqueueRequestsRejected
         expr: sum by (job, topic, error) (rate(rayqueue_rejected_requests_total[5m])) > 0
         for: 15m

@@ -271,6 +271,8 @@ def _check_health(status: ClusterStatus, through_ray: bool) -> Iterator[Check]:
         "disks": "no disk rejects writes",
         "partitions": f"{status.partitions} online and in sync",
     }
+    if status.backup is not None:
+        passed["backup"] = status.backup.summary
     for subject in dict.fromkeys([*passed, *(finding.subject for finding in status.findings)]):
         findings = [finding for finding in status.findings if finding.subject == subject]
         yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)

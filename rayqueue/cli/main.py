@@ -17,6 +17,7 @@ import rayqueue
 from rayqueue._internal.dependencies import RAY
 from rayqueue.cli import output
 from rayqueue.cli.acl import acl_commands
+from rayqueue.cli.backup import backup_commands
 from rayqueue.cli.broker import broker_commands, quorum_commands
 from rayqueue.cli.cluster import exit_on_signal, restart, shutdown, start, status, upgrade
 from rayqueue.cli.config import config_commands
@@ -42,6 +43,7 @@ from rayqueue.errors import RayQueueError
 # Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.
 _COMMAND_EQUIVALENTS = {
     "stop": "shutdown",
+    "backups": "backup describe",
     "topics": "topic list",
     "groups": "group list",
     "queues": "queue list",
@@ -191,6 +193,7 @@ for _command in (demo, start, status, ready, console, proxy, restart, upgrade, s
 for _command in (
     config_commands,
     broker_commands,
+    backup_commands,
     topic_commands,
     group_commands,
     queue_commands,

@@ -24,6 +24,7 @@ from rayqueue.client.admin.transactions import HANGING
 from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
 from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
+from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import StageDescription, StageState
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
@@ -88,6 +89,10 @@ class _Collector:
 
 def _cluster(name: str, help: str, value: Callable[[Sample], float | None]) -> Family:
     return Family(name, "gauge", (), help, lambda sample: [((), value(sample))])
+
+
+def _backup(name: str, help: str, value: Callable[[BackupStatus], float | None]) -> Family:
+    return _cluster(name, help, lambda sample: None if sample.status.backup is None else value(sample.status.backup))
 
 
 def _broker(name: str, help: str, value: Callable[[BrokerSample], float | None]) -> Family:
@@ -719,6 +724,28 @@ RAYQUEUE_FAMILIES = (
         "Time for which a tiered partition has had an upload lag while its tiered offset has not advanced, or 0 "
         "without lag. A topic with remote.log.copy.disable has no series.",
         lambda tiering: tiering.stalls_s,
+    ),
+    _backup(
+        "rayqueue_backup_age_seconds",
+        "Time since the last instant whose committed writes are all in the backup. A sudden loss of all disks would "
+        "cost the writes of this time.",
+        lambda backup: None if backup.age_ms is None else backup.age_ms / 1000,
+    ),
+    _backup(
+        "rayqueue_backup_overdue",
+        "1 if no backup has finished for three intervals plus 30 s, or if none can without an operator. Otherwise 0.",
+        lambda backup: backup.is_overdue,
+    ),
+    _backup(
+        "rayqueue_backup_rejects_writes",
+        "1 if the cluster rejects all writes, because it waits for the store after a shutdown or has been replaced.",
+        lambda backup: bool(backup.rejects_writes),
+    ),
+    _backup("rayqueue_backup_size_bytes", "Size of the newest backup, without tiered files.", lambda one: one.size),
+    _backup(
+        "rayqueue_backup_hold_seconds",
+        "Time for which the last backup has delayed commits.",
+        lambda backup: backup.held_ms / 1000,
     ),
     _broker("rayqueue_log_size_bytes", "Size of all replicas on the broker.", lambda b: b.log_bytes),
     _broker("rayqueue_disk_free_bytes", "Free space on the broker's file system.", lambda b: b.disk_free_bytes),

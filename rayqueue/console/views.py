@@ -107,6 +107,7 @@ async def describe_overview(request: web.Request) -> web.Response:
             "feature_level": sample.status.feature_level,
             "upgrade_advice": sample.status.upgrade_advice,
             "rejections": sample.status.rejections,
+            "backup": sample.status.backup,
             "restarts": sample.status.restarts,
             "rates": sample.rates and sample.rates._asdict(),
             "lag": sample.lag,

@@ -35,6 +35,23 @@ class BackupStatus:
     cause: str
     rejects_writes: str
 
+    @property
+    def summary(self) -> str:
+        """The location, the age and the present obstacle in one line."""
+        age = "none yet" if self.age_ms is None else f"{self.age_ms / 1000:,.0f} s old"
+        return f"{self.uri}, {age}. {self.cause}".removesuffix(". ")
+
+    @property
+    def problem(self) -> str:
+        """The reason why the backup needs a person, or `""`."""
+        if self.rejects_writes:
+            return self.rejects_writes if self.cause in self.rejects_writes else f"{self.rejects_writes} {self.cause}"
+        if not self.is_overdue:
+            return ""
+        if self.age_ms is None:
+            return f"The first backup to {self.uri} has not finished. {self.cause}".rstrip()
+        return f"The backup is overdue, and the last one is {self.age_ms / 1000:,.0f} s old. {self.cause}".rstrip()
+
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         return asdict(self)

@@ -14,6 +14,7 @@ from itertools import islice
 from operator import attrgetter
 
 from rayqueue.config.settings import Scope
+from rayqueue.health.backup import describe_backup
 from rayqueue.health.queues import queue_findings, queue_statuses
 from rayqueue.health.readiness import lagging_brokers, process_obstacles
 from rayqueue.health.restarts import memory_findings, recent_restarts
@@ -91,6 +92,7 @@ class HealthModel:
             voters=controller.voters if controller else [],
             pending_settings=_pending_settings(report),
             feature_level=controller.feature_level if controller else 0,
+            backup=describe_backup(controller.backup) if controller and controller.backup else None,
         )
         serving = {process.incarnation for process, one in processes.items() if one.state == "running"}
         if self._topics is None or self._topics[0] != serving:
@@ -108,6 +110,8 @@ class HealthModel:
             *transaction_findings(report, self._topics_by_id),
             *queue_findings(reports, self._topics_by_id),
         ]
+        if status.backup is not None and status.backup.problem:
+            findings.append(Finding("backup", status.backup.problem))
         queues = queue_statuses(reports, self._topics_by_id)
         required = [process for process in status.processes if process.role not in _OPTIONAL_ROLES]
         obstacles = [*process_obstacles(required, controller), *self._lagging]

@@ -12,6 +12,7 @@ from itertools import groupby
 from typing import Any
 
 from rayqueue._internal.error_text import printable
+from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import StageDescription, activity_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
@@ -30,7 +31,7 @@ class Finding:
 
     Attributes:
         subject: The affected part of the cluster: `"coordinator"`, `"brokers"`, `"disks"`, `"partitions"`,
-            `"groups"`, `"stages"`, `"transactions"`, or `"queues"`, which includes share groups.
+            `"groups"`, `"stages"`, `"transactions"`, `"backup"`, or `"queues"`, which includes share groups.
         description: What is wrong.
         advice: How to fix it, or `""` if the description includes that.
     """
@@ -401,6 +402,7 @@ class ClusterStatus:
         obstacles: The reasons not to stop a broker now. Only the first few replicas that are out of sync are listed.
         restarts: The unplanned restarts of the last 15 minutes, with the latest first. They affect `healthy` only if
             Ray has killed servers on one node at least three times for lack of memory.
+        backup: The state of the backup, or `None` if it is off or no coordinator is active.
     """
 
     name: str
@@ -428,6 +430,7 @@ class ClusterStatus:
     stages: list[StageDescription] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
     restarts: list[RestartStatus] = field(default_factory=list)
+    backup: BackupStatus | None = None
 
     @property
     def problems(self) -> list[str]:
@@ -584,6 +587,7 @@ class ClusterStatus:
             "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
             "Data directory": self.data_dir,
+            "Backup": self.backup.summary if self.backup else "",
             "Release": self.release_summary,
             "Codec": self.codec_summary,
             "Partitions": ", ".join([f"{self.partitions} total", *counts]),

@@ -29,6 +29,7 @@ CALLS = {
     "list_remote_files": ["t"],
     "list_stored_topics": [],
     "restore_topic": ["t"],
+    "create_backup": [],
     "rebuild_manifests": ["t"],
     "create_partitions": ["t", 2],
     "describe_group_config": ["g"],

@@ -16,6 +16,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.cli_support import Cli
 
 ONLY_ON_REQUEST_MS = 3_600_000
 
@@ -99,6 +100,7 @@ def assert_rejects_writes(cluster: InProcessCluster) -> None:
 
 
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (3, 1), (1, 2)])
+@pytest.mark.slow
 def test_cluster_continues_on_empty_disks_after_a_clean_end(site: Site, before: int, after: int) -> None:
     with site.cluster(brokers=before, coordinators=before) as old, admin_of(old) as admin:
         admin.create_topic("events", partitions=6, config={"min.insync.replicas": min(before, 2)})
@@ -125,6 +127,7 @@ def test_cluster_continues_on_empty_disks_after_a_clean_end(site: Site, before: 
 
 
 @pytest.mark.parametrize("acks", ["all", 1])
+@pytest.mark.slow
 def test_clean_end_has_every_write_that_a_running_producer_saw_acknowledged(site: Site, acks: Any) -> None:
     acknowledged = []
 
@@ -187,6 +190,7 @@ def test_backup_can_be_enabled_on_a_running_cluster(site: Site) -> None:
 # Owners
 
 
+@pytest.mark.slow
 def test_replaced_owner_stops_accepting_writes(site: Site) -> None:
     with site.cluster() as old:
         write(old, b"saved")
@@ -234,6 +238,7 @@ def test_one_of_two_concurrent_restores_becomes_the_owner(site: Site) -> None:
         assert read(third) == [b"saved", b"new"]
 
 
+@pytest.mark.slow
 def test_restarted_cluster_removes_its_mark_before_it_accepts_writes(site: Site) -> None:
     with site.cluster() as cluster:
         write(cluster, b"first")
@@ -250,6 +255,7 @@ def test_restarted_cluster_removes_its_mark_before_it_accepts_writes(site: Site)
         pass
 
 
+@pytest.mark.slow
 def test_operator_can_continue_without_the_store(site: Site) -> None:
     with site.cluster() as cluster:
         write(cluster, b"first")
@@ -314,6 +320,7 @@ def test_missing_store_stops_no_producer_and_starts_no_empty_cluster(site: Site)
 
 
 @pytest.mark.parametrize("pattern", ["objects/*.data", "objects/*.index", "backups/*.json"])
+@pytest.mark.slow
 def test_damaged_backup_changes_nothing_and_leaves_the_previous_one(site: Site, pattern: str) -> None:
     with site.cluster() as old:
         write(old, b"first")
@@ -356,6 +363,7 @@ def test_idle_cluster_writes_nothing(site: Site) -> None:
         assert back_up(cluster).number == first.number
 
 
+@pytest.mark.slow
 def test_objects_do_not_grow_with_the_partitions_or_the_backups(site: Site) -> None:
     with site.cluster() as old, admin_of(old) as admin:
         admin.create_topic("events", partitions=20)
@@ -371,6 +379,7 @@ def test_objects_do_not_grow_with_the_partitions_or_the_backups(site: Site) -> N
         assert len(read(new)) == 800
 
 
+@pytest.mark.slow
 def test_store_shrinks_with_a_compacted_topic_and_after_a_deletion(site: Site) -> None:
     config = {"log.retention.check.interval.ms": 50}
     latest = {}
@@ -400,3 +409,55 @@ def test_store_shrinks_with_a_compacted_topic_and_after_a_deletion(site: Site) -
         restored = {message.key: message.value for message in messages(new, "state")}
         assert restored.pop(b"deleted", None) is None
         assert restored == latest
+
+
+# Visibility
+
+
+def test_status_shows_the_backup_and_why_it_cannot_continue(site: Site) -> None:
+    with site.cluster() as old:
+        cli = Cli(old.bootstrap_servers)
+        number = cli.json("backup", "create")["number"]
+        assert cli.json("status")["backup"]["number"] == number
+        assert cli.json("backup", "describe")["backups"][0]["number"] == number
+
+        with site.cluster(restore="force") as new:
+            cli("backup", "create", status=1)
+
+            status = cli.json("status", status=1)
+            assert [finding["subject"] for finding in status["findings"]] == ["backup"]
+            assert status["backup"]["rejects_writes"]
+            assert Cli(new.bootstrap_servers).json("status")["healthy"]
+
+
+@pytest.mark.slow
+def test_offline_partition_is_named_as_the_cause(site: Site) -> None:
+    with site.cluster(brokers=2) as cluster, admin_of(cluster) as admin:
+        admin.create_topic("single", partitions=2, replication_factor=1)
+        cluster.stop_replica(1)
+
+        with pytest.raises(errors.RemoteStorageError):
+            admin.create_backup(timeout=0.1)
+
+        wait_until(lambda: "Partition single-" in admin.describe_health().backup.cause)
+        cluster.start_replica(1)
+        admin.create_backup()
+
+
+@pytest.mark.parametrize("pattern", ["objects/*.data", "objects/*.index", "backups/*.json"])
+@pytest.mark.slow
+def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: str) -> None:
+    with site.cluster() as cluster:
+        cli = Cli(cluster.bootstrap_servers)
+        write(cluster, b"first")
+        back_up(cluster)
+        write(cluster, b"second")
+    cli("backup", "verify", site.store)
+    assert cli.json("backup", "describe", site.store)["has_shut_down"]
+    damaged = max(site.store.glob(pattern))
+    damaged.write_bytes(damaged.read_bytes()[:-5])
+
+    newest, previous = cli.json("backup", "verify", site.store, status=1)
+
+    assert damaged.name in newest["problems"][0]
+    assert not previous["problems"]

@@ -19,6 +19,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue._internal.stable_names import stable_name
+from rayqueue.config.settings import Config
 from rayqueue.metadata.records import ClusterRecord
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import versioned_fields
@@ -169,10 +170,14 @@ def _portable_fields(kind: type) -> dict[str, bool]:
     """Returns whether each field of a struct or a dataclass has a default."""
     if issubclass(kind, msgspec.Struct):
         return {field.name: not field.required for field in msgspec.structs.fields(kind)}
-    return {
+    fields = {
         field.name: field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
         for field in dataclasses.fields(kind)
     }
+    if issubclass(kind, Config):
+        # `portable.rebuild` gives every setting its default. The layouts of release 0.3 list its settings as required.
+        fields |= {setting.attribute: True for setting in kind.settings().values() if setting.level > 2}
+    return fields
 
 
 def portable_classes(annotations: Iterable[Any]) -> Layouts:

@@ -79,6 +79,7 @@ NEEDS = {
     "DescribeConfigs": ["describe_configs topic"],
     **dict.fromkeys(["AlterConfig", "AlterConfigs", "IncrementalAlterConfigs"], ("alter_configs topic",)),
     **dict.fromkeys(["DescribeClusterConfig", "ListConfigResources"], ("describe_configs cluster",)),
+    "CreateBackup": ("alter cluster",),
     **dict.fromkeys(["DescribeQuotas", "DescribeClientQuotas"], ("describe_configs cluster",)),
     **dict.fromkeys(["AlterClusterConfig", "AlterQuota", "AlterClientQuotas"], ("alter_configs cluster",)),
     **dict.fromkeys(["GetSchema", "ListSubjects"], ()),  # `tests/registry/test_security.py` checks their results.

@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, replicated partitions, groups, transactions and stages.
+"""Runs the simulations of Raft, the coordinators, replicated partitions, groups, transactions, stages and backups.
 
 The same seed always produces the same run.
 """
@@ -19,6 +19,8 @@ from typing import Any
 
 from rayqueue.actors.cpus import usable_cpus
 from tests.simulation import coordinators
+from tests.simulation.backups import mutants as backups_mutants
+from tests.simulation.backups import simulation as backups
 from tests.simulation.framework import Mutants, Result, planted
 from tests.simulation.groups import mutants as groups_mutants
 from tests.simulation.groups import simulation as groups
@@ -44,6 +46,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "shares": shares.Simulation,
     "transactions": transactions.Simulation,
     "stages": stages.Simulation,
+    "backups": backups.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
     "quorum": quorum_mutants.MUTANTS,
@@ -56,6 +59,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "shares": shares_mutants.MUTANTS,
     "transactions": transactions_mutants.MUTANTS,
     "stages": stages_mutants.MUTANTS,
+    "backups": backups_mutants.MUTANTS,
 }
 
 

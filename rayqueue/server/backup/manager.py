@@ -46,6 +46,8 @@ MAX_BACKOFF_S = 5.0
 # While a caller waits, a failed round is repeated at least this often.
 MAX_AWAITED_BACKOFF_S = 0.5
 MAX_SLEEP_S = 60.0
+# The status shows what a round is waiting for once it has taken this long.
+LATE_S = 2.0
 # A backup is overdue after this many intervals plus the grace period.
 OVERDUE_INTERVALS = 3
 OVERDUE_GRACE_S = 30.0
@@ -134,7 +136,9 @@ class BackupManager:
             report.number = self._ownership.entry.backups[0].number
             report.size = self._ownership.entry.backups[0].size
         report.is_overdue = self._is_overdue()
-        report.cause = self._cause()
+        is_late = self._loop.time() - progress.cut_s > self._interval_s + LATE_S
+        if is_late or record.write_error or progress.error or taken_ms < 0:
+            report.cause = self._cause()
         return report
 
     def _is_overdue(self) -> bool:

@@ -82,7 +82,7 @@ def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup 
         UnsupportedVersion: A newer release has written the backup.
     """
     while True:
-        entry = _previous_entry(store) if mode == "previous" else store.newest()
+        entry = previous_entry(store) if mode == "previous" else store.newest()
         if entry is None:
             if mode in ("previous", "copy"):
                 raise ConfigError(f"{store.uri} has no backup, and restore={mode!r} needs one. Check backup.uri.")
@@ -101,7 +101,7 @@ def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup 
                 raise
 
 
-def _previous_entry(store: BackupStore) -> BackupEntry | None:
+def previous_entry(store: BackupStore) -> BackupEntry | None:
     """Returns the newest entry without its first backup. If that entry is damaged, an older one takes its place."""
     sequences = sorted(store.journal.sequences(), reverse=True)
     for skipped, sequence in enumerate(sequences):

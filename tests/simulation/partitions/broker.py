@@ -73,6 +73,7 @@ class Broker:
         loops: The event loops of all its processes. The last one is the current one.
         create_verifier: Returns the `verify_transaction` for the context of a new process.
         on_manager: Called with the loop and the manager of a new process.
+        on_server: Called with the server and the manager of a new process.
     """
 
     process: ReplicaProcess
@@ -97,6 +98,7 @@ class Broker:
         self.loops: list[EventLoop] = []
         self.create_verifier: Callable[[EventLoop], VerifyTransaction | None] = lambda loop: None
         self.on_manager: Callable[[EventLoop, ReplicaManager], None] = lambda loop, manager: None
+        self.on_server: Callable[[Server, ReplicaManager], None] = lambda server, manager: None
         network.attach(broker_id, lambda message: self.process.receive(message))
 
     def __str__(self) -> str:
@@ -256,6 +258,7 @@ class ReplicaProcess:
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN, scheduler=scheduler)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
         UploadApis(manager).register(self._server)
+        broker.on_server(self._server, manager)
         broker.network.listeners[broker_id] = self.loop, self._server
 
         # The manager must ignore metadata from before its registration, which belongs to the previous process.

@@ -23,7 +23,7 @@ An unclean election can lose committed records. After one, only the checks that 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -192,6 +192,7 @@ class Checker:
         compacted: Whether the topic is compacted.
         tiered: Whether the topic is tiered.
         counts: The number of acknowledgements, truncations and other events.
+        on_committed: Called when the committed log of a partition has grown.
     """
 
     def __init__(self, coordinator: Coordinator, trace: Trace, compacted: bool) -> None:
@@ -206,6 +207,7 @@ class Checker:
         self.compacted = compacted
         self.tiered = TOPIC_ID in coordinator.state.remote_logs
         self.counts = Counter(dict.fromkeys(("acks", "reads", "truncations", "quarantines"), 0))
+        self.on_committed: Callable[[], None] = lambda: None
         self._coordinator = coordinator
         self._trace = trace
         coordinator.on_commit = self._metadata_committed
@@ -310,6 +312,7 @@ class Checker:
             for record in replica.records[end:new]:
                 assert record is not None, f"{replica} has committed records that it never had."
                 history.commit(record)
+            self.on_committed()
             self._check_isr(self._coordinator.partitions[partition.index])
         assert new <= len(committed), f"{replica} has high watermark {new}, but only {len(committed)} is committed."
         assert replica.records[replica.start : new] == committed[replica.start : new], (

@@ -200,7 +200,7 @@ PAIRS = [
 # The other protocol has no request for these tasks.
 ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
-    *("ListStoredTopics", "RebuildManifests"),
+    *("ListStoredTopics", "RebuildManifests", "CreateBackup"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction", "UpdateStage"),
     *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),

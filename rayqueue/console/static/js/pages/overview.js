@@ -52,6 +52,14 @@ const stats = (data) =>
     stat("Topics", link("/topics", format.number(data.topics)), format.count(data.partitions, "partition")),
     stat("Groups", link("/groups", format.number(data.groups))),
     stat("Release", data.releases.join(", "), data.feature_level > 0 && `feature level ${data.feature_level}`),
+    data.backup && backup(data.backup),
+  );
+
+const backup = ({ age_ms, size, is_overdue }) =>
+  stat(
+    "Last backup",
+    age_ms === null ? "None yet" : `${format.duration(age_ms / 1000)} ago`,
+    is_overdue ? "overdue" : format.bytes(size),
   );
 
 function node({ node_id, brokers, coordinators }) {

@@ -1,0 +1,142 @@
+"""The `rayqueue backup` commands."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from rayqueue._internal.clock import utc_text
+from rayqueue._internal.progress import progress_bar
+from rayqueue.cli import output
+from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
+from rayqueue.config.settings import storage_uri
+from rayqueue.errors import ConfigError
+
+if TYPE_CHECKING:
+    from rayqueue.format.backup import BackupStore
+
+
+@click.group("backup")
+def backup_commands() -> None:
+    """Create, describe and verify the backup of a cluster.
+
+    The setting backup.uri turns the backup on. 'rayqueue start' restores it on empty disks.
+
+    Examples:
+
+    \b
+        rayqueue config set backup.uri=s3://state/prod
+        rayqueue backup create
+        rayqueue backup verify s3://state/prod
+    """
+
+
+@backup_commands.command()
+@click.option("--timeout", type=DurationType(), default="10m", show_default=True, help="Maximum time to wait.")
+@json_option
+@connection_options
+def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
+    """Take a backup now, and wait until it has every acknowledged write.
+
+    The store keeps only the two newest backups, so later ones replace this one.
+
+    Examples:
+
+    \b
+        rayqueue backup create
+    """
+    with connection.admin() as admin, output.on_interrupt("The backup continues."):
+        output.info("Taking a backup. 'rayqueue status' shows the progress of a long one.")
+        backup = admin.create_backup(timeout)
+    if as_json:
+        output.write_json(backup.to_dict())
+    else:
+        output.write(f"Backup {backup.number} in {backup.uri} is complete. It has {output.size_text(backup.size)}.")
+
+
+@backup_commands.command()
+@click.argument("uri", required=False)
+@json_option
+@connection_options
+def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the backups in a store, and whether their owner has shut down cleanly.
+
+    With a URI, the command needs no cluster. The default is the backup.uri of the running cluster.
+    This machine must have access to the store.
+
+    Examples:
+
+    \b
+        rayqueue backup describe s3://state/prod
+    """
+    from rayqueue.server.backup.inspection import newest_entry
+
+    store = _open_store(uri, connection)
+    entry = newest_entry(store)
+    if as_json:
+        backups = [{"number": one.number, "taken_ms": one.taken_ms, "size": one.size} for one in entry.backups]
+        output.write_json(
+            {"uri": store.uri, "cluster_id": entry.cluster_id, "has_shut_down": entry.has_shut_down, "backups": backups}
+        )
+        return
+    output.write(f"{store.uri} has the backup of cluster {entry.cluster_id}.")
+    if entry.has_shut_down:
+        output.write("The cluster has shut down cleanly, so a start on empty disks continues it exactly.\n")
+    else:
+        output.write("The cluster is running or was lost, so a restore needs '--restore force' or '--restore copy'.\n")
+    rows = [(one.number, utc_text(one.taken_ms), output.size_text(one.size)) for one in entry.backups]
+    output.table(("BACKUP", "TAKEN", "SIZE"), rows, right=("SIZE",))
+
+
+@backup_commands.command()
+@click.argument("uri", required=False)
+@json_option
+@connection_options
+def verify(uri: str | None, as_json: bool, connection: ConnectionOptions) -> None:
+    """Read every object that the backups need, and check its checksums.
+
+    This includes the files of tiered topics. With a URI, the command needs no cluster. The default
+    is the backup.uri of the running cluster. The exit status is 1 if an object is damaged.
+
+    Examples:
+
+    \b
+        rayqueue backup verify s3://state/prod
+    """
+    from rayqueue.server.backup.inspection import Verifier
+
+    store = _open_store(uri, connection)
+    with progress_bar("Verifying objects", None) as advance:
+        results = Verifier(store, lambda: advance(1)).verify()
+    if as_json:
+        output.write_json([asdict(result) for result in results])
+    else:
+        for result in results:
+            verdict = "damaged" if result.problems else "intact"
+            output.write(f"Backup {result.number} is {verdict}. Checked {output.count_text(result.objects, 'object')}.")
+            for problem in result.problems:
+                output.write(f"  {problem}")
+    if any(result.problems for result in results):
+        advice = "If the cluster still has its disks, give it a new backup.uri."
+        if not results[-1].problems:
+            advice += " Otherwise, start it with '--restore previous'."
+        elif not results[0].problems:
+            advice = "A restore uses the newest backup, which is intact."
+        raise click.ClickException(f"A backup is damaged. {advice}")
+
+
+def _open_store(uri: str | None, connection: ConnectionOptions) -> BackupStore:
+    from rayqueue.format.backup import BackupStore
+
+    if uri is None:
+        with connection.admin() as admin:
+            uri = admin.describe_cluster_config()["backup.uri"].value
+    if not uri:
+        raise ConfigError("The cluster has no backup.uri. Pass the URI of a backup.")
+    try:
+        return BackupStore.open(storage_uri(uri if "://" in uri else os.path.abspath(uri)))
+    except ValueError as error:
+        raise click.BadParameter(f"It must be {error}.", param_hint="URI") from None

@@ -1,0 +1,60 @@
+"""Bugs that can be planted in the backup. The simulation must find each of them."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from msgspec.structs import replace
+
+from rayqueue.format.backup import StoredLog
+from rayqueue.server.backup import participant, pieces
+from rayqueue.server.backup.manager import BackupManager
+from rayqueue.server.backup.ownership import Ownership
+from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.pin import LogPin
+from tests.simulation.framework import Mutants
+
+_plan = pieces.plan
+_update_seal = BackupManager._update_seal
+
+
+def keep_advancing(self: ReplicaContext) -> None:
+    pass
+
+
+def read_the_live_log(self: Log, slots: threading.Semaphore) -> LogPin:
+    pin = LogPin(self.files, self.segments, self.lock, slots)
+    pin.read = self.read
+    return pin
+
+
+def trust_any_leader(partition: Partition) -> bool:
+    return partition.leader is not None
+
+
+def ignore_tombstone_horizon(previous: Any, state: Any, held_logs: Any) -> dict[Any, StoredLog]:
+    return _plan(previous, state, {key: replace(held, tombstone_horizon=0) for key, held in held_logs.items()})
+
+
+def need_only_the_newest(self: Ownership) -> frozenset[str]:
+    return self.retained[0].objects
+
+
+async def open_before_removing_the_mark(self: BackupManager, ownership: Ownership, is_wanted: bool) -> None:
+    if is_wanted:
+        await _update_seal(self, ownership, is_wanted)
+    else:
+        await ownership.update(seal="", sealed_by=())
+
+
+MUTANTS: Mutants = {
+    "cut without the hold": (ReplicaContext, "hold_watermarks", keep_advancing),
+    "missing pin": (Log, "pin", read_the_live_log),
+    "watermark below the epoch start": (participant, "_knows_high_watermark", trust_any_leader),
+    "pieces combined below the tombstone horizon": (pieces, "plan", ignore_tombstone_horizon),
+    "previous backup deleted": (Ownership, "_needed_objects", need_only_the_newest),
+    "writes before the mark is removed": (BackupManager, "_update_seal", open_before_removing_the_mark),
+}
