@@ -57,6 +57,7 @@ from rayqueue.errors import (
     CorruptLog,
     CorruptRemoteObject,
     DeliveryTimeout,
+    InvalidProducerIdMapping,
     InvalidTransactionState,
     OffsetOutOfRange,
     PartitionNotOwned,
@@ -99,7 +100,15 @@ _LONG_DATASET_MS = 3_600_000
 _OUTAGE_WAIT_S = 0.5
 _LONGEST_OUTAGE_WAIT_S = 30.0
 # Besides the retriable errors, a full disk or the timeout of a delivery, a transaction or a session causes these.
-_OUTAGE_ERRORS = (DeliveryTimeout, PartitionNotOwned, ProducerFenced, StorageError, TransactionAbortable, UnknownMember)
+_OUTAGE_ERRORS = (
+    DeliveryTimeout,
+    InvalidProducerIdMapping,
+    PartitionNotOwned,
+    ProducerFenced,
+    StorageError,
+    TransactionAbortable,
+    UnknownMember,
+)
 # After these errors of a write, it is certain that nothing was committed.
 _DEFINITE_FAILURES = (AuthorizationError, ConfigError, SchemaMismatch, UnknownTopicOrPartition, WriteFailed)
 
@@ -406,6 +415,9 @@ def _is_outage(error: RayQueueError) -> bool:
     if any(isinstance(cause, TooManyProducers) for cause in chain):
         return False  # The write itself occupies the places.
     cause = chain[-1]
+    if isinstance(cause, InvalidTransactionState):
+        # The commit has found the transaction aborted, as after a restore. A task gets this error for a fixed limit.
+        return any(isinstance(one, TransactionAbortable) for one in chain)
     is_corrupt = isinstance(cause, (CorruptLog, CorruptRemoteObject))
     return cause.retriable or (isinstance(cause, _OUTAGE_ERRORS) and not is_corrupt)
 

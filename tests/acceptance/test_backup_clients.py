@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import logging
-import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ import pytest
 import trustme
 
 import rayqueue
+from rayqueue.data.transaction import WriteTransaction
 from rayqueue import Acl, TopicPartition, errors
 from rayqueue.actors.restore import find_backup
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -183,9 +183,8 @@ def test_kafka_producer_cannot_commit_after_a_rollback(env: Generations, is_cut_
 
     env.restore()
 
-    with closing(producer), pytest.raises(confluent_kafka.KafkaException) as failure:
+    with pytest.raises(confluent_kafka.KafkaException, match="FATAL,code=_FENCED"):
         producer.commit_transaction(TIMEOUT)
-    assert failure.value.args[0].fatal()
     wait_until(lambda: env.admin.list_transactions() == [])
     assert read(env.cluster) == ([b"saved"] if is_cut_inside else [b"saved", b"first"])
 
@@ -434,6 +433,26 @@ def test_stream_cannot_commit_a_lost_dataset(env: Generations, writes: bool) -> 
     assert read(env.cluster, target) == []
 
 
+@pytest.mark.soak
+@pytest.mark.timeout(180)
+@pytest.mark.usefixtures("ray_connection")
+def test_stream_repeats_a_write_whose_transaction_a_clean_end_has_aborted(env: Generations) -> None:
+    def restore_before_the_commit(transaction: WriteTransaction, *arguments: Any) -> None:
+        patch.undo()
+        transaction.send_offsets_to_transaction(*arguments)
+        env.restore(is_clean=True)
+
+    target = env.topic()
+    stream = rayqueue.stream_topic(TOPIC, GROUP, 0.1, bootstrap_servers=env.servers)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(WriteTransaction, "send_offsets_to_transaction", restore_before_the_commit)
+        for dataset in stream:
+            stream.write(dataset, target)
+            stream.stop()
+
+    assert read(env.cluster, target) == [b"saved"]
+
+
 @contextmanager
 def kafka_consumer(env: Generations, protocol: str) -> Iterator[confluent_kafka.Consumer]:
     settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
@@ -510,7 +529,6 @@ def test_sealed_minute_uses_no_attempts(env: Generations, caplog: pytest.LogCapt
         waiting = pool.submit(env.jobs(client_id="other").receive)
         writing = pool.submit(write, env.cluster, b"new")
         assert member.poll(120).value == b"new"
-        t = time.time()
         writing.result()
         finishing.result()
         with held, waiting.result() as task:
@@ -518,7 +536,6 @@ def test_sealed_minute_uses_no_attempts(env: Generations, caplog: pytest.LogCapt
         assert stages.wait_for_records(env, spec, run, 20) == list(range(20))
 
     member.commit()
-    print("AFTER", time.time() - t, caplog.text)
     described = env.admin.describe_queue("jobs")
     assert (described.waiting, described.in_flight, described.dead) == (0, 0, 0)
     assert len(caplog.records) < 100
