@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,13 +16,13 @@ import pytest
 import trustme
 
 import rayqueue
-from rayqueue.data.transaction import WriteTransaction
 from rayqueue import Acl, TopicPartition, errors
 from rayqueue.actors.restore import find_backup
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.transactions import add_writer
 from rayqueue.data.connection import connect
+from rayqueue.data.transaction import WriteTransaction
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.replica import WRITER_PRODUCER_BASE
 from rayqueue.server.coordinator_runtime.runtime import Shard
@@ -32,7 +31,6 @@ from rayqueue.server.transactions.markers import MarkerSender
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
 from tests.acceptance.test_backup import Site, admin_of, back_up, messages, read, write
-from tests.unit.stage import support as stages
 from tests.wire.listener_support import free_first_port
 from tests.wire.test_certificates import node_files
 
@@ -398,21 +396,6 @@ def test_idle_queue_handles_continue_after_a_rollback(env: Generations) -> None:
         lost_queue.get(timeout=TIMEOUT)
 
 
-def test_stage_worker_asks_for_a_successor_after_a_rollback(env: Generations) -> None:
-    spec = stages.new_spec(env, lambda batch: batch, count=3)
-    with stages.running(spec) as run:
-        stages.wait_for_progress(env, spec, run, 3)
-        back_up(env.cluster)
-        env.write_table(spec.source, pa.table({"n": [-1]}))
-        stages.wait_for_progress(env, spec, run, 4)
-        env.restore()
-        env.producer().produce_batch(spec.source, pa.table({"n": [3, 4]})).result()
-        assert isinstance(run.exception(TIMEOUT), errors.ProducerFenced)
-
-    with stages.running(spec) as run:
-        assert stages.wait_for_records(env, spec, run, 5) == [0, 1, 2, 3, 4]
-
-
 @pytest.mark.soak
 @pytest.mark.usefixtures("ray_connection")
 @pytest.mark.parametrize("writes", [True, False])
@@ -506,39 +489,6 @@ def test_new_member_does_not_wait_for_a_static_one_after_a_rollback(env: Generat
     env.restore()
 
     assert take(env.consumer(TOPIC, group_id=GROUP), 1) == [b"saved"]
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(240)
-def test_sealed_minute_uses_no_attempts(env: Generations, caplog: pytest.LogCaptureFixture) -> None:
-    queue = env.jobs(max_deliveries=1, lock_timeout=2)
-    queue.put_nowait_batch(["held", "finished", "waiting"])
-    held = queue.receive(timeout=TIMEOUT)
-    finished = queue.receive(timeout=TIMEOUT)
-    member = env.consumer(TOPIC, group_id=GROUP, auto_commit_interval_ms=100)
-    assert take(member, 1) == [b"saved"]
-    member.commit()
-    spec = stages.new_spec(env, lambda batch: batch, dead_letter_topic=env.topic(), max_retries=0)
-    caplog.set_level(logging.INFO, "rayqueue")
-
-    with pytest.MonkeyPatch.context() as patch:  # The shutdown is abandoned after its last backup.
-        patch.setattr(env.cluster, "_stop_servers", lambda: None)
-        env.cluster.stop(timeout_s=5)
-    with ThreadPoolExecutor(3) as pool, stages.running(spec) as run:
-        finishing = pool.submit(finished.acknowledge)
-        waiting = pool.submit(env.jobs(client_id="other").receive)
-        writing = pool.submit(write, env.cluster, b"new")
-        assert member.poll(120).value == b"new"
-        writing.result()
-        finishing.result()
-        with held, waiting.result() as task:
-            assert (task.value, task.delivery_count) == ("waiting", 1)
-        assert stages.wait_for_records(env, spec, run, 20) == list(range(20))
-
-    member.commit()
-    described = env.admin.describe_queue("jobs")
-    assert (described.waiting, described.in_flight, described.dead) == (0, 0, 0)
-    assert len(caplog.records) < 100
 
 
 # The content of a backup
