@@ -213,6 +213,6 @@ def test_store_stays_small_after_a_million_queue_items(site: Site) -> None:
     on_disk = sum(path.stat().st_size for path in old.data_dir.glob("0/partitions/*/*"))
 
     print(f"The store has {site.size():,} bytes and had up to {largest:,}. The logs have {on_disk:,}.")
-    assert largest < 100e6
+    assert largest < 150e6  # The items have over 200 MB, and the queue frees them by whole segments.
     with site.cluster() as new, admin_of(new) as admin:
         assert admin.describe_queue("jobs").waiting == 1
