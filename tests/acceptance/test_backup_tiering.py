@@ -226,22 +226,6 @@ def test_one_backup_can_be_restored_twice(site: TieredSite) -> None:
         assert second.read_numbers(TOPIC) == in_table(second, 2) == [0, 1]
 
 
-def test_stored_schemas_return_to_the_cut_and_continue(site: TieredSite) -> None:
-    subject = f"{TOPIC}-value"
-    with site.run(is_lost=True) as old:
-        create(old, TIERED, 0)
-        old.admin.create_backup()
-        old.admin.register_schema(subject, '"string"')
-        upload(old, 100)
-    with site.run(restore="force") as new:
-        new.admin.register_schema(subject, '"long"')
-        upload(new, 1)
-    with InProcessCluster(site.root / "other", config=SETTINGS) as cluster, contextlib.closing(Env(cluster)) as other:
-        other.admin.restore_topic(TOPIC, str(site.history))
-        assert other.read_numbers(TOPIC) == [0, 1]
-        assert "long" in str(other.admin.describe_subject(subject))
-
-
 def test_topic_that_was_created_and_deleted_after_the_cut_leaves_no_files(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         old.admin.create_backup()

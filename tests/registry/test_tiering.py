@@ -8,6 +8,7 @@ from rayqueue import errors
 from rayqueue.server.tiering import subjects
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
+from tests.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
 from tests.acceptance.tiering_support import SETTINGS, TIERED
 from tests.registry.support import Rest, record, reference
 
@@ -85,3 +86,21 @@ def test_restored_cluster_does_not_reuse_the_id_in_a_copied_record(tmp_path, has
         env.admin.restore_topic("copies")
 
         assert Rest(cluster.schema_registry_url).register("new-value", record("New")) > copied_id
+
+
+@pytest.mark.slow
+def test_stored_schemas_return_to_the_cut_of_a_backup_and_continue(tmp_path):
+    site = TieredSite(tmp_path)
+    subject = f"{TOPIC}-value"
+    with site.run(is_lost=True) as old:
+        create(old, TIERED, 0)
+        old.admin.create_backup()
+        Rest(old.cluster.schema_registry_url).register(subject, record("Undone"))
+        upload(old, 100)
+    with site.run(restore="force") as new:
+        schema_id = Rest(new.cluster.schema_registry_url).register(subject, record("Kept"))
+        upload(new, 1)
+    with InProcessCluster(site.root / "other", config=SETTINGS) as cluster, closing(Env(cluster)) as other:
+        other.admin.restore_topic(TOPIC, str(site.history))
+        assert other.read_numbers(TOPIC) == [0, 1]
+        assert listing(Rest(cluster.schema_registry_url)) == {(subject, 1): schema_id}

@@ -397,7 +397,7 @@ async def _trust_newest_manifest(uploader: PartitionUploader, state: UploadState
 
 
 def _overwrite_entry(journal: Journal[Any], entry: Any) -> None:
-    journal._store.delete(journal._key(entry.sequence))
+    journal._store.delete(journal.key(entry.sequence))
     _append(journal, entry)
 
 
