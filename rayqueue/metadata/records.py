@@ -551,7 +551,7 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         return ""
 
 
-class Rewind(msgspec.Struct, array_like=True, frozen=True):
+class Rewind(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """How a restore has returned a tiered topic to a cut. It has undone the manifests between the two numbers.
 
     Attributes:
@@ -574,7 +574,7 @@ class Rewind(msgspec.Struct, array_like=True, frozen=True):
         return not manifests or manifests[0] < self.published[0]
 
 
-class AbandonedTopic(msgspec.Struct, array_like=True, frozen=True):
+class AbandonedTopic(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """The directory of a tiered topic that was created after the cut of a restored backup."""
 
     name: str

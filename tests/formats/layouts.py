@@ -230,7 +230,7 @@ def _object_store() -> Layouts:
     topic = manifests.RemoteTopic(SimpleNamespace(uri="store"), "topic")
     journals = [value for value in vars(topic).values() if isinstance(value, manifests.Journal)]
     for journal in (*journals, topic.manifests(7)):
-        yield f"{label}: {journal._key(1)}", encoding(journal._kind)
+        yield f"{label}: {journal.key(1)}", encoding(journal._kind)
     yield f"{label}: key of a data file", topic.data_key(7, manifests.data_file_name(100, 2, 255))
     yield f"{label}: key of an Iceberg table", topic.table_key("0123456789abcdef")
     yield from _constants(label, manifests, "STORE_MARKER|.*_NAME|.*_DIRECTORY")
@@ -239,7 +239,7 @@ def _object_store() -> Layouts:
     yield f"{label}: untyped Parquet columns", describe.columns(file_layout(UNTYPED_SCHEMA).schema)
     yield f"{label}: typed Parquet columns", describe.columns(file_layout(_example_schema(), has_raw_times=True).schema)
     journal = backup.BackupStore(SimpleNamespace(uri="store")).journal
-    yield f"{label}: {journal._key(1)}", encoding(journal._kind)
+    yield f"{label}: {journal.key(1)}", encoding(journal._kind)
     yield f"{label}: index of a backup", encoding(backup.BackupIndex)
     yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
     yield f"{label}: object of a backup", backup.object_name(2, 255, "data")
