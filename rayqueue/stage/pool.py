@@ -465,4 +465,5 @@ def start_task(coroutine: Any, subject: str, on_failure: Callable[[str], None]) 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
     """Waits until an event is set or the time has passed."""
     with suppress(TimeoutError):
-        await asyncio.wait_for(event.wait(), timeout_s)
+        async with asyncio.timeout(timeout_s):  # `wait_for` can lose a cancellation before Python 3.12.
+            await event.wait()

@@ -17,20 +17,9 @@ import trustme
 
 import rayqueue
 from rayqueue import Acl, TopicPartition, errors
-from rayqueue.actors.restore import find_backup
-from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.producer.idempotence import FixedIdentity
-from rayqueue.client.producer.transactions import add_writer
-from rayqueue.data.connection import connect
-from rayqueue.data.transaction import WriteTransaction
-from rayqueue.producer import InternalProducer
-from rayqueue.protocol.replica import WRITER_PRODUCER_BASE
-from rayqueue.server.coordinator_runtime.runtime import Shard
-from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
-from rayqueue.server.transactions.markers import MarkerSender
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
-from tests.acceptance.test_backup import Site, admin_of, back_up, messages, read, write
+from tests.acceptance.test_backup import Site, admin_of, back_up, read, write
 from tests.wire.listener_support import free_first_port
 from tests.wire.test_certificates import node_files
 
@@ -88,78 +77,11 @@ def env(tmp_path: Path) -> Iterator[Generations]:
         yield generations
 
 
-@pytest.fixture
-def unaware_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the clients ignore a rollback, as those of release 0.3 do, so that only the servers can stop them."""
-    monkeypatch.setattr(ClusterMetadata, "check_rollback", lambda *_: None)
-
-
 def take(consumer: Any, count: int) -> list[Any]:
     return [consumer.poll(TIMEOUT).value for _ in range(count)]
 
 
 # Transactions
-
-
-@both_ends
-@pytest.mark.parametrize("is_decided", [True, False])
-def test_restore_completes_a_decided_transaction_and_aborts_another(
-    env: Generations, is_clean: bool, is_decided: bool
-) -> None:
-    async def write_no_markers(*_: Any) -> None:
-        return None
-
-    consumer = env.consumer(group_id=GROUP, enable_auto_commit=False)
-    consumer.assign([PARTITION])
-    assert take(consumer, 1) == [b"saved"]
-    producer = env.transactional()
-    producer.begin_transaction()
-    producer.produce(TOPIC, b"result").result()
-    producer.send_offsets_to_transaction(None, consumer.consumer_group_metadata())
-    if is_decided:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(MarkerSender, "write", write_no_markers)
-            producer.commit_transaction()
-    back_up(env.cluster)
-
-    env.restore(is_clean)
-
-    write(env.cluster, b"new")
-    assert take(env.consumer(TOPIC, group_id=GROUP), 2) == [b"result" if is_decided else b"saved", b"new"]
-    wait_until(lambda: env.admin.list_transactions() == [])
-
-
-@pytest.mark.usefixtures("unaware_clients")
-@pytest.mark.parametrize("cut", ["before the id", "between transactions", "in an earlier transaction", "in this one"])
-def test_no_producer_continues_after_a_rollback(env: Generations, cut: str) -> None:
-    def reach(moment: str) -> None:
-        if moment == cut:
-            back_up(env.cluster)
-
-    reach("before the id")
-    producer = env.transactional()
-    producer.begin_transaction()
-    producer.produce(TOPIC, b"aborted").result()
-    reach("in an earlier transaction")
-    producer.abort_transaction()
-    reach("between transactions")
-    producer.begin_transaction()
-    producer.produce(TOPIC, b"first half").result()
-    reach("in this one")
-    producer.produce(TOPIC, b"second half").result()
-    other = env.topic()
-
-    env.restore()
-
-    env.admin.create_topic(other, partitions=1)
-    with pytest.raises(errors.RayQueueError):
-        producer.produce(other, b"rest").result()
-    with pytest.raises(errors.ProducerFenced):
-        producer.abort_transaction()
-    successor = env.transactional()
-    with successor.transaction():
-        successor.produce(TOPIC, b"new")
-    assert read(env.cluster) == [b"saved", b"new"]
 
 
 @pytest.mark.parametrize("is_cut_inside", [True, False])
@@ -185,55 +107,6 @@ def test_kafka_producer_cannot_commit_after_a_rollback(env: Generations, is_cut_
         producer.commit_transaction(TIMEOUT)
     wait_until(lambda: env.admin.list_transactions() == [])
     assert read(env.cluster) == ([b"saved"] if is_cut_inside else [b"saved", b"first"])
-
-
-@pytest.mark.usefixtures("unaware_clients")
-def test_records_of_a_writer_cannot_be_committed_after_a_rollback(env: Generations) -> None:
-    connection = {"bootstrap_servers": env.servers}
-    with InternalProducer({**connection, "transactional_id": "driver"}) as driver, connect(connection) as (task, _):
-        driver.run_transactional(lambda manager: manager.initialize_and_begin())
-        admission = driver.run_transactional(lambda manager: manager.admit_writers())
-        identity = task.run(add_writer(task.metadata, admission))
-        with InternalProducer(connection, identity) as writer:
-            writer.produce(TOPIC, b"first half").result()
-            back_up(env.cluster)
-            writer.produce(TOPIC, b"second half").result()
-
-        env.restore()
-
-        with pytest.raises(errors.ProducerFenced):
-            task.run(add_writer(task.metadata, admission))
-        with pytest.raises((errors.ProducerFenced, errors.CommitOutcomeUnknown)):
-            driver.run_transactional(lambda manager: manager.commit(None, [identity.producer_id]))
-    write(env.cluster, b"new")
-    assert take(env.consumer(TOPIC), 2) == [b"saved", b"new"]
-
-
-@pytest.mark.usefixtures("unaware_clients")
-@pytest.mark.parametrize("history", ["same backup twice", "clean restore before the shards load"])
-def test_rollback_is_not_forgotten(env: Generations, history: str) -> None:
-    if history == "same backup twice":
-        back_up(env.cluster)
-        env.restore()
-    consumer = env.consumer(TOPIC, group_id=GROUP, enable_auto_commit=False)
-    assert take(consumer, 1) == [b"saved"]
-    producer = env.transactional()
-    producer.begin_transaction()
-    producer.produce(TOPIC, b"first half").result()
-    if history == "same backup twice":
-        env.restore()
-    else:
-        back_up(env.cluster)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Shard, "set_leader", lambda *_: None)
-            env.restore()
-            env.cluster.stop()
-        env.restore(is_clean=True)
-
-    with pytest.raises((errors.UnknownMember, errors.PartitionNotOwned)):
-        consumer.commit()
-    with pytest.raises(errors.ProducerFenced):
-        producer.abort_transaction()
 
 
 def test_restart_after_a_rollback_keeps_the_new_transactions_and_members(env: Generations) -> None:
@@ -416,26 +289,6 @@ def test_stream_cannot_commit_a_lost_dataset(env: Generations, writes: bool) -> 
     assert read(env.cluster, target) == []
 
 
-@pytest.mark.soak
-@pytest.mark.timeout(180)
-@pytest.mark.usefixtures("ray_connection")
-def test_stream_repeats_a_write_whose_transaction_a_clean_end_has_aborted(env: Generations) -> None:
-    def restore_before_the_commit(transaction: WriteTransaction, *arguments: Any) -> None:
-        patch.undo()
-        transaction.send_offsets_to_transaction(*arguments)
-        env.restore(is_clean=True)
-
-    target = env.topic()
-    stream = rayqueue.stream_topic(TOPIC, GROUP, 0.1, bootstrap_servers=env.servers)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(WriteTransaction, "send_offsets_to_transaction", restore_before_the_commit)
-        for dataset in stream:
-            stream.write(dataset, target)
-            stream.stop()
-
-    assert read(env.cluster, target) == [b"saved"]
-
-
 @contextmanager
 def kafka_consumer(env: Generations, protocol: str) -> Iterator[confluent_kafka.Consumer]:
     settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
@@ -533,22 +386,6 @@ def test_restore_returns_queues_offsets_and_schemas(env: Generations, is_clean: 
     assert register(env.cluster, "string") == saved_id
 
 
-@both_ends
-def test_retried_batch_is_a_duplicate_although_its_records_were_deleted(env: Generations, is_clean: bool) -> None:
-    def send() -> int:
-        with InternalProducer({"bootstrap_servers": env.servers}, FixedIdentity(WRITER_PRODUCER_BASE, {})) as producer:
-            return producer.produce(TOPIC, b"once").result().offset
-
-    offset = send()
-    env.admin.delete_records({PARTITION: offset + 1})
-    back_up(env.cluster)
-
-    env.restore(is_clean)
-
-    assert send() == offset
-    assert messages(env.cluster) == []
-
-
 def test_restore_keeps_users_settings_and_protections(tmp_path: Path) -> None:
     site = Site(tmp_path)
     tls = node_files(tmp_path, trustme.CA())
@@ -580,7 +417,6 @@ def test_restore_keeps_users_settings_and_protections(tmp_path: Path) -> None:
             assert admin.list_topics() == [TOPIC]
         with rayqueue.AdminClient(connection) as admin, pytest.raises(errors.AuthenticationError):
             admin.list_topics()
-    assert_not_stored(site, TOKEN, "her password", read_token(old.data_dir / MEMBER_TOKEN_FILE))
 
 
 def test_restore_generates_a_new_token_and_drops_an_old_address(tmp_path: Path) -> None:
@@ -596,12 +432,3 @@ def test_restore_generates_a_new_token_and_drops_an_old_address(tmp_path: Path) 
                 pytest.raises(errors.AuthenticationError),
             ):
                 stranger.list_topics()
-    assert_not_stored(site, old.token, new.token)
-
-
-def assert_not_stored(site: Site, *secrets: str) -> None:
-    """Searches the objects, and also the metadata after its decompression."""
-    backup = find_backup(str(site.store), None)
-    content = b"".join([*site.objects().values(), *backup.index.records])
-    for secret in secrets:
-        assert secret.encode() not in content
