@@ -11,6 +11,7 @@ from rayqueue.errors import ConfigError, CorruptRemoteObject
 from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, extents_by_object
 from rayqueue.server.backup.pieces import missing_ranges
 from rayqueue.server.backup.restore import ChosenBackup, previous_entry
+from rayqueue.server.backup.tiered import verify_tiered
 
 CONCURRENT_READS = 8
 
@@ -50,6 +51,7 @@ class Verifier:
         self._store = store
         self._on_object = on_object
         self._intact: set[Extent] = set()
+        self._intact_tiered: set[str] = set()
 
     def verify(self) -> list[VerifiedBackup]:
         """Returns the result for each retained backup, with the newest one first.
@@ -96,6 +98,10 @@ class Verifier:
             cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
             for problem in pool.map(self._verify_object, extents_by_object(index.logs).values()):
                 self._count(result, problem)
+        for uri, _, problem in verify_tiered(state, self._intact_tiered):
+            self._count(result, problem)
+            if not problem:
+                self._intact_tiered.add(uri)
         return result
 
     def _count(self, result: VerifiedBackup, problem: str) -> None:

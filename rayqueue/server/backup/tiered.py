@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -130,8 +130,12 @@ def _check_partition(directory: RemoteTopic, topic: Topic, partition: int) -> No
             raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
 
 
-def verify_tiered(state: ClusterState) -> Iterator[tuple[str, int, str]]:
+def verify_tiered(state: ClusterState, intact: Container[str] = ()) -> Iterator[tuple[str, int, str]]:
     """Reads each manifest and each data file that the metadata of a backup needs.
+
+    Args:
+        state: The metadata.
+        intact: The URIs of the data files that need not be read again.
 
     Yields:
         The URI of an object, its size in bytes or 0 if it is unreadable, and its problem or "".
@@ -146,10 +150,12 @@ def verify_tiered(state: ClusterState) -> Iterator[tuple[str, int, str]]:
             continue
         for partition, pointer in sorted(topic.remote_pointers.items()):
             if is_needed and pointer.sequence:
-                yield from _verify_partition(directory, topic, partition)
+                yield from _verify_partition(directory, topic, partition, intact)
 
 
-def _verify_partition(directory: RemoteTopic, topic: Topic, partition: int) -> Iterator[tuple[str, int, str]]:
+def _verify_partition(
+    directory: RemoteTopic, topic: Topic, partition: int, intact: Container[str]
+) -> Iterator[tuple[str, int, str]]:
     store = directory.store
     key = directory.manifests(partition).key(topic.remote_pointer(partition).sequence)
     try:
@@ -162,9 +168,10 @@ def _verify_partition(directory: RemoteTopic, topic: Topic, partition: int) -> I
     for file in files:
         key = directory.data_key(partition, file.name)
         try:
-            reader = FileReader(store, key, file, schemas)
-            for number in range(len(reader.row_groups)):
-                reader.read(number)
+            if f"{store.uri}/{key}" not in intact:
+                reader = FileReader(store, key, file, schemas)
+                for number in range(len(reader.row_groups)):
+                    reader.read(number)
             yield f"{store.uri}/{key}", file.size, ""
         except StorageError as error:
             yield f"{store.uri}/{key}", 0, str(error)
