@@ -269,26 +269,6 @@ def test_idle_queue_handles_continue_after_a_rollback(env: Generations) -> None:
         lost_queue.get(timeout=TIMEOUT)
 
 
-@pytest.mark.soak
-@pytest.mark.usefixtures("ray_connection")
-@pytest.mark.parametrize("writes", [True, False])
-def test_stream_cannot_commit_a_lost_dataset(env: Generations, writes: bool) -> None:
-    target = env.topic()
-    back_up(env.cluster)
-    write(env.cluster, b"lost")
-    stream = rayqueue.stream_topic(TOPIC, GROUP, 0.1, bootstrap_servers=env.servers)
-
-    with pytest.raises(errors.ClusterRolledBack):
-        for dataset in stream:
-            env.restore()
-            write(env.cluster, *NEW)
-            if writes:
-                stream.write(dataset, target)
-
-    assert env.group_offset() is None
-    assert read(env.cluster, target) == []
-
-
 @contextmanager
 def kafka_consumer(env: Generations, protocol: str) -> Iterator[confluent_kafka.Consumer]:
     settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}

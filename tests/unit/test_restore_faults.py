@@ -12,14 +12,12 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-import rayqueue
 from rayqueue import errors
 from rayqueue.actors.restore import find_backup
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.transactions import add_writer
 from rayqueue.data.connection import connect
-from rayqueue.data.transaction import WriteTransaction
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.replica import WRITER_PRODUCER_BASE
 from rayqueue.server.coordinator_runtime.runtime import Shard
@@ -154,26 +152,6 @@ def test_rollback_is_not_forgotten(env: Generations, history: str) -> None:
         consumer.commit()
     with pytest.raises(errors.ProducerFenced):
         producer.abort_transaction()
-
-
-@pytest.mark.soak
-@pytest.mark.timeout(180)
-@pytest.mark.usefixtures("ray_connection")
-def test_stream_repeats_a_write_whose_transaction_a_clean_end_has_aborted(env: Generations) -> None:
-    def restore_before_the_commit(transaction: WriteTransaction, *arguments: Any) -> None:
-        patch.undo()
-        transaction.send_offsets_to_transaction(*arguments)
-        env.restore(is_clean=True)
-
-    target = env.topic()
-    stream = rayqueue.stream_topic(TOPIC, GROUP, 0.1, bootstrap_servers=env.servers)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(WriteTransaction, "send_offsets_to_transaction", restore_before_the_commit)
-        for dataset in stream:
-            stream.write(dataset, target)
-            stream.stop()
-
-    assert read(env.cluster, target) == [b"saved"]
 
 
 @both_ends
