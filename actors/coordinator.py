@@ -524,7 +524,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         state = self._open_node().image.state
         await check_settings(state, given, self._ask_brokers)
         uri = BrokerConfig.parse_changes(given).get(BACKUP_URI)
-        if uri is not None and uri not in (state.backup.uri, state.restore.copied_from):
+        is_in_use = uri == state.backup.uri and state.backup.reserved > 0
+        if uri is not None and uri != state.restore.copied_from and not is_in_use:
             await asyncio.to_thread(check_new_location, uri, state)
             await self.check_backup_store(uri)
 

@@ -9,35 +9,87 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TypeVar
 
 from rayqueue.errors import RayQueueError, RemoteStorageError
 from rayqueue.protocol.tiering import MissingUpload
 
 log = logging.getLogger("rayqueue.cluster")
 
+T = TypeVar("T")
+
 ROUND_INTERVAL_S = 0.05
 PROGRESS_INTERVAL_S = 2.0
 # The last round starts at the timeout. It gets this time to mark the topics that are complete.
 LAST_ROUND_S = 10.0
+# The part of the timeout that the tiered topics leave for the last backup.
+BACKUP_SHARE = 0.5
 
 # Calls `Broker.upload_remaining`.
 Round = Callable[[bool, float], list[MissingUpload]]
 
 
-def upload_remaining(
-    run_round: Round, tiered_topics: Callable[[], list[str]], timeout_s: float, last_round_s: float = LAST_ROUND_S
-) -> list[MissingUpload]:
-    """Runs rounds until the store has everything, waiting no longer helps, or the timeout has passed.
+@dataclass(frozen=True)
+class Outcome:
+    """What the stores lack after the last uploads.
+
+    Attributes:
+        missing: What the directories of the tiered topics lack. A complete backup has those records.
+        problem: A description of what only the disks have, or "".
+    """
+
+    missing: list[MissingUpload] = field(default_factory=list)
+    problem: str = ""
+
+    def check(self) -> None:
+        """Raises `RemoteStorageError` if the stopped cluster needs its disks."""
+        if self.problem:
+            raise RemoteStorageError(
+                f"The cluster has stopped. {self.problem} Keep the disks. Start the cluster, remove the cause, and "
+                "shut it down again."
+            )
+
+
+def finish(
+    run_round: Round,
+    tiered_topics: Callable[[], list[str]],
+    finish_backup: Callable[[float], bool] | None,
+    timeout_s: float,
+    last_round_s: float = LAST_ROUND_S,
+) -> Outcome:
+    """Uploads the rest of the tiered topics, takes the last backup, and logs what is missing. It stops their writes.
 
     Args:
         run_round: Runs one round on any broker.
         tiered_topics: Returns the names of the topics that upload, for the report if a round fails.
-        timeout_s: The time after which the last round starts, in seconds.
+        finish_backup: Calls `Coordinator.finish_backup` on the active coordinator. It is None without a backup.
+        timeout_s: The time for both steps, in seconds.
         last_round_s: The time that a round gets at least. The call can exceed the timeout by twice this time.
-
-    Returns:
-        What the store lacks. It has been logged as warnings.
     """
+    deadline = time.monotonic() + timeout_s
+    reserved_s = 0.0 if finish_backup is None else timeout_s * BACKUP_SHARE
+    missing = _upload_remaining(run_round, tiered_topics, timeout_s - reserved_s, last_round_s)
+    problem = ""
+    if missing:
+        topics = ", ".join(sorted({upload.topic for upload in missing}))
+        problem = f"The uploads of these topics are incomplete: {topics}. {missing[0].reason}"
+    try:
+        if finish_backup and wait_for_store(finish_backup, max(reserved_s, deadline - time.monotonic()), log.info):
+            if missing:
+                log.warning("%s The backup has the remaining records, and the next start uploads them.", problem)
+            return Outcome(missing)
+    except RayQueueError as error:
+        problem = f"The backup may lack the last writes, which are still on the disks. {error}"
+        log.warning("%s", problem)
+    _report(missing)
+    return Outcome(missing, problem)
+
+
+def _upload_remaining(
+    run_round: Round, tiered_topics: Callable[[], list[str]], timeout_s: float, last_round_s: float
+) -> list[MissingUpload]:
+    """Runs rounds until the store has everything, waiting no longer helps, or the timeout has passed."""
     deadline = time.monotonic() + timeout_s
     next_progress = time.monotonic() + PROGRESS_INTERVAL_S / 2
     progress = ""
@@ -50,50 +102,28 @@ def upload_remaining(
             missing = [MissingUpload(topic, None, None, reason, not error.retriable) for topic in tiered_topics()]
         waiting = [upload for upload in missing if not upload.is_permanent]
         if not waiting or remaining_s <= 0:
-            break
+            return missing
         if time.monotonic() >= next_progress and _describe_progress(waiting) != progress:
             next_progress = time.monotonic() + PROGRESS_INTERVAL_S
             progress = _describe_progress(waiting)
             log.info("%s", progress)
         time.sleep(ROUND_INTERVAL_S)
-    _report(missing)
-    return missing
 
 
-def finish_backup(finish: Callable[[float], object], timeout_s: float) -> str:
-    """Waits for the last backup. It must follow the uploads of the tiered topics, because it stops all writes.
-
-    Args:
-        finish: Calls `Coordinator.finish_backup` on the active coordinator.
-        timeout_s: The time after which the cluster stops without the backup, in seconds.
-
-    Returns:
-        The reason why the backup is incomplete, or "". It has been logged as a warning.
-    """
+def wait_for_store(wait: Callable[[float], T], timeout_s: float, report: Callable[[str], None]) -> T:
+    """Repeats a call with short timeouts, and reports each new cause of the delay. It raises the last error."""
     deadline = time.monotonic() + timeout_s
     progress = ""
     while True:
         try:
-            finish(max(0.0, min(deadline - time.monotonic(), PROGRESS_INTERVAL_S)))
-            return ""
+            return wait(max(0.0, min(deadline - time.monotonic(), PROGRESS_INTERVAL_S)))
         except RayQueueError as error:
             if not error.retriable or time.monotonic() >= deadline:
-                log.warning("The backup may lack the last writes, which are still on the disks. %s", error)
-                return str(error)
+                raise
             if str(error) != progress:
                 progress = str(error)
-                log.info("%s", progress)
+                report(progress)
         time.sleep(ROUND_INTERVAL_S)
-
-
-def check_complete(missing: list[MissingUpload]) -> None:
-    """Raises `RemoteStorageError` if a cluster has stopped with incomplete uploads."""
-    if missing:
-        topics = ", ".join(sorted({upload.topic for upload in missing}))
-        raise RemoteStorageError(
-            f"The cluster has stopped, but the uploads of these topics are incomplete: {topics}. {missing[0].reason} "
-            "Keep the disks. Start the cluster, remove the cause, and shut it down again."
-        )
 
 
 def _describe_progress(waiting: list[MissingUpload]) -> str:

@@ -8,7 +8,7 @@ A cluster on Ray and an `InProcessCluster` share this code. Each broker's node w
         coordinator/   becomes <data_dir>/coordinator-0, which completes the restore
 
 A broker's directory has the file `UNUSED_FILE` until the broker first starts. If no coordinator's directory exists,
-such a directory is left from an interrupted restore, and the next one replaces it. A restore replaces nothing else.
+such a directory is left from an interrupted restore, and the next start discards it. A restore replaces nothing.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import zip_longest
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar, get_args
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 
@@ -33,7 +33,7 @@ from rayqueue._internal.files import OsFiles, replace_file, storage_errors
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import ConfigError, CorruptRemoteObject, StorageError
+from rayqueue.errors import CorruptRemoteObject, StorageError
 from rayqueue.format.backup import BackupStore, Extent, StoredLog, extents_by_object
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
@@ -41,8 +41,8 @@ from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup import restore
-from rayqueue.server.backup.restore import ChosenBackup, RestoreMode
-from rayqueue.server.controller.settings import BACKUP_URI, StartSettings
+from rayqueue.server.backup.restore import ChosenBackup
+from rayqueue.server.controller.settings import RestoreMode, StartSettings
 from rayqueue.server.data_files import (
     IDENTITY_FILE,
     UNUSED_FILE,
@@ -98,17 +98,18 @@ def run_here(calls: Sequence[tuple[str, Callable[[], T]]]) -> list[T]:
     return [function() for _, function in calls]
 
 
-def check_mode(mode: object, request: StartSettings) -> None:
-    """Raises `ConfigError` if the argument `restore` of a start is invalid."""
-    if mode is not None and mode not in get_args(RestoreMode):
-        raise ConfigError(f"restore must be None, 'force', 'previous' or 'copy', not {mode!r}.")
-    if mode is not None and not request.changes.get(BACKUP_URI):
-        raise ConfigError(f"restore={mode!r} needs the setting backup.uri. Pass it with config or -c.")
-
-
 def has_used_directory(data_dir: Path) -> bool:
     """Returns whether a data directory has a coordinator, or a broker that has ever started."""
     return any(not (path.parent / UNUSED_FILE).exists() for path in data_dir.glob(f"*/{IDENTITY_FILE}"))
+
+
+def discard_unused(data_dir: str) -> None:
+    """Removes the brokers' directories of an interrupted restore. No node may have a coordinator's directory."""
+    with storage_errors(f"Failed to remove an interrupted restore from {data_dir}"):
+        for marker in list(Path(data_dir).glob(f"*/{UNUSED_FILE}")):
+            # After a crash, the remains must not look like the directory of a broker.
+            (marker.parent / IDENTITY_FILE).unlink(missing_ok=True)
+            shutil.rmtree(marker.parent.rename(Path(data_dir, f"discarded-{uuid.uuid4().hex}")))
 
 
 def find_backup(uri: str, mode: RestoreMode | None) -> ChosenBackup | None:
@@ -129,22 +130,29 @@ def _advice_for_damage(mode: RestoreMode | None) -> Iterator[None]:
 
 
 class ClusterRestore:
-    """One restore. The caller must know that no node has a used directory, and that no other restore uses the nodes.
+    """One restore. The caller must have called `discard_unused`, and must know that no other restore uses the nodes.
 
     Args:
         request: The arguments of the start.
         mode: The argument `restore` of the start.
         brokers: The new brokers. The node of the first one also gets the coordinator.
         run: Runs functions on their nodes.
+        report: Receives the progress.
     """
 
     def __init__(
-        self, request: StartSettings, mode: RestoreMode | None, brokers: Sequence[NewBroker], run: RunOnNodes
+        self,
+        request: StartSettings,
+        mode: RestoreMode | None,
+        brokers: Sequence[NewBroker],
+        run: RunOnNodes,
+        report: Callable[[str], None] = log.info,
     ) -> None:
         self._request = request
         self._mode = mode
         self._brokers = brokers
         self._run = run
+        self._report = report
         self._owner = uuid.uuid4().hex
         self._directory_ids = {broker: uuid.uuid4().hex for broker in brokers}
         self._downloaded: dict[NewBroker, set[Extent]] = {broker: set() for broker in brokers}
@@ -159,7 +167,7 @@ class ClusterRestore:
             StorageError: The store or a disk has failed.
         """
         self._run([(broker.node_id, partial(_prepare_staging, broker)) for broker in self._brokers])
-        log.info("Restoring the backup of %s from %s...", utc_text(chosen.entry.backups[0].taken_ms), chosen.uri)
+        self._report(f"Restoring the backup of {utc_text(chosen.entry.backups[0].taken_ms)} from {chosen.uri}...")
         with _advice_for_damage(self._mode):
             claimed = restore.next_generation(self._download_newest(chosen), self._owner)
             if self._mode != "copy":
@@ -252,7 +260,7 @@ class ClusterRestore:
                 yield step.broker, step.items
             if time.monotonic() >= next_progress_s:
                 next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
-                log.info("%s %s of %s MiB of all replicas...", verb, f"{done >> 20:,}", f"{total >> 20:,}")
+                self._report(f"{verb} {done >> 20:,} of {total >> 20:,} MiB of all replicas...")
 
     def _install(self, image: MetadataImage) -> None:
         state = image.state
@@ -340,10 +348,6 @@ def _prepare_staging(broker: NewBroker) -> None:
             if (broker.staging / name).exists():
                 shutil.rmtree(broker.staging / name)
         make_private_directory(broker.staging / "pieces")
-        for marker in list(Path(broker.data_dir).glob(f"*/{UNUSED_FILE}")):
-            # The rename is atomic, so of the brokers that share this directory, only one removes the files.
-            with contextlib.suppress(FileNotFoundError):
-                shutil.rmtree(marker.parent.rename(broker.staging / "broker"))
         for name in (str(broker.broker_id), "coordinator-0"):
             path = Path(broker.data_dir, name)
             if path.exists() and any(path.iterdir()):

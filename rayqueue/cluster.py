@@ -20,7 +20,6 @@ from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.deployment.survey import WaitLog
-from rayqueue.actors.final_uploads import check_complete
 from rayqueue.client.arguments import to_seconds
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
@@ -35,7 +34,7 @@ from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.placement import Location, plan_rebalance, topic_kind
 from rayqueue.server.controller.planner import check_selector
 from rayqueue.server.controller.recovery import QuorumRecovery
-from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings
 from rayqueue.server.options import ClusterOverview
 from rayqueue.types import Duration
 
@@ -321,6 +320,7 @@ def start(
     *,
     node_selector: Mapping[str, str] | None = None,
     min_nodes: int | None = None,
+    restore: RestoreMode | None = None,
     stay: bool = False,
     preferred_port: int = 0,
 ) -> Cluster:
@@ -361,6 +361,10 @@ def start(
             and a majority of its coordinators. The logger `rayqueue.cluster` shows what the call waits for.
             For an existing cluster, a rejected `config` and the failure of a minority of the brokers are then only
             warnings, so that a boot needs no operator.
+        restore: How a start on empty disks uses the backup in `backup.uri`. By default, it continues a cluster that has
+            shut down cleanly. `"force"` also continues a lost cluster, without the writes after its last backup.
+            `"previous"` does that with the backup before the newest. `"copy"` creates a separate cluster that never
+            changes the backup. Existing disks always take precedence, so pass `min_nodes` if nodes can be late.
         stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
         preferred_port: The port that the first broker of a new cluster uses if it is free, such as 9092. With 0, or if
             it is in use, the broker picks a free port. The broker setting `port` takes precedence.
@@ -369,9 +373,10 @@ def start(
         ConfigError: A setting is invalid, no node matches the selector, a node lacks a compatible rayqueue, the
             data directory is inside a job's `working_dir`, or the cluster is running with another directory, selector
             or token. Or `config` would shorten retention, would remove a protection, or lacks the token that you
-            supplied before.
+            supplied before. Or the backup needs another value of `restore`.
         StorageError: The data directory is in use, is not writable, or is shared without working locks. Or the nodes
-            with the metadata of an existing cluster are absent, and `min_nodes` is not set.
+            with the metadata of an existing cluster are absent, and `min_nodes` is not set. Or the backup is
+            unreachable or damaged, or another cluster has restored it. An existing cluster keeps running then.
         ClusterMismatch: The data directories belong to different clusters.
         UnsupportedVersion: The data directory is too old or too new for this release. Nothing was changed.
         ClusterNotRunning: There is no Ray cluster at `RAY_ADDRESS`.
@@ -389,18 +394,30 @@ def start(
     selector = None if node_selector is None else dict(node_selector)
     level = os.environ.get("RAYQUEUE_LOG", "INFO")
     settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
+    settings.check_restore(restore)
     if min_nodes is not None:
         local_ray.wait_for_ray(WaitLog().report)
     started_ray = local_ray.attach_or_start(stay)
+    private.call_before_own_ray_stops(_shut_down_all_clusters)  # A cluster can keep running after a failed start.
     try:
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
-        request = lifecycle.StartRequest(name, brokers, directory, settings, token, level, preferred_port, min_nodes)
+        request = lifecycle.StartRequest(
+            name,
+            brokers,
+            directory,
+            settings,
+            token,
+            level,
+            preferred_port,
+            min_nodes,
+            restore=restore,
+            backup_uri=settings.changes.get(BACKUP_URI) or "",
+        )
         overview = lifecycle.start_cluster(request)
     except BaseException:
         if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
             local_ray.stop_if_started()
         raise
-    private.call_before_own_ray_stops(_shut_down_all_clusters)
     _warn_about_few_nodes(overview, brokers or DEFAULT_REPLICAS_MAX)
     _warn_about_other_cluster(overview)
     return Cluster(overview)
@@ -590,34 +607,35 @@ def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -
     If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.
 
     Tiered topics first stop accepting records, and upload the remaining ones together with the offsets of their groups.
-    Another cluster can then restore them exactly. The logger `rayqueue.cluster` shows the progress. Ctrl-C during the
-    uploads leaves the cluster running.
+    Another cluster can then restore them exactly. A cluster with `backup.uri` then stops all writes, and takes its last
+    backup. The logger `rayqueue.cluster` shows the progress. Ctrl-C during the uploads leaves the cluster running.
 
     Args:
         name: The name of the cluster.
-        timeout_s: The maximum time to wait for those uploads, in seconds. 0 skips them.
+        timeout_s: The maximum time to wait for those uploads, in seconds. 0 skips them. The backup gets at least half.
 
     Returns:
         Whether the cluster was running.
 
     Raises:
-        RemoteStorageError: The uploads are incomplete. The cluster has stopped, and its disks have all records.
+        RemoteStorageError: The last backup is incomplete, or the uploads of a cluster without a backup are. The cluster
+            has stopped, and its disks have all records.
         StorageError: A process did not exit.
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
     if not ray_session.try_attach():
         return False
-    missing = lifecycle.upload_remaining(name, seconds)
+    outcome = lifecycle.finish_uploads(name, seconds)
     discovery.forget(name)
     was_running = lifecycle.shut_down_cluster(name)
     if not lifecycle.cluster_names():
         local_ray.stop_if_started()
-    check_complete(missing)
+    outcome.check()
     return was_running
 
 
 def _shut_down_all_clusters() -> None:
     for name in lifecycle.cluster_names():
-        lifecycle.upload_remaining(name, UPLOAD_TIMEOUT_S)
+        lifecycle.finish_uploads(name, UPLOAD_TIMEOUT_S)
         lifecycle.shut_down_cluster(name)

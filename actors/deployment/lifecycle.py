@@ -17,13 +17,14 @@ from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
 from rayqueue.actors.deployment.survey import Survey, WaitLog, take_survey, wait_for_nodes
-from rayqueue.config.broker import default_data_dir
+from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
     ConfigError,
     NotController,
     RayQueueError,
+    RemoteStorageError,
     RequestTimeout,
     StorageError,
     from_code,
@@ -37,9 +38,9 @@ from rayqueue.ray_api.named_actors import ActorName
 from rayqueue.ray_api.private import uses_ray_client
 from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.planner import eligible_nodes, first_broker_nodes
+from rayqueue.server.controller.planner import eligible_nodes
 from rayqueue.server.controller.recovery import QuorumRecovery
-from rayqueue.server.controller.settings import StartSettings, is_loopback
+from rayqueue.server.controller.settings import RestoreMode, StartSettings, is_loopback
 from rayqueue.server.data_files import new_token
 from rayqueue.server.options import (
     ClusterOverview,
@@ -58,6 +59,10 @@ START_TIMEOUT_S = 90.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
 MAX_WAITING_S = 15.0
 EXIT_TIMEOUT_S = 10.0
+# A start waits this long for the store of the backup.
+STORE_TIMEOUT_S = 30.0
+# The time for Ray to deliver a call of `finish_backup`. It is short, because a drain has a deadline.
+FINISH_MARGIN_S = 1.0
 
 
 @on_cluster
@@ -126,6 +131,8 @@ class StartRequest:
 
     Attributes:
         monitored_id: The id of the cluster if its node monitor was running before this start, or "".
+        backup_uri: The location of the backup that empty disks get, or "".
+        last_token: The client token that the node monitor knows. It replaces a generated one that the disks have lost.
     """
 
     name: str
@@ -137,6 +144,9 @@ class StartRequest:
     preferred_port: int = 0
     min_nodes: int | None = None
     monitored_id: str = ""
+    restore: RestoreMode | None = None
+    backup_uri: str = ""
+    last_token: str | None = field(default=None, repr=False)
 
     @property
     def is_unattended(self) -> bool:
@@ -148,8 +158,19 @@ class StartRequest:
         """Whether the cluster's node monitor was running before this start. It must survive a failure of the start."""
         return bool(self.monitored_id)
 
+    def continuing(self, last: CoordinatorOptions) -> StartRequest:
+        """Returns this request with the knowledge of a node monitor, which outlives the disks."""
+        settings = replace(self.settings, node_selector=last.settings.node_selector)
+        return replace(
+            self,
+            data_dir=last.requested_data_dir,
+            settings=settings,
+            monitored_id=last.cluster_id,
+            last_token=last.token,
+        )
+
     @classmethod
-    def repeating(cls, last: CoordinatorOptions, min_nodes: int | None = None, monitored_id: str = "") -> StartRequest:
+    def repeating(cls, last: CoordinatorOptions, min_nodes: int | None = None, backup_uri: str = "") -> StartRequest:
         """Returns the request that starts a cluster again as it was."""
         token = last.token if last.settings.token is TokenSource.SUPPLIED else None
         return cls(
@@ -160,7 +181,7 @@ class StartRequest:
             token=token,
             log_level=last.log_level,
             min_nodes=min_nodes,
-            monitored_id=monitored_id,
+            backup_uri=backup_uri,
         )
 
 
@@ -197,7 +218,7 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
         return _wait_for_start(request, None, is_new=False)
     if last := call_node_monitor(request.name, "start_options"):
         _check_same_deployment(last, request)
-        request = replace(request, data_dir=last.requested_data_dir, monitored_id=last.cluster_id)
+        request = request.continuing(last)
     data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
     # Only the first actors are created here. All others inherit the runtime environment from them.
     return in_clean_job(partial(start_coordinators, request, data_dir, WaitLog().report))
@@ -206,10 +227,10 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
 def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[str], None]) -> ClusterOverview:
     """Waits for the nodes, and starts a cluster that has no active coordinator. `on_wait` receives the reasons."""
     settings = replace(request.settings, on_network=not local_ray.is_private())
-    take = partial(take_survey, data_dir, settings, request.monitored_id, request.is_unattended)
-    survey = wait_for_nodes(take, request.min_nodes, partial(_is_active, request.name), on_wait)
+    survey, is_restored = _wait_for_disks(request, data_dir, settings, on_wait)
     if survey is None:
         return _wait_for_start(request, None, is_new=False)
+    _check_not_original(survey.settings.config(), request)
     reports = survey.reports
     plans = _plan_coordinators(request, data_dir, survey, settings.on_network)
     survey.check_locks()
@@ -218,29 +239,58 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
     if created is not None and not any(report.has_data for report in reports):
         try:
-            request = replace(request, brokers=_start_first_brokers(plans[0], reports, request.brokers))
+            request = replace(request, brokers=_start_first_brokers(plans[0], survey, request.brokers))
         except BaseException:  # The actors would wait forever for the cluster to be created.
             shut_down_cluster(request.name)
             raise
-    return _wait_for_start(request, created, is_new)
+    return _wait_for_start(request, created, is_new, is_restored)
 
 
-def _start_first_brokers(coordinator: CoordinatorOptions, reports: list[NodeReport], count: int | None) -> int:
+def _wait_for_disks(
+    request: StartRequest, data_dir: str, settings: StartSettings, on_wait: Callable[[str], None]
+) -> tuple[Survey | None, bool]:
+    """Returns the result of `wait_for_nodes`, and whether this call has first restored a backup on empty disks."""
+    backup_uri = request.backup_uri
+    is_restored = False
+    while True:
+        take = partial(take_survey, data_dir, settings, request.monitored_id, request.is_unattended, backup_uri)
+        survey = wait_for_nodes(take, request.min_nodes, partial(_is_active, request.name), on_wait)
+        if survey is None or not survey.needs_restore:
+            return survey, is_restored
+        from rayqueue.actors.deployment.ray_restore import RayRestore  # It imports most of the servers.
+
+        with ray_actors.restore_lock(request.name, on_wait):
+            survey = take()  # The previous holder of the lock may have filled the disks.
+            if survey.needs_restore and not survey.obstacle(request.min_nodes or 1, is_overdue=False):
+                is_restored = RayRestore(survey, on_wait).restore(settings, request.restore, request.brokers)
+                if not is_restored:  # Otherwise the loss of the restored nodes would lead to an empty cluster.
+                    backup_uri = ""
+
+
+def _check_not_original(config: BrokerConfig, request: StartRequest) -> None:
+    """Keeps a start that wants a copy from starting or changing the cluster that owns the backup."""
+    if request.restore == "copy" and config.backup_uri == request.backup_uri:
+        raise ConfigError(
+            f"Cluster {request.name!r} owns the backup in {request.backup_uri}. For restore='copy', choose another "
+            "cluster name and an empty data directory."
+        )
+
+
+def _start_first_brokers(coordinator: CoordinatorOptions, survey: Survey, count: int | None) -> int:
     """Starts the brokers of a new cluster together with its first coordinator, and returns their number.
 
     Their processes wait for the cluster id. The brokers of an existing cluster depend on its metadata, so the placer
     starts those.
     """
-    if coordinator.loopback:
-        own_address = next(node.address for node in reports if node.node_id == coordinator.node_id)
-        reports = [node if node.address == own_address else replace(node, is_usable=False) for node in reports]
-    chosen = first_broker_nodes(reports, coordinator.settings.node_selector, count)
+    chosen = survey.place_brokers(count, coordinator.loopback)
     for broker_id, node in enumerate(chosen):
         ray_actors.start_broker(nodes.broker_options(coordinator, broker_id, node, chosen.count(node)))
     return len(chosen)
 
 
-def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) -> ClusterOverview:
+def _wait_for_start(
+    request: StartRequest, created: Any | None, is_new: bool, is_restored: bool = False
+) -> ClusterOverview:
     """Completes a start. `created` is the first coordinator if this call has created it."""
     name = request.name
     first = created if created is not None else next(iter(named_actors.find_all(name, "coordinator").values()), None)
@@ -259,6 +309,8 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         ready = _wait_for_majority(name) if request.is_unattended and not is_new else _wait_until_ready(name)
         if request.settings.changes:  # The check needs all brokers.
             call_active(name, "check_remote_storage", request.settings.changes)
+        if ready.options.config.backup_uri or request.restore == "copy":  # Release 0.3 has neither.
+            _wait_for_backup(request, is_fresh=is_new or is_restored)
         call_node_monitor(name, "problem", START_TIMEOUT_S)  # SIGTERM is a clean end once the monitor has started.
         return ready
     except BaseException as error:
@@ -272,6 +324,20 @@ def _wait_for_start(request: StartRequest, created: Any | None, is_new: bool) ->
         raise
 
 
+def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
+    """Calls `Coordinator.complete_start`, and logs why the cluster does not accept writes yet."""
+    complete = partial(call_active, request.name, "complete_start", request.restore == "copy")
+    try:
+        final_uploads.wait_for_store(partial(complete, False), STORE_TIMEOUT_S, log.info)
+    except RemoteStorageError as error:
+        if not request.is_unattended:
+            raise
+        log.warning("%s", error)
+        return
+    if is_fresh:
+        complete(True, STORE_TIMEOUT_S)
+
+
 def _is_active(name: str) -> bool:
     try:
         return bool(overview(name, named_actors.OVERVIEW_ATTEMPT_S).metadata.cluster_id)
@@ -282,6 +348,7 @@ def _is_active(name: str) -> bool:
 
 def _check_same_deployment(running: CoordinatorOptions, request: StartRequest) -> None:
     """Raises `ConfigError` if one of the caller's arguments cannot change while the cluster is running."""
+    _check_not_original(running.config, request)
     name = running.name
     advice = "Shut it down first, or choose another cluster name."
     if request.data_dir not in (None, running.requested_data_dir):
@@ -316,14 +383,16 @@ def _plan_coordinators(
     request: StartRequest, data_dir: str, survey: Survey, on_network: bool
 ) -> list[CoordinatorOptions]:
     """Returns the options of the initial coordinators."""
-    reports = survey.reports
+    placement = survey.place_coordinators()
+    # Any other node may have the tokens of the cluster that a restore has replaced.
+    reports = list(placement.values()) if survey.replicas else survey.reports
     settings = survey.settings
     config = settings.config()
     loopback = is_loopback(config, on_network)
     # The tokens are chosen here, so that all coordinators agree even if one of them has lost its files.
     token = request.token
     if settings.token is TokenSource.GENERATED:
-        token = _stored_or_new_token(report.token for report in reports)
+        token = _stored_or_new_token([*(report.token for report in reports), request.last_token or ""])
     member_token = _stored_or_new_token(report.member_token for report in reports)
     if token == member_token:
         raise ConfigError("The setting token must differ from the cluster's member token, which is not for clients.")
@@ -343,7 +412,7 @@ def _plan_coordinators(
             loopback=loopback,
             **nodes.node_options(node, config, loopback),
         )
-        for coordinator_id, node in sorted(survey.place_coordinators().items())
+        for coordinator_id, node in sorted(placement.items())
     ]
 
 
@@ -491,24 +560,35 @@ def request_removal(name: str, request: RemoveBroker, timeout_s: float = START_T
 # Shutting down
 
 
-def upload_remaining(
+def finish_uploads(
     name: str, timeout_s: float, last_round_s: float = final_uploads.LAST_ROUND_S
-) -> list[MissingUpload]:
-    """Uploads what the tiered topics have only on the disks, and returns what the store still lacks.
-
-    The tiered topics accept no further records, so the caller must shut the cluster down next. After Ctrl-C, they
-    accept records again.
-    """
+) -> final_uploads.Outcome:
+    """Runs `final_uploads.finish`. The caller must shut the cluster down next. Ctrl-C allows writes again."""
     if timeout_s <= 0:
-        return []
+        return final_uploads.Outcome()
+    finish_backup = partial(_finish_backup, name) if _has_backup(name) else None
     try:
-        return final_uploads.upload_remaining(
-            partial(_upload_round, name), partial(_tiered_topics, name), timeout_s, last_round_s
+        return final_uploads.finish(
+            partial(_upload_round, name), partial(_tiered_topics, name), finish_backup, timeout_s, last_round_s
         )
     except (KeyboardInterrupt, SystemExit):
         log.warning("The shutdown was interrupted, and the cluster keeps running. A timeout of 0 skips the uploads.")
-        _cancel_shutdown(name)
+        _cancel_shutdown(name, has_backup=finish_backup is not None)
         raise
+
+
+@on_cluster
+def _has_backup(name: str) -> bool:
+    try:
+        return overview(name, timeout_s=0).controller.backup is not None
+    except (BrokerNotAvailable, ClusterNotRunning):  # A cluster without a backup does not wait for an election.
+        handles = named_actors.find_all(name, "coordinator") | named_actors.find_all(name, "broker")
+        return any(ray_actors.call_all(handles, "has_backup", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG).values())
+
+
+@on_cluster
+def _finish_backup(name: str, timeout_s: float) -> bool:
+    return call_active(name, "finish_backup", timeout_s, timeout_s=timeout_s + FINISH_MARGIN_S)
 
 
 @on_cluster
@@ -538,11 +618,13 @@ def _upload_round(name: str, is_last: bool, timeout_s: float) -> list[MissingUpl
 
 
 @on_cluster
-def _cancel_shutdown(name: str) -> None:
+def _cancel_shutdown(name: str, has_backup: bool) -> None:
     try:
+        if has_backup:
+            call_active(name, "cancel_shutdown", timeout_s=named_actors.CALL_TIMEOUT_S)
         ray_actors.call(_running_broker(name), "cancel_shutdown")
     except RayQueueError as error:
-        log.warning("The tiered topics accept records again within a minute. %s", error)
+        log.warning("The cluster accepts all writes again within a minute. %s", error)
 
 
 @on_cluster

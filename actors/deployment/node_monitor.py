@@ -5,7 +5,8 @@ monitor is an actor on the head for two reasons. It keeps the head alive during 
 brokers' nodes.
 
 The placer starts the monitor, and `rayqueue shutdown` kills it. Its existence therefore means that the cluster should
-be running. It stores nothing that the cluster needs.
+be running. It stores nothing that the cluster needs. If all nodes return with empty disks, it restores a backup
+that has the clean mark. It never forces a restore.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import enum
 import logging
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from rayqueue.actors.deployment import lifecycle, nodes, ray_actors
@@ -131,9 +133,8 @@ class NodeMonitor:
         except RayQueueError as error:
             log.warning("Some replicas may move after the next start, because their brokers remain drained: %s", error)
         grace_s = self._grace_s()
-        if missing := lifecycle.upload_remaining(self._name, grace_s * UPLOAD_SHARE, grace_s * LAST_ROUND_SHARE):
-            topics = ", ".join(sorted({upload.topic for upload in missing}))
-            self._upload_problem = f"The last records of these topics are only on the disks: {topics}."
+        outcome = lifecycle.finish_uploads(self._name, grace_s * UPLOAD_SHARE, grace_s * LAST_ROUND_SHARE)
+        self._upload_problem = outcome.problem
         lifecycle.shut_down_cluster(self._name, keeps_monitor=True)
         log.info("Cluster %r has shut down", self._name)
 
@@ -158,7 +159,8 @@ class NodeMonitor:
 
         self._state = State.RESTARTING
         min_nodes = max(1, len(self._placement.broker_nodes))
-        request = lifecycle.StartRequest.repeating(self.options, min_nodes, self._cluster_id)
+        request = lifecycle.StartRequest.repeating(self.options, min_nodes, self._placement.backup_uri)
+        request = request.continuing(replace(self.options, cluster_id=self._cluster_id))
         cluster = lifecycle.start_coordinators(request, self.options.requested_data_dir, report)
         log.warning("Cluster %r is running again", self._name)
         self.options = cluster.options

@@ -40,7 +40,7 @@ from rayqueue.ray_api import named_actors, private
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import RayNode
-from rayqueue.server.data_files import CLUSTER_FILE
+from rayqueue.server.data_files import CLUSTER_FILE, UNUSED_FILE
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions, MetadataReplica, external_options
 
 log = logging.getLogger("rayqueue.cluster")
@@ -74,6 +74,7 @@ class NodeReport(RayNode):
         release: The release that a usable node has.
         has_cluster_file: Whether the directory contains `cluster.json`.
         has_node_monitor: Whether its release has the node monitor, which release 0.3 lacks.
+        unused_brokers: The brokers whose directories a restore has written, and which have never started.
     """
 
     error: RayQueueError | None = None
@@ -90,6 +91,7 @@ class NodeReport(RayNode):
     release: Release = THIS_RELEASE
     has_cluster_file: bool = False
     has_node_monitor: bool = False
+    unused_brokers: frozenset[int] = frozenset()
 
     def at_feature_level(self, level: int) -> NodeReport:
         """Returns this report, with an error if the node's release cannot be a part of a cluster with this level."""
@@ -184,12 +186,16 @@ def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict
     }
 
 
+def pool_size(config: BrokerConfig, node: NodeReport, brokers_on_node: int, previous: int = 0) -> int:
+    """Returns the number of replica actors of a broker. See `default_pool_size`."""
+    return config.num_replica_actors or default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous)
+
+
 def broker_options(
     coordinator: CoordinatorOptions, broker_id: int, node: NodeReport, brokers_on_node: int, previous_pool_size: int = 0
 ) -> BrokerOptions:
     """Returns the options of a broker, without the cluster id and the addresses of the coordinators."""
     config = coordinator.config
-    default_size = default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous_pool_size)
     return BrokerOptions(
         name=coordinator.name,
         config=config,
@@ -201,7 +207,7 @@ def broker_options(
         broker_id=broker_id,
         zone=node.zone,
         coordinators=(),
-        pool_size=config.num_replica_actors or default_size,
+        pool_size=pool_size(config, node, brokers_on_node, previous_pool_size),
         standbys=config.num_standby_replica_actors,
         **node_options(node, config, coordinator.loopback),
     )
@@ -258,6 +264,9 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
             "cluster_ids": frozenset(cluster_ids - {""}),
             "has_cluster_file": CLUSTER_FILE in entries,
             "brokers": brokers,
+            "unused_brokers": frozenset(
+                int(one) for one in entries if one.isdigit() and (root / one / UNUSED_FILE).exists()
+            ),
             "coordinators": coordinators,
         }
         try:

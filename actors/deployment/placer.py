@@ -292,6 +292,7 @@ class RayPlacer:
             broker_nodes={cluster.brokers[number].node_id for number in in_use},
             coordinator_nodes={record.node_id for record in cluster.coordinators.values()},
             is_ending=plan.is_ending and not may_get_replacement,
+            backup_uri=self._options.config.backup_uri or "",
         )
 
     def _restart_voters(self, view: _CoordinatorView) -> None:
@@ -339,6 +340,11 @@ class RayPlacer:
             error = ConfigError(
                 f"Node {node} cannot run a broker, because the cluster listens only on the loopback interface. Shut "
                 "the cluster down and start it again, or set listen.host."
+            )
+        elif view.cluster is not None and view.cluster.may_belong_to_successor(report):
+            error = ConfigError(
+                f"{report.data_dir} on node {node} may belong to the restored cluster that has replaced this one. To "
+                "continue with that cluster, run 'rayqueue shutdown', and start again when its nodes have joined."
             )
         elif view.cluster is not None:  # Only the active coordinator knows the current level.
             error = report.at_feature_level(view.feature_level).error

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -64,6 +64,7 @@ log = logging.getLogger(__name__)
 REPORT_TIMEOUT_S = 3.0
 JOIN_TIMEOUT_S = 1.0
 CLUSTER_POLL_INTERVAL_S = 0.05
+LOCK_POLL_INTERVAL_S = 0.5
 STOP_TIMEOUT_S = 15.0
 APPLY_SETTINGS_TIMEOUT_S = 60.0
 # `report` must be answered while a slow call such as `stop` is in progress.
@@ -98,6 +99,9 @@ class _RayActor:
 
     def read_restarts(self, member: str) -> None:
         restarts.read_restarts(member, self._server.set_restarts)
+
+    def has_backup(self) -> bool:
+        return self._server.config.backup_uri is not None
 
     def stop(self) -> None:
         self._server.stop()
@@ -162,6 +166,15 @@ class Coordinator(_RayActor):
 
     def prepare_shutdown(self) -> None:
         self._server.placer.prepare_shutdown()
+
+    def complete_start(self, wants_copy: bool, is_fresh: bool, timeout_s: float) -> None:
+        self._server.complete_start(wants_copy, is_fresh, timeout_s)
+
+    def finish_backup(self, timeout_s: float) -> bool:
+        return self._server.finish_backup(timeout_s)
+
+    def cancel_shutdown(self) -> None:
+        self._server.cancel_shutdown()
 
 
 class Broker(_RayActor):
@@ -291,24 +304,44 @@ def _ray_class(methods: type) -> Any:
 def maintenance_lock(cluster: str) -> Iterator[None]:
     """Keeps other callers from restarting or upgrading a cluster during a block, because each would stop a broker.
 
-    The lock is the name of an actor that belongs to the caller, so Ray releases it if the caller dies.
-
     Raises:
         ConfigError: Another caller holds the lock.
     """
-
-    class MaintenanceLock:  # Ray pickles a nested class by value, so its worker does not need rayqueue.
-        pass
-
-    remote: Any = ray.remote(MaintenanceLock)
-    try:
-        lock = remote.options(num_cpus=0, name=f"{cluster}/maintenance", namespace=NAMESPACE).remote()
-    except ray.exceptions.ActorAlreadyExistsError:
-        raise ConfigError(f"A restart or an upgrade of cluster {cluster!r} is in progress. Wait for its end.") from None
+    lock = _try_lock(f"{cluster}/maintenance")
+    if lock is None:
+        raise ConfigError(f"A restart or an upgrade of cluster {cluster!r} is in progress. Wait for its end.")
     try:
         yield
     finally:
         kill(lock)
+
+
+@contextlib.contextmanager
+def restore_lock(cluster: str, on_wait: Callable[[str], None]) -> Iterator[None]:
+    """Waits until no other start restores a cluster, and keeps the others waiting during a block."""
+    own_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
+    while (lock := _try_lock(f"{cluster}/restore", scheduling_strategy=own_node)) is None:
+        on_wait("Waiting for another start, which is restoring the cluster...")
+        time.sleep(LOCK_POLL_INTERVAL_S)
+    try:
+        yield
+    finally:
+        kill(lock)
+
+
+def _try_lock(name: str, **options: Any) -> Any | None:
+    """Takes a name with an actor, or returns None. The actor belongs to the caller, so it ends if the caller dies."""
+
+    class MaintenanceLock:  # Ray pickles a nested class by value, so its worker does not need rayqueue.
+        pass
+
+    if find(name) is not None:
+        return None
+    remote: Any = ray.remote(MaintenanceLock)
+    try:
+        return remote.options(num_cpus=0, name=name, namespace=NAMESPACE, **options).remote()
+    except ray.exceptions.ActorAlreadyExistsError:
+        return None
 
 
 # Calling actors

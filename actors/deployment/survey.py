@@ -6,7 +6,9 @@ The nodes of a Ray cluster boot in any order, so empty disks do not prove that t
    are the directory of a broker or a coordinator, `cluster.json` on the head, and a running node monitor.
 2. An existing cluster needs a majority of its voters and at least half of `min_nodes`. It then waits `LATE_NODES_S` for
    the other nodes, and starts without them.
-3. Without `min_nodes`, the start raises an error instead of waiting.
+3. If no node has a used directory and `min_nodes` nodes have joined, a start with `backup.uri` looks for a backup. The
+   signs on the head do not prevent its restore. Without a backup, rule 1 applies.
+4. Without `min_nodes`, the start raises an error instead of waiting.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.errors import ConfigError, RayQueueError, StorageError
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.state import ClusterState
-from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, least_loaded
+from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, first_broker_nodes, least_loaded
 from rayqueue.server.controller.settings import StartSettings, plan_start
 from rayqueue.server.data_files import CLUSTER_FILE
 from rayqueue.server.options import MetadataReplica
@@ -37,6 +39,11 @@ LATE_NODES_S = 20.0
 REPROBE_INTERVAL_S = 30.0
 FIRST_WARNING_S = 10.0
 WARNING_INTERVAL_S = 60.0
+
+_RESTORE_ADVICE = (
+    " To continue from the backup instead, run 'rayqueue shutdown', and start with backup.uri and another data "
+    "directory. That also restores the partitions that the remaining disks lack."
+)
 
 
 class WaitLog:
@@ -66,6 +73,7 @@ class Survey:
         cluster_id: The id of the existing cluster, or "" if neither a directory nor a node monitor has one.
         replicas: The current replicas of the metadata log on the usable nodes, with the most advanced one first.
         settings: The settings with which the cluster would start.
+        backup_uri: The location in which the start must look for a backup, or "" if the disks decide.
     """
 
     reports: list[NodeReport]
@@ -73,6 +81,12 @@ class Survey:
     cluster_id: str
     replicas: list[MetadataReplica]
     settings: SettingsRecord
+    backup_uri: str = ""
+
+    @property
+    def needs_restore(self) -> bool:
+        """Whether the start must first look for a backup, or discard what an interrupted restore has left."""
+        return bool(self.backup_uri) or (not self.replicas and any(node.unused_brokers for node in self.reports))
 
     def broker_nodes(self) -> list[NodeReport]:
         """Returns the nodes that are eligible for brokers, and the workers that have a broker on their own disk."""
@@ -101,7 +115,7 @@ class Survey:
             errors = [str(node.error) for node in self.broker_nodes() if node.error]
             return StorageError(" ".join([problem, *errors]))
         count = len(self.broker_nodes())
-        needed = math.ceil(min_nodes / 2) if self.cluster_id and is_overdue else min_nodes
+        needed = math.ceil(min_nodes / 2) if self.cluster_id and self.replicas and is_overdue else min_nodes
         if count >= needed:
             return None
         if selector := self.settings.node_selector:
@@ -116,10 +130,11 @@ class Survey:
             present = sum(replica.voter in membership.voters for replica in self.replicas)
             if not membership.voters or present >= membership.majority:
                 return ""
+            advice = _RESTORE_ADVICE if self.settings.config().backup_uri else ""
             return (
                 f"The nodes have the metadata of {present} of the {len(membership.voters)} coordinators, and the "
                 f"cluster needs {membership.majority}. Start the other nodes. If their disks are lost permanently, "
-                "run 'rayqueue quorum recover'."
+                f"run 'rayqueue quorum recover'.{advice}"
             )
         signs = []
         for node in self.reports:
@@ -127,12 +142,13 @@ class Survey:
                 signs.append(f"{node.data_dir} on node {node}")
             elif node.has_cluster_file:
                 signs.append(f"{node.data_dir}/{CLUSTER_FILE} on node {node}")
-        if not signs and not self.cluster_id:
+        if self.backup_uri or not (signs or self.cluster_id):
             return ""
         return (
             f"A cluster exists according to {', '.join(signs) or 'its node monitor'}, but the nodes with its metadata "
             "(coordinator-*/) have not joined Ray. Start them with their disks. If those disks are gone for good, run "
-            "'rayqueue shutdown', and start a new cluster in another data directory."
+            "'rayqueue shutdown', and start a new cluster in another data directory. With backup.uri, that start "
+            "restores the backup."
         )
 
     def place_coordinators(self) -> dict[int, NodeReport]:
@@ -155,19 +171,27 @@ class Survey:
             placement[replica.voter.coordinator_id] = least_loaded(preferred or holders, placement.values())
         return placement
 
+    def place_brokers(self, count: int | None, loopback: bool) -> list[NodeReport]:
+        """Returns the node of each broker of a new or a restored cluster."""
+        reports = self.reports
+        if loopback:
+            address = self.place_coordinators()[0].address
+            reports = [node if node.address == address else replace(node, is_usable=False) for node in reports]
+        return first_broker_nodes(reports, self.settings.node_selector, count)
+
     def check_locks(self) -> None:
         """Raises `StorageError` if the nodes for brokers share a file system whose locks do not exclude each other."""
         # Nodes that share a file system have the same directories. For a new cluster, all nodes are in one group.
         groups: dict[frozenset[str], list[NodeReport]] = {}
         for node in self.broker_nodes():
-            if node.is_usable and (node.brokers or not self.cluster_id):
+            if node.is_usable and (node.brokers or self.backup_uri or not self.cluster_id):
                 groups.setdefault(frozenset(node.brokers.values()), []).append(node)
         for holder, *others in groups.values():
             if others:
                 nodes.check_lock_excludes(holder, others, self.python_path)
 
 
-def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unattended: bool) -> Survey:
+def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unattended: bool, backup_uri: str) -> Survey:
     """Probes all nodes, and reads the metadata on them.
 
     Args:
@@ -175,10 +199,17 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
         request: The arguments of the start.
         cluster_id: The id of the cluster if the caller knows that one exists, or "".
         is_unattended: See `StartRequest`. An unusable node then counts as absent if another node with data is usable.
+        backup_uri: The location of the backup that empty disks should get, or "".
     """
     from rayqueue.actors.coordinator_directory import settings_for_start  # See `nodes.find_metadata`.
 
     reports, python_path = nodes.probe_all(data_dir)
+    is_empty = all(not node.coordinators and node.brokers.keys() <= node.unused_brokers for node in reports)
+    if is_empty:
+        reports = [replace(node, brokers={}, cluster_ids=frozenset()) for node in reports]
+    # A head that knows a cluster and is still alone shows nothing about the disks of the workers.
+    if not is_empty or (not is_unattended and all(node.is_head and node.has_cluster_file for node in reports)):
+        backup_uri = ""
     cluster_id = nodes.find_cluster_id(reports) or cluster_id
     # A node that gets no process does not need rayqueue or the data directory.
     with_data = [node for node in reports if node.has_data]
@@ -198,7 +229,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
             log.warning("The cluster keeps all of its stored settings. %s", error)
     else:
         settings = plan_start(ClusterState(), request)
-    return Survey(reports, python_path, cluster_id, replicas, settings)
+    return Survey(reports, python_path, cluster_id, replicas, settings, backup_uri)
 
 
 def wait_for_nodes(

@@ -29,6 +29,7 @@ from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError
 
 if TYPE_CHECKING:
     from rayqueue.cluster import Cluster
+    from rayqueue.server.controller.settings import RestoreMode
     from rayqueue.server.options import ClusterOverview
 
 KAFKA_PORT = 9092
@@ -98,6 +99,13 @@ def show_progress() -> Iterator[None]:
     help="Directory on each node in which to store the data. Default: $RAYQUEUE_DATA_DIR, or else ~/.rayqueue/CLUSTER.",
 )
 @config_option("Set a broker setting, or the default of a topic setting.")
+@click.option(
+    "--restore",
+    type=click.Choice(["force", "previous", "copy"]),
+    help="How a start on empty disks uses the backup in backup.uri. 'force' continues a lost cluster, without the "
+    "writes after its last backup. 'previous' does that with the backup before the newest. 'copy' creates a separate "
+    "cluster that never changes the backup. Default: continue only a cluster that has shut down cleanly.",
+)
 @click.option("--block", is_flag=True, help="Stay in the foreground, and shut the cluster down on Ctrl-C or SIGTERM.")
 @json_option
 def start(
@@ -107,6 +115,7 @@ def start(
     min_nodes: int | None,
     data_dir: str | None,
     config: dict[str, str],
+    restore: RestoreMode | None,
     block: bool,
     as_json: bool,
 ) -> None:
@@ -143,6 +152,7 @@ def start(
             config,
             node_selector=node_selector or None,
             min_nodes=min_nodes,
+            restore=restore,
             stay=True,
             preferred_port=KAFKA_PORT,
         )
@@ -326,15 +336,15 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
     type=DurationType(),
     default=60,
     show_default=True,
-    help="Maximum time to wait for the last uploads of tiered topics. 0 skips them.",
+    help="Maximum time to wait for the last uploads of tiered topics and the last backup. 0 skips them.",
 )
 @json_option
 def shutdown(cluster: str, timeout: float, as_json: bool) -> None:
     """Stop the cluster and keep its data.
 
     Tiered topics first upload their remaining records and the offsets of their groups, so that
-    another cluster can restore them exactly. If the uploads are incomplete, the cluster stops too,
-    and the exit status is 1.
+    another cluster can restore them exactly. A cluster with backup.uri then takes its last backup.
+    If some records remain only on the disks, the cluster stops too, and the exit status is 1.
 
     The output includes the command that starts the cluster again. If 'rayqueue start' started Ray,
     Ray is stopped too.
@@ -355,13 +365,13 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
     """Stop a cluster, and pass the result to `show`, both as JSON fields and as a message."""
     from rayqueue import cluster as api
     from rayqueue.actors.deployment import lifecycle
-    from rayqueue.actors.final_uploads import check_complete
+    from rayqueue.actors.final_uploads import Outcome
     from rayqueue.protocol.controller import TokenSource
     from rayqueue.ray_api import named_actors, ray_session
 
     named_actors.check_cluster_name(name)
     overview = None
-    missing = []
+    outcome = Outcome()
     if ray_session.try_attach():
         try:
             overview = lifecycle.overview(name, OVERVIEW_TIMEOUT_S)
@@ -371,7 +381,7 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
             output.info(f"Warning: failed to look up the cluster's data directory: {error}")
         exit_on_signal(signal.SIGTERM)  # Ray's own handler would leave the writes stopped for a minute.
         with show_progress():
-            missing = lifecycle.upload_remaining(name, timeout_s)
+            outcome = lifecycle.finish_uploads(name, timeout_s)
     stopped = api.shutdown(name, timeout_s=0)
 
     options = None if overview is None else overview.options
@@ -387,11 +397,11 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
     data_dir = None if options is None else options.data_dir
     not_uploaded = [
         {"topic": upload.topic, "partition": upload.partition, "offsets": upload.offsets, "reason": upload.reason}
-        for upload in missing
+        for upload in outcome.missing
     ]
     result = {"name": name, "stopped": stopped, "data_dir": data_dir, "start_command": command}
     show({**result, "not_uploaded": not_uploaded}, message)
-    check_complete(missing)
+    outcome.check()
 
 
 def _start_command(overview: ClusterOverview) -> str:

@@ -454,7 +454,7 @@ class BrokerConfig(Config, kind="broker"):
     )
     backup_interval_ms: int = setting(
         10_000,
-        integer(100),
+        milliseconds(100),
         "Time between two backups. A sudden loss of all disks costs the writes of this time and of one upload.",
         level=3,
     )

@@ -44,8 +44,8 @@ def format_address(host: str, port: int) -> str:
 
 
 def format_addresses(addresses: list[tuple[str, int]]) -> str:
-    """Returns a value for `bootstrap.servers`."""
-    return ",".join(format_address(*address) for address in addresses)
+    """Returns a value for `bootstrap.servers`. It omits a restored broker that has no address yet."""
+    return ",".join(format_address(host, port) for host, port in addresses if host)
 
 
 def format_urls(servers: str, uses_tls: bool) -> str:

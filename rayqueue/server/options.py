@@ -206,6 +206,7 @@ class PlacementReport(msgspec.Struct, frozen=True):
         broker_nodes: The ids of the nodes on which the brokers that are in use last ran.
         coordinator_nodes: The ids of the nodes on which the coordinators last ran.
         is_ending: Whether Ray drains the nodes of all brokers, and no other node can replace them.
+        backup_uri: The current value of `backup.uri`, or "". The node monitor needs it if the disks are lost.
     """
 
     is_complete: bool = False
@@ -219,6 +220,7 @@ class PlacementReport(msgspec.Struct, frozen=True):
     broker_nodes: set[str] = set()
     coordinator_nodes: set[str] = set()
     is_ending: bool = False
+    backup_uri: str = ""
 
 
 class MetadataReplica(msgspec.Struct, frozen=True):

@@ -34,8 +34,7 @@ from rayqueue.format.ipc import PREFIX
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
-from rayqueue.server.backup.restore import RestoreMode
-from rayqueue.server.controller.settings import BACKUP_URI, StartSettings
+from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
@@ -109,7 +108,7 @@ class InProcessCluster:
         arguments, self.token = StartSettings.parse(config)
         changes = {**arguments.changes, "console.enable": to_text(console)}
         self._arguments = dataclasses.replace(arguments, changes=changes)
-        restores.check_mode(restore, arguments)
+        arguments.check_restore(restore)
         self._first_arguments = self._arguments
         self._restore = restore
         self._settings = SettingsRecord()
@@ -226,6 +225,7 @@ class InProcessCluster:
     def _restore_backup(self) -> None:
         uri = self._arguments.changes.get(BACKUP_URI)
         chosen = restores.find_backup(uri, self._restore) if uri else None
+        restores.discard_unused(str(self.data_dir))
         if chosen is not None:
             brokers = []
             for broker_id in range(self._broker_count):
@@ -242,7 +242,7 @@ class InProcessCluster:
         """Stops the cluster cleanly and keeps its files. You can start it again.
 
         Args:
-            timeout_s: The maximum time for the last uploads of tiered topics and for the last backup, in seconds each.
+            timeout_s: The maximum time for the last uploads of tiered topics and for the last backup, in seconds.
                 With 0, the object store stays as it would be after the loss of the cluster.
         """
         timeout_s = to_seconds(timeout_s, "timeout_s")
@@ -261,9 +261,15 @@ class InProcessCluster:
             state = running[0].metadata.state
             return [state.topics_by_id[remote.topic_id].name for remote in state.owned_remote_logs()]
 
-        final_uploads.upload_remaining(running[0].upload_remaining, tiered_topics, timeout_s)
-        if running[0].metadata.state.backup.uri:
-            final_uploads.finish_backup(lambda wait_s: self._active_coordinator().finish_backup(wait_s), timeout_s)
+        def finish_backup(wait_s: float) -> bool:
+            return self._active_coordinator().finish_backup(wait_s)
+
+        has_backup = any(
+            server.config.backup_uri for server in (*running, *self._coordinators.values()) if not server.stopping
+        )
+        final_uploads.finish(
+            running[0].upload_remaining, tiered_topics, finish_backup if has_backup else None, timeout_s
+        )
 
     def _stop_servers(self) -> None:
         # The coordinators stop first, so that they do not elect new leaders during the shutdown.

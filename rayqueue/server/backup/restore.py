@@ -9,7 +9,6 @@ import ipaddress
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -37,13 +36,10 @@ from rayqueue.metadata.records import (
 from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
 from rayqueue.server.controller.placement import ReplicaPlacer
 from rayqueue.server.controller.recovery import PRODUCER_ID_GAP
-from rayqueue.server.controller.settings import BACKUP_URI, StartSettings, plan_start
+from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings, plan_start
 from rayqueue.server.storage.log import Log
 
 logger = logging.getLogger(__name__)
-
-# The values of the argument `restore` of a start, apart from None.
-RestoreMode = Literal["force", "previous", "copy"]
 
 # An owner is assumed to use fewer values than these after its last entry. They allow more than 20,000 restores.
 GAPS = Counters(epoch=100_000, producer_id=PRODUCER_ID_GAP, metadata_index=1_000_000_000, schema_id=10_000)

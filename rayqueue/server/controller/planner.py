@@ -192,6 +192,8 @@ class ClusterView:
         serving: The brokers that have a replica actor with a session.
         offline: The fenced brokers that are not serving either.
         quorum: The leader's view of the quorum.
+        has_generations: Whether a restore may have given the cluster's id to other directories.
+        is_replaced: Whether the backup shows that a newer generation exists.
     """
 
     brokers: dict[int, BrokerRecord]
@@ -204,6 +206,8 @@ class ClusterView:
     serving: set[int]
     offline: set[int]
     quorum: QuorumStatus
+    has_generations: bool = False
+    is_replaced: bool = False
 
     @classmethod
     def of(cls, state: ClusterState, sessions: Collection[str], quorum: QuorumStatus) -> ClusterView:
@@ -220,7 +224,16 @@ class ClusterView:
             serving=serving,
             offline=state.fenced_brokers - serving,
             quorum=quorum,
+            has_generations=bool(state.backup.uri or state.restore.owner),
+            is_replaced=bool(state.backup.fenced),
         )
+
+    def may_belong_to_successor(self, node: RayNode) -> bool:
+        """Returns whether a restore has replaced this cluster, and a node has only directories that are unknown."""
+        known = {broker.directory_id for broker in self.brokers.values()}
+        known.update(coordinator.directory_id for coordinator in self.coordinators.values())
+        found = [*node.brokers.values(), *node.coordinators.values()]
+        return self.is_replaced and node.has_data and known.isdisjoint(found)
 
     @property
     def removed(self) -> set[int]:
@@ -336,9 +349,16 @@ class Planner:
                 self.brokers[number] = least_loaded(choices, self.brokers.values())
 
     def _brokers_on_disk(self, node: RayNode) -> set[int]:
-        """Ignores the directory of a broker that never registered, if another broker has registered with its id."""
-        registered = self._view.brokers
-        return {n for n, found in node.brokers.items() if n not in registered or registered[n].directory_id == found}
+        """Ignores an unregistered directory if its id is taken, or if it may belong to another generation."""
+        view = self._view
+        numbers = set()
+        for number, directory_id in node.brokers.items():
+            if number in view.brokers:
+                if view.brokers[number].directory_id == directory_id:
+                    numbers.add(number)
+            elif not view.has_generations:  # The broker would delete all logs, because it has no replicas.
+                numbers.add(number)
+        return numbers
 
     def _shares_disk(self, node: RayNode) -> bool:
         """Returns whether a node has the directory of a broker that runs on an eligible node."""

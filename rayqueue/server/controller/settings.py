@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Literal, get_args
 
 from msgspec.structs import replace
 
@@ -36,6 +37,9 @@ from rayqueue.server.controller.topics import check_effective_settings, normaliz
 TOKEN = "token"
 BACKUP_URI = "backup.uri"
 LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
+
+# The values of the argument `restore` of a start, apart from None.
+RestoreMode = Literal["force", "previous", "copy"]
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,13 @@ class StartSettings:
         has_token = changes[TOKEN] is not None if TOKEN in changes else None
         token = changes.pop(TOKEN, None)
         return cls(changes, has_token, node_selector, has_broker_count), token
+
+    def check_restore(self, mode: object) -> None:
+        """Raises `ConfigError` if the argument `restore` of the start is invalid."""
+        if mode is not None and mode not in get_args(RestoreMode):
+            raise ConfigError(f"restore must be None, 'force', 'previous' or 'copy', not {mode!r}.")
+        if mode is not None and not self.changes.get(BACKUP_URI):
+            raise ConfigError(f"restore={mode!r} needs the setting backup.uri. Pass it with config or -c.")
 
 
 def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:

@@ -1,0 +1,102 @@
+"""Runs `actors.restore` on the nodes of a Ray cluster. `survey` decides when a start may do that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+import ray
+
+from rayqueue.actors import restore
+from rayqueue.actors.deployment import nodes
+from rayqueue.actors.deployment.survey import Survey
+from rayqueue.errors import ClusterMismatch
+from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.ray_api import named_actors
+from rayqueue.server.backup.restore import ChosenBackup, restored_settings
+from rayqueue.server.controller.settings import RestoreMode, StartSettings, is_loopback
+
+T = TypeVar("T")
+
+POLL_INTERVAL_S = 1.0
+CANCEL_TIMEOUT_S = 10.0
+
+
+class RayRestore:
+    """Fills the disks of a survey that has found no data. The caller must hold `ray_actors.restore_lock`.
+
+    Args:
+        survey: A survey without an obstacle, which was taken under that lock.
+        report: Receives the progress. During a long step, it receives the same message repeatedly.
+    """
+
+    def __init__(self, survey: Survey, report: Callable[[str], None]) -> None:
+        self._survey = survey
+        self._report = report
+        self._progress = "Preparing the data directories..."
+
+    def restore(self, request: StartSettings, mode: RestoreMode | None, brokers: int | None) -> bool:
+        """Restores the backup if there is one, and returns whether it has. See `ClusterRestore.restore`."""
+        survey = self._survey
+        chosen = self._find_backup(mode) if survey.backup_uri else None
+        for node in survey.reports:
+            if node.unused_brokers:
+                self._run([(node.node_id, partial(restore.discard_unused, node.data_dir))])
+        if chosen is None:
+            return False
+        survey.check_locks()
+        new_brokers = self._plan_brokers(chosen, request, mode, brokers)
+        restore.ClusterRestore(request, mode, new_brokers, self._run, self._show).restore(chosen)
+        return True
+
+    def _find_backup(self, mode: RestoreMode | None) -> ChosenBackup | None:
+        survey = self._survey
+        uri = survey.backup_uri
+        broker_nodes = survey.broker_nodes()
+        nodes.check_usable(node.at_feature_level(THIS_RELEASE.max_level) for node in broker_nodes)
+        self._show(f"Looking for a backup in {uri}...")
+        (chosen,) = self._run([(broker_nodes[0].node_id, partial(restore.find_backup, uri, mode))])
+        if chosen and survey.cluster_id and (mode == "copy" or chosen.entry.cluster_id != survey.cluster_id):
+            raise ClusterMismatch(
+                f"Cluster {survey.cluster_id} is waiting for its nodes, and the restore of {uri} would put another "
+                "cluster in its place. Choose another cluster name, or run 'rayqueue shutdown' first."
+            )
+        return chosen
+
+    def _plan_brokers(
+        self, chosen: ChosenBackup, request: StartSettings, mode: RestoreMode | None, count: int | None
+    ) -> list[restore.NewBroker]:
+        settings = restored_settings(chosen, request, mode == "copy")
+        config = settings.config()
+        if count is None and settings.has_broker_count:
+            count = chosen.state().size
+        placed = self._survey.place_brokers(count, is_loopback(config, request.on_network))
+        brokers = []
+        for broker_id, node in enumerate(placed):
+            pool_size = nodes.pool_size(config, node, placed.count(node))
+            brokers.append(restore.NewBroker(broker_id, node.data_dir, node.node_id, pool_size, node.zone))
+        return brokers
+
+    def _show(self, message: str) -> None:
+        self._progress = message
+        self._report(message)
+
+    def _run(self, calls: Sequence[tuple[str, Callable[[], T]]]) -> list[T]:
+        """Implements `RunOnNodes` without a time limit. Ray fails a task whose node is lost."""
+
+        def restore_step(function: Callable[[], T]) -> T:
+            return function()
+
+        tasks = []
+        try:
+            for node_id, function in calls:
+                tasks.append(nodes.run_on_node(node_id, self._survey.python_path, restore_step, function))
+            while ray.wait(tasks, num_returns=len(tasks), timeout=POLL_INTERVAL_S)[1]:
+                self._report(self._progress)
+        except BaseException:  # No task may write to a staging directory after the lock has been released.
+            for task in tasks:
+                ray.cancel(task, force=True)
+            ray.wait(tasks, num_returns=len(tasks), timeout=CANCEL_TIMEOUT_S)
+            raise
+        return [named_actors.result(task, "restore_step", nodes.PROBE_TIMEOUT_S) for task in tasks]
