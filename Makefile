@@ -19,6 +19,7 @@
 #   make overload        Flood a cluster on Ray with the largest requests of every API (part of soak)
 #   make chaos           Inject random faults into a cluster on Ray
 #   make chaos-check     Run fixed chaos seeds and planted bugs
+#   make chaos-restore   Kill a pipeline ten times, delete all disks, and restore it from its backup
 #   make bench           Run the benchmarks
 #   make bench-multihost Run the benchmarks on three hosts in network namespaces (requires root)
 #   make lint            Check the style and the import rules
@@ -66,7 +67,7 @@ DOCS := $(VENV)/.installed-docs
 FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
-.PHONY: help lock demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check
+.PHONY: help lock demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check chaos-restore
 .PHONY: extension compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
@@ -267,6 +268,9 @@ overload: $(DEV)
 # that fills up. chaos-check runs fixed seeds and checks that the suite finds planted bugs.
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
+
+chaos-restore: $(DEV)
+	$(BIN)/python -m tests.chaos.restores $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
 chaos-check: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/chaos $(ARGS)

@@ -71,8 +71,13 @@ class Interruption:
         """Returns the descendants of this process that were started inside the block."""
         return set(descendants(os.getpid())) - self._existing_pids
 
-    def _end_processes(self) -> None:
-        for number in (signal.SIGTERM, signal.SIGKILL):
+    def kill_processes(self) -> None:
+        """Kills all processes that were started inside the block. They are frozen first, so that none can react."""
+        send_signal(self._started_pids(), signal.SIGSTOP)
+        self._end_processes((signal.SIGKILL,))
+
+    def _end_processes(self, signals: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGKILL)) -> None:
+        for number in signals:
             # A process that is exiting can start or orphan others, so look again until none is left.
             deadline = time.monotonic() + EXIT_TIMEOUT_S
             signalled: set[int] = set()

@@ -95,6 +95,7 @@ class ChaosCluster:
         disk_bytes: The sizes of separate file systems for the last nodes. Mounting them requires root.
         environment: Further environment variables for the processes of every node.
         on_ray_start: Called after `ray.init` and after each start of a node, because Ray replaces signal handlers.
+        start_options: Further arguments of `rayqueue.start`.
     """
 
     directory: Path
@@ -105,6 +106,7 @@ class ChaosCluster:
     disk_bytes: Sequence[int] = ()
     environment: dict[str, str] = field(default_factory=dict)
     on_ray_start: Callable[[], None] = lambda: None
+    start_options: dict[str, Any] = field(default_factory=dict)
     _ray: RayCluster | None = None
 
     def start(self) -> None:
@@ -120,7 +122,8 @@ class ChaosCluster:
             self.start_node(node)
         ray.init(address=self._ray.address, log_to_driver=False, logging_level=logging.ERROR)
         self.on_ray_start()
-        self.bootstrap_servers = rayqueue.start(CLUSTER_NAME, data_dir=DATA_DIR, config=self.config).bootstrap_servers
+        running = rayqueue.start(CLUSTER_NAME, data_dir=DATA_DIR, config=self.config, **self.start_options)
+        self.bootstrap_servers = running.bootstrap_servers
 
     def start_node(self, node: Node) -> None:
         """Starts a Ray node. If its disk has a broker's directory, that broker starts again."""
