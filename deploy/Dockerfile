@@ -22,4 +22,4 @@ RUN { grep -v ^ray== /tmp/constraints.txt; pip list --format=freeze | grep ^ray=
 # Replace the Python programs with your own.
 WORKDIR /app
 ENV PYTHONPATH=/app
-COPY deploy/boot.sh deploy/pipeline.py deploy/review_job.py deploy/upload_service.py ./
+COPY deploy/boot.sh deploy/bucket_job.py deploy/pipeline.py deploy/review_job.py deploy/upload_service.py ./

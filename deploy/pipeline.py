@@ -34,11 +34,8 @@ def request_reviews(batch: pa.Table, reviews: rayqueue.Queue) -> None:
             reviews.put(document["id"])
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("landing", help="The bucket or the shared directory in which the files arrive.")
-    landing = parser.parse_args().landing
-
+def deploy(landing: str) -> list[rayqueue.Stage]:
+    """Returns the stages in the order in which the documents pass them."""
     with rayqueue.AdminClient() as admin:
         for topic, schema in SCHEMAS.items():
             # Unlike exist_ok, this also accepts a topic that has gained partitions since its creation.
@@ -46,9 +43,19 @@ def main() -> None:
                 admin.create_topic(topic, 3, schema=schema)
     reviews = rayqueue.Queue(name="reviews", format="json")
 
-    rayqueue.ingest_files(landing, "documents", name="load", dead_letter_topic="dlq.load", num_cpus=0.25)
-    rayqueue.map_topic(count_words, "documents", "word-counts", name="count", num_cpus=0.25)
-    rayqueue.map_topic(request_reviews, "word-counts", None, name="request-reviews", fn_args=[reviews], num_cpus=0.25)
+    return [
+        rayqueue.ingest_files(landing, "documents", name="load", dead_letter_topic="dlq.load", num_cpus=0.25),
+        rayqueue.map_topic(count_words, "documents", "word-counts", name="count", num_cpus=0.25),
+        rayqueue.map_topic(
+            request_reviews, "word-counts", None, name="request-reviews", fn_args=[reviews], num_cpus=0.25
+        ),
+    ]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("landing", help="The bucket or the shared directory in which the files arrive.")
+    deploy(parser.parse_args().landing)
 
 
 if __name__ == "__main__":

@@ -30,6 +30,12 @@ def groups() -> dict[str, dict[str, Any]]:
     return found
 
 
+def bucket_job() -> dict[str, Any]:
+    """Returns the specification of the RayJob that has only a bucket."""
+    (job,) = load("rayjob-bucket.yaml")["RayJob"]
+    return job["spec"]
+
+
 def container(group: dict[str, Any]) -> dict[str, Any]:
     (found,) = group["template"]["spec"]["containers"]
     return found

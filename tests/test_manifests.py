@@ -84,9 +84,15 @@ def test_services_publish_pods_that_are_not_ready(manifest: dict[str, list[dict[
 
 
 def test_grace_period_exceeds_the_drain_timeout() -> None:
-    for group in manifests.groups().values():
+    job = manifests.bucket_job()["rayClusterSpec"]
+    for group in (*manifests.groups().values(), job["headGroupSpec"], *job["workerGroupSpecs"]):
         timeout_s = manifests.environment(group).get("RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S", "30")
         assert group["template"]["spec"]["terminationGracePeriodSeconds"] > int(timeout_s)
+
+
+def test_image_has_all_programs() -> None:
+    for path in DEPLOY.glob("*.py"):
+        assert f" deploy/{path.name} " in (DEPLOY / "Dockerfile").read_text()
 
 
 def test_files_name_this_release() -> None:

@@ -160,11 +160,22 @@ def test_operator_keeps_the_command_and_adds_a_liveness_probe(kubectl: Kubectl, 
 
 @pytest.mark.parametrize("kind", ["RayJob", "RayService"])
 def test_operator_creates_the_pods_of_an_application(kubectl: Kubectl, kind: str) -> None:
-    query = ["get", "rayclusters", f"--selector=ray.io/originated-from-crd={kind}", "--output=name"]
+    (application,) = manifests.load(f"{kind.lower()}.yaml")[kind]
+    selector = f"ray.io/originated-from-cr-name={application['metadata']['name']}"
+    query = ["get", "rayclusters", f"--selector={selector}", "--output=name"]
     wait_until(lambda: kubectl.run(*query) != "", f"the cluster of the {kind}")
     name = kubectl.run(*query).strip().partition("/")[2]
     for pod in kubectl.wait_for_pods({"ray.io/cluster": name}, 2):
         assert {"secretRef": {"name": "rayqueue-token"}} in pod["spec"]["containers"][0]["envFrom"]
+
+
+def test_operator_creates_the_workers_of_the_job_with_a_bucket(kubectl: Kubectl) -> None:
+    (group,) = manifests.bucket_job()["rayClusterSpec"]["workerGroupSpecs"]
+    for pod in kubectl.wait_for_pods(group["labels"], 3):
+        container = pod["spec"]["containers"][0]
+        assert container["args"] == manifests.container(group)["args"]
+        (command,) = (one["value"] for one in container["env"] if one["name"] == "KUBERAY_GEN_RAY_START_CMD")
+        assert "rayqueue=job" in command
 
 
 def test_services_select_the_broker_pods(kubectl: Kubectl) -> None:

@@ -72,7 +72,7 @@ def test_constraints_are_exact_versions_without_addresses_or_paths() -> None:
 
 
 def test_kuberay_examples_have_the_locked_version_of_ray() -> None:
-    for name in ("Dockerfile", "kuberay.yaml", "rayjob.yaml", "rayservice.yaml"):
+    for name in ("Dockerfile", "kuberay.yaml", "rayjob.yaml", "rayjob-bucket.yaml", "rayservice.yaml"):
         text = (ROOT / "deploy" / name).read_text()
         assert re.findall(r"(?:rayproject/ray:|rayVersion: )([\d.]+)", text) == [locked_versions({})["ray"]]
 

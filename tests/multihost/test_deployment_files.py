@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 import rayqueue
+from rayqueue.testing import InProcessCluster
 from tests import manifests
 from tests.manifests import CLUSTER_YAML, DEPLOY
 from tests.multihost.hosts import DISK, RAY_PORT, TIMEOUT_S, Host, Network
@@ -65,13 +66,15 @@ def empty_services(network: Network) -> None:
 
 
 class Pod:
-    """Does for one group of kuberay.yaml what KubeRay and Kubernetes do.
+    """Does for one group what KubeRay and Kubernetes do. A name stands for a group of kuberay.yaml.
 
     Only two paths in the container's command change. The volume is the host's disk, and the bucket is a directory.
     """
 
-    def __init__(self, network: Network, name: str, head: Pod | None = None, replaces: Pod | None = None) -> None:
-        self._group = manifests.groups()[name]
+    def __init__(
+        self, network: Network, group: str | dict, head: Pod | None = None, replaces: Pod | None = None
+    ) -> None:
+        self._group = manifests.groups()[group] if isinstance(group, str) else group
         self.host = network.add_host(disk_from=replaces.host if replaces else None)
         self.log = self.host.directory / "container.log"
 
@@ -83,7 +86,8 @@ class Pod:
             ray_address = f"{head.host.address}:{RAY_PORT}"
             labels = ",".join(f"{key}={value}" for key, value in self._group["labels"].items())
             ray_start += f" --address={ray_address} --labels={labels}"
-            route_service(network, self._group["labels"]["rayqueue-service"], self.host)
+            if service := self._group["labels"].get("rayqueue-service"):
+                route_service(network, service, self.host)
         for option, value in self._group["rayStartParams"].items():
             ray_start += f" --{option}={value}"
         injected = {"KUBERAY_GEN_RAY_START_CMD": ray_start, "RAY_ADDRESS": ray_address}
@@ -189,6 +193,40 @@ def test_job_and_service_connect_to_the_cluster_that_the_launcher_starts(network
     (job,) = manifests.load("rayjob.yaml")["RayJob"]
     output = application.run("bash", "-c", job["spec"]["entrypoint"].replace("/app", str(DEPLOY)))
     assert "Reviewed 6 documents." in output
+
+
+def test_job_with_a_bucket_continues_on_new_pods_after_its_end_and_after_sigterm(
+    network: Network, tmp_path: Path
+) -> None:
+    job = manifests.bucket_job()
+    (workers,) = job["rayClusterSpec"]["workerGroupSpecs"]
+    entrypoint = job["entrypoint"].replace("/app", str(DEPLOY)).replace("s3://YOUR_BUCKET", str(tmp_path)).split()
+
+    def create_pods(cpus: int) -> list[Pod]:
+        head = Pod(network, job["rayClusterSpec"]["headGroupSpec"])
+        group = {**workers, "rayStartParams": {"num-cpus": cpus}}
+        return [head, *(Pod(network, group, head) for _ in range(workers["replicas"]))]
+
+    add_file(tmp_path / "landing", range(20))
+    pods = create_pods(cpus=1)
+    assert "20 documents are waiting" in pods[0].host.run(*entrypoint)
+    for pod in pods:
+        pod.host.power_off(keep_disk=False)
+
+    pods = create_pods(cpus=0)  # The job cannot finish, so it is still running at the signal.
+    with (tmp_path / "job.log").open("w") as log:
+        pods[0].host.spawn(*entrypoint, stdout=log, stderr=log)
+    wait_for_log(tmp_path / "job.log", "CPU")
+    reviewed = pods[0].host.call(take_reviews, 5)
+    for pod in pods:
+        pod.terminate()
+    for pod in pods:
+        pod.remove()
+
+    with InProcessCluster(tmp_path / "next", config={"backup.uri": tmp_path / "backup"}) as following:
+        queue = rayqueue.Queue(name="reviews", bootstrap_servers=following.bootstrap_servers, token=following.token)
+        reviewed += [queue.get(timeout=TIMEOUT_S) for _ in range(queue.qsize())]
+    assert sorted(reviewed) == list(range(20))
 
 
 SLURM_CONFIG = f"""
