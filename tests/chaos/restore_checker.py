@@ -29,10 +29,14 @@ def find_anomalies(rows: int, lives: list[Observations]) -> dict[str, str]:
         found = Counter(record["id"] for record in records)
         if lost := expected - found:
             anomalies["lost"] = f"Topic {topic} lacks the rows {sorted(lost)}."
-        # The queue's worker has one item at a time. A cut can fall between its receipt and its acknowledgement.
-        allowed = len(lives) - 1 if topic == "receipts" else 0
-        if (found - expected).total() > allowed:
-            anomalies["duplicate"] = f"Topic {topic} repeats the rows {sorted(found - expected)}."
+        if topic != "receipts" and (repeated := found - expected):
+            anomalies["duplicate"] = f"Topic {topic} repeats the rows {sorted(repeated)}."
+    # The queue's worker has one item at a time. A cut can fall between its receipt and its acknowledgement.
+    received = _items(final["receipts"])
+    if (repeats := len(final["receipts"]) - len(received)) >= len(lives):
+        anomalies["duplicate"] = f"The queue has repeated {repeats} items."
+    if lost_items := _items(final["results"]) - received:
+        anomalies["lost"] = f"The queue has lost the items {sorted(lost_items)}."
     squares = {record["id"]: record for record in final["squares"]}
     for result in final["results"]:
         if result["square"] != result["id"] ** 2 or not squares.get(result["id"], {}).items() <= result.items():
@@ -50,12 +54,16 @@ def find_anomalies(rows: int, lives: list[Observations]) -> dict[str, str]:
             has_rolled_back = True
         if restored := life.get("restored"):
             busy_stages += len(restored["rows"]) > len(restored["results"])
-            busy_queues += len(restored["results"]) > len(restored["receipts"])
+            busy_queues += bool(_items(restored["results"]) - _items(restored["receipts"]))
     if not has_rolled_back:
         anomalies["no-rollback"] = "No kill has cost a committed result."
     if not busy_queues or 2 * busy_stages < sum("backed-up" in life for life in lives):
         anomalies["idle"] = f"Only {busy_stages} backups had work in the stages, and {busy_queues} in the queue."
     return anomalies
+
+
+def _items(records: Records) -> set[tuple[int, int]]:
+    return {(record["id"], record["call"]) for record in records}
 
 
 def _lacks(records: Records, wanted: Records) -> bool:

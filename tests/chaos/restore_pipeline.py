@@ -3,14 +3,18 @@
     files -> rows -> stage -> squares (tiered) -> stage -+-> results
                                                          +-> queue -> worker -> receipts
 
-Each stage adds the number of the life to its output. A row that is processed again therefore gets another result.
+The first stage adds the number of the life to its output, and the second one a random id of its call. A row that is
+processed again therefore gets another result. The queue gets an item from each call, also if the call is repeated.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from queue import Empty
 from typing import Any
@@ -32,8 +36,8 @@ TIERED = {
 TOPICS = {
     "rows": (pa.schema({"id": pa.int64()}), {}),
     "squares": (SQUARES, TIERED),
-    "results": (SQUARES.append(pa.field("life", pa.int64())), {}),
-    "receipts": (pa.schema({"id": pa.int64()}), {}),
+    "results": (SQUARES.append(pa.field("call", pa.int64())), {}),
+    "receipts": (pa.schema({"id": pa.int64(), "call": pa.int64()}), {}),
 }
 
 
@@ -42,11 +46,11 @@ def square(batch: pa.Table, life: int) -> pa.Table:
     return pa.table([batch["id"], pc.multiply(batch["id"], batch["id"]), [life] * len(batch)], schema=SQUARES)
 
 
-def publish(batch: pa.Table, life: int) -> dict[str, pa.Table]:
+def publish(batch: pa.Table, queue: rayqueue.Queue) -> pa.Table:
+    call = secrets.randbits(63)
+    queue.put_nowait_batch([{"id": number, "call": call} for number in batch["id"].to_pylist()])
     time.sleep(BATCH_DURATION_S)
-    results = batch.select(SQUARES.names).append_column("life", [[life] * len(batch)])
-    items = pa.table({"value": [str(number).encode() for number in batch["id"].to_pylist()]})
-    return {"results": results, "work": items}
+    return batch.select(SQUARES.names).append_column("call", [[call] * len(batch)])
 
 
 def read(topic: str) -> list[dict[str, int]]:
@@ -68,15 +72,16 @@ class Life:
     def deploy(self) -> list[rayqueue.Stage]:
         for topic, (schema, config) in TOPICS.items():
             self._admin.create_topic(topic, 3, schema=schema, config=config, exist_ok=True)
-        self._admin.alter_group_config("work", {"share.isolation.level": "read_committed"})
         self._save("restored", self._read_topics())
-        options: dict[str, Any] = {"num_cpus": 0, "cluster": CLUSTER_NAME}
-        life = [self._number]
-        return [
-            rayqueue.ingest_files(self._directory.parent / "files", "rows", name="load", poll_interval=0.2, **options),
-            rayqueue.map_topic(square, "rows", "squares", name="square", fn_args=life, **options),
-            rayqueue.map_topic(publish, "squares", ["results", "work"], name="publish", fn_args=life, **options),
-        ]
+        files = self._directory.parent / "files"
+        with ThreadPoolExecutor() as pool:
+            deploy = partial(pool.submit, num_cpus=0, cluster=CLUSTER_NAME)
+            deployments = [
+                deploy(rayqueue.ingest_files, files, "rows", name="load", poll_interval=0.2),
+                deploy(rayqueue.map_topic, square, "rows", "squares", name="square", fn_args=[self._number]),
+                deploy(rayqueue.map_topic, publish, "squares", "results", name="publish", fn_args=[self._queue]),
+            ]
+        return [deployment.result() for deployment in deployments]
 
     def run_until_killed(self) -> None:
         self._save("deployed", {})
@@ -105,7 +110,7 @@ class Life:
             except Empty:
                 return
             with task:
-                self._producer.produce("receipts", {"id": task.value}).result()
+                self._producer.produce("receipts", task.value).result()
 
     def _read_topics(self) -> dict[str, Any]:
         return {topic: read(topic) for topic in TOPICS}

@@ -13,8 +13,8 @@ def topics(*lives: int, receipts: int = 0) -> dict[str, Records]:
     return {
         "rows": [{"id": 0}, {"id": 1}],
         "squares": squares,
-        "results": [{**record, "life": record["first_life"]} for record in squares],
-        "receipts": [{"id": number % 2} for number in range(receipts)],
+        "results": [{**record, "call": 0} for record in squares],
+        "receipts": [{"id": number % 2, "call": 0} for number in range(receipts)],
     }
 
 
@@ -22,6 +22,7 @@ def topics(*lives: int, receipts: int = 0) -> dict[str, Records]:
     ("changes", "expected"),
     [
         ({}, set()),
+        ({"final": topics(0, 1) | {"receipts": [{"id": 0, "call": 0}, {"id": 1, "call": 1}]}}, {"lost"}),
         ({"final": topics(0, receipts=2)}, {"lost"}),
         ({"final": topics(0, 1, receipts=4)}, {"duplicate"}),
         ({"final": topics(0, 1, receipts=2) | {"results": topics(0, 1)["results"] * 2}}, {"duplicate"}),
