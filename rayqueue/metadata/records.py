@@ -590,6 +590,7 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         epoch: The first leader epoch after the restore. It is above the epochs of all earlier generations.
         rollback_epoch: The `epoch` of the last restore that may have lacked acknowledged writes, or -1.
         copied_from: If the cluster is a copy, the location of the backup. Otherwise "".
+        rollback_producer_id: The first producer id after the restore of `rollback_epoch`, or 0.
         original_stores: The stores of the original's tiered topics, to which a copy must not write.
         original_namespaces: Likewise the Iceberg namespaces of the original, each after the URI of its catalog.
         rewinds: By the directory of a tiered topic, the restores that its Iceberg table may lack, oldest first.
@@ -602,6 +603,7 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
     epoch: int = 0
     rollback_epoch: int = -1
     copied_from: str = ""
+    rollback_producer_id: int = 0
     original_stores: tuple[str, ...] = ()
     original_namespaces: tuple[tuple[str, str], ...] = ()
     rewinds: dict[str, tuple[Rewind, ...]] = {}

@@ -17,13 +17,14 @@ long. The workers therefore delete the statuses, as far as the progress of the q
 
 from __future__ import annotations
 
+import functools
 import secrets
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -34,11 +35,14 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.consumer.message import Message
 from rayqueue.config.clients import AdminConfig
 from rayqueue.consumer import Consumer
-from rayqueue.errors import RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
+from rayqueue.errors import ClusterRolledBack, RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.serve.messages import TaskId
 from rayqueue.types import TopicPartition, Watermarks
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 DEFAULT_TTL_S = 24 * 3600.0
 # Retention deletes whole segments, so a record outlives its time by at most one of this many parts.
@@ -96,6 +100,21 @@ class TaskState(NamedTuple):
     result_offset: int = _NO_RESULT
 
 
+def _across_rollbacks(method: Callable[Concatenate[ResultStore, P], T]) -> Callable[Concatenate[ResultStore, P], T]:
+    """Repeats a method with new clients after a rollback. No argument may be the offset of a result."""
+
+    @functools.wraps(method)
+    def call(store: ResultStore, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        generation = store.generation
+        try:
+            return method(store, *args, **kwargs)
+        except ClusterRolledBack:
+            store.reconnect(generation)
+            return method(store, *args, **kwargs)
+
+    return call
+
+
 class ResultStore:
     """The two topics of one queue. The constructor creates them. All methods are thread-safe.
 
@@ -113,16 +132,31 @@ class ResultStore:
         _create_topic(admin, self.result_topic, ttl, None, has_retention=True)
         self._queue_name = queue_name
         self._admin = admin
+        self._settings = settings
+        self._cache_lock = threading.Lock()
+        self.generation = 0  # The number of times that the clients have been replaced.
+        self._connect()
+
+    def reconnect(self, generation: int) -> None:
+        """Replaces the clients of a generation, unless another thread has done so."""
+        with self._cache_lock:
+            if self.generation == generation:
+                self._connect()
+                self.generation += 1
+
+    def _connect(self) -> None:
+        """Creates the clients and an empty cache. Earlier clients close when their last call has ended."""
+        settings = self._settings
         self._producer = Producer(settings, linger_ms=0, buffer_memory=2 * MAX_QUEUE_ITEM_BYTES)
         self._statuses = _RangeReader(self.status_topic, 256 << 10, settings)
         self._results = _RangeReader(self.result_topic, 1 << 10, settings)
-        self._cache_lock = threading.Lock()
         self._blocks: OrderedDict[int, Block] = OrderedDict()  # By number. The most recently used block is last.
         self._first_blocks: dict[int, frozenset[int]] = {}  # For each complete block, where its tasks began.
         self._first_retained_block = 0
 
     # Writing
 
+    @_across_rollbacks
     def create(self) -> tuple[TaskId, float]:
         """Stores a new pending task. Returns its id, and the time of its creation in seconds since the epoch."""
         token = secrets.randbits(63)
@@ -130,6 +164,7 @@ class ResultStore:
         stored = self._producer.produce(self.status_topic, record).result()
         return TaskId(stored.offset, token), stored.timestamp / 1000
 
+    @_across_rollbacks
     def write(self, task_id: TaskId, status: TaskStatus, result: bytes | None = None) -> None:
         """Stores a status with its result, and returns when both have been replicated.
 
@@ -138,6 +173,7 @@ class ResultStore:
         """
         self._write_status(task_id, status, _NO_RESULT if result is None else self._write_result(task_id, result))
 
+    @_across_rollbacks
     def write_failure(self, task_id: TaskId, error: str, item: bytes) -> None:
         """Stores the status `FAILURE`, and keeps the task's item for `failed_items` as long as the error.
 
@@ -161,6 +197,7 @@ class ResultStore:
             record["result_offset"] = result_offset
         self._producer.produce(self.status_topic, record).result()
 
+    @_across_rollbacks
     def expire_statuses(self) -> float:
         """Deletes the statuses that were written at least the TTL before the oldest unfinished task was enqueued.
 
@@ -184,6 +221,7 @@ class ResultStore:
 
     # Reading
 
+    @_across_rollbacks
     def state(self, task_id: TaskId) -> TaskState:
         """Returns the state of a task. It reflects every write that had returned before this call."""
         state = TaskState()
@@ -202,6 +240,7 @@ class ResultStore:
                     break
         return state
 
+    @_across_rollbacks
     def state_with_result(self, task_id: TaskId) -> tuple[TaskState, bytes | None]:
         """Returns the state of a task and its result, which is None if the status has none."""
         state = self.state(task_id)
@@ -213,7 +252,7 @@ class ResultStore:
 
     def failed_items(self) -> Iterator[bytes]:
         """Yields the items that `write_failure` has stored before this call, if that failure is still the status."""
-        low, high = self._statuses.watermarks()
+        low, high = self._status_range()
         for number in range(low // BLOCK_RECORDS, (high - 1) // BLOCK_RECORDS + 1):
             block = self._block(number, low, high)
             for record in block[(block["status"] == TaskStatus.FAILURE.encode()) & (block["offset"] < high)]:
@@ -224,6 +263,10 @@ class ResultStore:
                 item_offset = None if error is None else dict(error.headers).get(FAILED_TASK_HEADER)
                 if item_offset and (item := self._read_result(int(item_offset))) is not None:
                     yield item.value
+
+    @_across_rollbacks
+    def _status_range(self) -> Watermarks:
+        return self._statuses.watermarks()
 
     def _read_result(self, offset: int) -> Message | None:
         """Returns a record of the result topic, or None if it has expired."""
