@@ -8,9 +8,9 @@ from typing import TypeVar
 
 import ray
 
-from rayqueue.actors import restore
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.survey import Survey
+from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -42,12 +42,12 @@ class RayRestore:
         chosen = self._find_backup(mode) if survey.backup_uri else None
         for node in survey.reports:
             if node.unused_brokers:
-                self._run([(node.node_id, partial(restore.discard_unused, node.data_dir))])
+                self._run([(node.node_id, partial(discard_unused, node.data_dir))])
         if chosen is None:
             return False
         survey.check_locks()
         new_brokers = self._plan_brokers(chosen, request, mode, brokers)
-        restore.ClusterRestore(request, mode, new_brokers, self._run, self._show).restore(chosen)
+        ClusterRestore(request, mode, new_brokers, self._run, self._show).restore(chosen)
         return True
 
     def _find_backup(self, mode: RestoreMode | None) -> ChosenBackup | None:
@@ -56,7 +56,7 @@ class RayRestore:
         broker_nodes = survey.broker_nodes()
         nodes.check_usable(node.at_feature_level(THIS_RELEASE.max_level) for node in broker_nodes)
         self._show(f"Looking for a backup in {uri}...")
-        (chosen,) = self._run([(broker_nodes[0].node_id, partial(restore.find_backup, uri, mode))])
+        (chosen,) = self._run([(broker_nodes[0].node_id, partial(find_backup, uri, mode))])
         if chosen and survey.cluster_id and (mode == "copy" or chosen.entry.cluster_id != survey.cluster_id):
             raise ClusterMismatch(
                 f"Cluster {survey.cluster_id} is waiting for its nodes, and the restore of {uri} would put another "
@@ -66,7 +66,7 @@ class RayRestore:
 
     def _plan_brokers(
         self, chosen: ChosenBackup, request: StartSettings, mode: RestoreMode | None, count: int | None
-    ) -> list[restore.NewBroker]:
+    ) -> list[NewBroker]:
         settings = restored_settings(chosen, request, mode == "copy")
         config = settings.config()
         if count is None and settings.has_broker_count:
@@ -75,7 +75,7 @@ class RayRestore:
         brokers = []
         for broker_id, node in enumerate(placed):
             pool_size = nodes.pool_size(config, node, placed.count(node))
-            brokers.append(restore.NewBroker(broker_id, node.data_dir, node.node_id, pool_size, node.zone))
+            brokers.append(NewBroker(broker_id, node.data_dir, node.node_id, pool_size, node.zone))
         return brokers
 
     def _show(self, message: str) -> None:

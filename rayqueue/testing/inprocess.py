@@ -264,9 +264,8 @@ class InProcessCluster:
         def finish_backup(wait_s: float) -> bool:
             return self._active_coordinator().finish_backup(wait_s)
 
-        has_backup = any(
-            server.config.backup_uri for server in (*running, *self._coordinators.values()) if not server.stopping
-        )
+        servers: list[Actor[Any]] = [*running, *self._coordinators.values()]
+        has_backup = any(server.config.backup_uri for server in servers if not server.stopping)
         final_uploads.finish(
             running[0].upload_remaining, tiered_topics, finish_backup if has_backup else None, timeout_s
         )

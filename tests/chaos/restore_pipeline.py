@@ -85,6 +85,7 @@ class Life:
 
     def run_until_killed(self) -> None:
         self._save("deployed", {})
+        self._receive(timeout_s=None)  # The queue and both stages must make progress in every life.
         while not any(result["first_life"] == self._number for result in read("results")):
             self._work(0.5)
         backed_up = self._read_topics()
@@ -106,11 +107,14 @@ class Life:
         deadline = time.monotonic() + duration_s
         while time.monotonic() < deadline:
             try:
-                task = self._queue.receive(timeout=duration_s)
+                self._receive(duration_s)
             except Empty:
                 return
-            with task:
-                self._producer.produce("receipts", task.value).result()
+
+    def _receive(self, timeout_s: float | None) -> None:
+        task = self._queue.receive(timeout=timeout_s)
+        with task:
+            self._producer.produce("receipts", task.value).result()
 
     def _read_topics(self) -> dict[str, Any]:
         return {topic: read(topic) for topic in TOPICS}

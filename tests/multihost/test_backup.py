@@ -54,7 +54,7 @@ def test_node_of_an_earlier_generation_does_no_harm_and_keeps_its_logs(network: 
     with original, rayqueue.AdminClient(original.bootstrap_servers) as admin:
         admin.create_topic("events", 3, 3)
         admin.create_backup()
-        with rayqueue.Producer(original.bootstrap_servers) as producer:
+        with rayqueue.Producer(bootstrap_servers=original.bootstrap_servers) as producer:
             producer.produce("events", "-1")
         original.stop(timeout_s=0)
 
