@@ -326,6 +326,8 @@ def _report_differences(claimed: ChosenBackup, state: ClusterState) -> None:
         if value not in (None, state.settings.values.get(name)):
             log.warning("The setting %s=%s named an old node, and was not restored.", name, value)
     reduced = [name for name, topic in state.topics.items() if topic.smallest_factor < old.topics[name].smallest_factor]
+    if (state.config.default_replication_factor or 0) > state.size:
+        log.warning("default.replication.factor exceeds the number of brokers. Lower it before you create a topic.")
     if reduced:
         log.warning(
             "The replication factor of %d topics is now %d, which is the number of brokers.", len(reduced), state.size

@@ -646,20 +646,20 @@ class CorruptLog(StorageError):
 
 
 class RemoteStorageError(StorageError):
-    """The object store of a tiered topic is unreachable, is too slow, or has rejected a request."""
+    """The store of a tiered topic or of the backup is unreachable, is too slow, or has rejected a request."""
 
     code = 1070
     retriable = True
 
 
 class CorruptRemoteObject(StorageError):
-    """An object of a tiered topic is missing or corrupt. The message names it."""
+    """An object of a tiered topic or of the backup is missing or corrupt. The message names it."""
 
     code = 1071
 
 
 class RemoteLogFenced(StorageError):
-    """Another cluster has restored a tiered topic, so this one can no longer write to its files."""
+    """Another cluster has restored a tiered topic or the backup, or the disks are older than the backup."""
 
     code = 1072
 

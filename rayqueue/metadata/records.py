@@ -524,6 +524,7 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         oldest_manifests: By the directory of a tiered topic and by partition, the number of the oldest manifest that a
             retained or a future backup can need. A partition that is not listed must keep all of its manifests.
         released_deletions: The directories of deleted topics that no such backup needs.
+        former_locations: The last value of `reserved` for each earlier value of `uri`.
     """
 
     required_level: ClassVar[int] = 3
@@ -537,6 +538,19 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
     fenced: str = ""
     oldest_manifests: dict[str, dict[int, int]] = {}
     released_deletions: tuple[str, ...] = ()
+    former_locations: dict[str, int] = {}
+
+    @property
+    def has_backup(self) -> bool:
+        """Whether the cluster has committed a backup since `uri` was set. Only then does it reuse stored pieces."""
+        return self.sequence > 0
+
+    def moved_to(self, uri: str) -> BackupRecord:
+        """Returns the record after a change of `backup.uri`."""
+        locations = dict(self.former_locations)
+        if self.reserved:
+            locations[self.uri] = self.reserved
+        return BackupRecord(uri, reserved=locations.pop(uri, 0), former_locations=locations)
 
     @property
     def write_error(self) -> str:

@@ -262,7 +262,7 @@ class ClusterState:
                 self.config = record.config()
                 self.settings = record
                 if (uri := self.config.backup_uri or "") != self.backup.uri:
-                    self.backup = BackupRecord(uri)
+                    self.backup = self.backup.moved_to(uri)
             case BackupRecord():
                 self.backup = record
             case RestoreRecord():
@@ -459,7 +459,7 @@ class ClusterState:
         records: list[Record] = []
         records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
         records += [self.settings] if self.settings.version else []
-        records += [self.backup] if self.backup.uri else []
+        records += [self.backup] if self.backup != BackupRecord() else []
         records += [self.restore] if self.restore.owner else []
         records += self.coordinators.values()
         records += [RetireCoordinatorRecord(coordinator_id) for coordinator_id in sorted(self.retiring)]

@@ -213,10 +213,38 @@ def test_cluster_on_disks_that_are_older_than_its_backup_rejects_writes(site: Si
         write(cluster, b"second")
     before = site.objects()
 
-    with pytest.raises(errors.RemoteLogFenced), site.cluster(snapshot):
-        pass
+    outdated = site.cluster(snapshot)
+    try:
+        with pytest.raises(errors.RemoteLogFenced):
+            outdated.start()
+        with admin_of(outdated) as admin:
+            with pytest.raises(errors.RemoteLogFenced):
+                admin.delete_topic("events")
+            admin.alter_cluster_config({"backup.uri": None})
+            with pytest.raises(errors.ConfigError):
+                admin.alter_cluster_config({"backup.uri": str(site.store)})
+    finally:
+        outdated.stop()
 
     assert site.objects() == before
+
+
+def test_former_location_keeps_no_clean_mark_and_can_be_used_again(site: Site) -> None:
+    elsewhere = {"backup.uri": str(site.root / "elsewhere")}
+    with site.cluster() as cluster:
+        write(cluster, b"first")
+    with pytest.raises(errors.ConfigError), site.cluster(cluster.data_dir, elsewhere):
+        pass
+
+    with site.cluster(cluster.data_dir) as cluster, admin_of(cluster) as admin:
+        admin.alter_cluster_config(elsewhere)
+        write(cluster, b"second")
+        with pytest.raises(errors.ConfigError), site.cluster():
+            pass
+        admin.alter_cluster_config({"backup.uri": str(site.store)})
+
+    with site.cluster() as new:
+        assert read(new) == [b"first", b"second"]
 
 
 def test_one_of_two_concurrent_restores_becomes_the_owner(site: Site) -> None:

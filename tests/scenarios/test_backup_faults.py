@@ -7,7 +7,7 @@ import itertools
 import os
 import threading
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -33,7 +33,9 @@ def site(tmp_path: Path) -> Site:
 
 
 @contextlib.contextmanager
-def hanging_upload(cluster: InProcessCluster) -> Iterator[Future[Any]]:
+def hanging_upload(
+    cluster: InProcessCluster, start: Callable[[InProcessCluster], Any] = back_up
+) -> Iterator[Future[Any]]:
     """Starts a backup whose store hangs between the cut and the first read of a log, until the block ends."""
     has_started = threading.Event()
     may_continue = threading.Event()
@@ -44,7 +46,7 @@ def hanging_upload(cluster: InProcessCluster) -> Iterator[Future[Any]]:
 
     with patch.object(participant, "check_marker", hang), ThreadPoolExecutor(1) as pool:
         try:
-            backup = pool.submit(back_up, cluster)
+            backup = pool.submit(start, cluster)
             wait_until(has_started.is_set)
             yield backup
         finally:
@@ -89,6 +91,37 @@ def test_full_disk_gets_the_space_of_pinned_segments_back(site: Site) -> None:
 
     with site.cluster(restore="force") as new:
         assert read(new) == []
+
+
+def test_cancelled_shutdown_does_not_wait_for_its_upload(site: Site) -> None:
+    with site.cluster() as cluster:
+        write(cluster, b"first")
+        coordinator = cluster._active_coordinator()
+        with hanging_upload(cluster, lambda _: coordinator.finish_backup(0.1)):
+            coordinator.cancel_shutdown()
+            write(cluster, b"second")
+
+
+def test_store_does_not_grow_while_one_broker_cannot_upload(site: Site) -> None:
+    checked_store = participant.BackupParticipant._checked_store
+
+    def fail_on_one_broker(self: Any, uri: str) -> BackupStore:
+        if self._context.broker_id == 1:
+            raise errors.RemoteStorageError("Access denied.")
+        return checked_store(self, uri)
+
+    with site.cluster(brokers=2) as cluster, admin_of(cluster) as admin:
+        admin.create_topic("events", partitions=2, config={"partitioner": "round_robin"})
+        with (
+            patch.object(participant.BackupParticipant, "_checked_store", fail_on_one_broker),
+            patch.object(manager, "UPLOAD_RETRY_DELAYS_S", ()),
+        ):
+            for _ in range(4):
+                write(cluster, *[b"value"] * 10)
+                with pytest.raises(errors.RemoteStorageError):
+                    admin.create_backup(timeout=0.1)
+            assert len(list(site.store.glob("objects/*.data"))) <= 1
+        admin.create_backup()
 
 
 def test_overdue_backup_makes_the_cluster_unhealthy_until_the_store_returns(site: Site) -> None:

@@ -26,10 +26,11 @@ from rayqueue.errors import (
     RayQueueError,
     RemoteLogFenced,
     RemoteStorageError,
+    RequestTimeout,
     UnsupportedVersion,
 )
 from rayqueue.format.backup import BackupIndex, PartitionKey
-from rayqueue.metadata.records import BackupRecord, ReplicaActorRecord
+from rayqueue.metadata.records import ActorKey, BackupRecord, ReplicaActorRecord
 from rayqueue.protocol import backup as rpc
 from rayqueue.protocol.health import BackupReport
 from rayqueue.server.backup import pieces
@@ -41,6 +42,9 @@ log = logging.getLogger(__name__)
 # The cluster accepts writes again after this time, if the caller of a shutdown has stopped renewing its request.
 SEAL_TIMEOUT_S = 60.0
 UPLOAD_TIMEOUT_S = 600.0
+# After an error of the store, an upload is repeated with these delays. A new cut may have to start a log again.
+UPLOAD_RETRY_DELAYS_S = (0.1, 0.5, 2.0)
+UPLOAD_CHECK_INTERVAL_S = 1.0
 MIN_BACKOFF_S = 0.02
 MAX_BACKOFF_S = 5.0
 # While a caller waits, a failed round is repeated at least this often.
@@ -103,6 +107,7 @@ class BackupManager:
         self._requested = 0  # The number of calls of `create`.
         self._served = 0  # The number of those that a backup has satisfied.
         self._waiters = 0
+        self._failing_actors: set[ActorKey] = set()  # Those whose last upload has failed.
         self._is_stopped = False
         self._changed = Condition()
         if services.incarnation in self._record.sealed_by:  # The coordinators of a shutdown stop one after the other.
@@ -132,7 +137,7 @@ class BackupManager:
         report = BackupReport(record.uri, taken_ms, held_ms=progress.held_ms, rejects_writes=record.write_error)
         if taken_ms >= 0:
             report.age_ms = max(0, self._services.wall_ms() - taken_ms)
-        if self._ownership is not None and self._ownership.entry is not None and record.sequence:
+        if self._ownership is not None and self._ownership.entry is not None and record.has_backup:
             report.number = self._ownership.entry.backups[0].number
             report.size = self._ownership.entry.backups[0].size
         report.is_overdue = self._is_overdue()
@@ -347,36 +352,55 @@ class BackupManager:
 
         async def upload_from(actor: ReplicaActorRecord, keys: list[PartitionKey]) -> None:
             nonlocal uploaded_bytes
+            self._failing_actors.add((actor.broker_id, actor.slot))
             while wanted := pieces.wanted_logs(logs, keys):
                 progress.activity = f"The upload to {progress.uri} is running, and has sent {uploaded_bytes >> 20} MiB."
                 request = rpc.UploadRequest(cut.cut_id, progress.uri, ownership.next_sequence, wanted)
-                response = await self._call_while_needed(actor, request)
+                response = await self._upload_with_retries(actor, request, ownership, progress)
                 pieces.add_uploads(logs, response)
                 uploaded_bytes += sum(piece.extent.size for _, piece in response.pieces)
                 progress.error = None  # The status shows the progress of a long upload instead of an older error.
                 keys = [(one.topic_id, one.partition) for one in wanted]
+            self._failing_actors.discard((actor.broker_id, actor.slot))
 
-        try:
-            await gather_all(upload_from(actor, keys) for actor, keys in led.items())
-        except RayQueueError:
-            ownership.request_listing()  # The failed request may have left objects.
-            raise
+        # While one actor cannot upload, no entry is committed. The others must not fill the store in the meantime.
+        failing = [actor for actor in led if (actor.broker_id, actor.slot) in self._failing_actors]
+        for actors in (failing, led):
+            await gather_all(upload_from(actor, led[actor]) for actor in actors)
+
+    async def _upload_with_retries(
+        self, actor: ReplicaActorRecord, request: rpc.UploadRequest, ownership: Ownership, progress: _Progress
+    ) -> rpc.UploadResponse:
+        delays_s = list(UPLOAD_RETRY_DELAYS_S)
+        while True:
+            try:
+                return await self._call_while_needed(actor, request)
+            except RayQueueError as error:
+                ownership.request_listing()  # The failed request may have left objects.
+                if not isinstance(error, RemoteStorageError):
+                    raise
+                progress.error = RemoteStorageError(f"Broker {actor.broker_id} cannot upload. {error}")
+                if not delays_s:
+                    raise progress.error from error
+            await asyncio.sleep(delays_s.pop(0))
 
     async def _call_while_needed(self, actor: ReplicaActorRecord, request: rpc.UploadRequest) -> rpc.UploadResponse:
-        """Waits long for a slow store, but not for an actor that is fenced or for a store that is no longer used."""
+        """Waits long for a slow store, unless the upload becomes useless or keeps the cluster sealed in vain."""
         key = actor.broker_id, actor.slot
 
         def is_useless() -> bool:
             state = self._services.image.state
-            is_gone = key in state.fenced_actors or state.replica_actors.get(key) != actor
-            return is_gone or state.backup.uri != request.uri
+            if key in state.fenced_actors or state.replica_actors.get(key) != actor or state.backup.uri != request.uri:
+                return True
+            is_shutting_down = self._shutdown is not None and self._loop.time() < self._shutdown.until_s
+            return bool(state.backup.seal) and not is_shutting_down
 
         call = self._loop.create_task(self._services.call(actor, rpc.UPLOAD_CUT, request, UPLOAD_TIMEOUT_S))
-        call.add_done_callback(lambda _: self._changed.notify())
         try:
-            await self._changed.wait_for(lambda: call.done() or is_useless(), UPLOAD_TIMEOUT_S)
-            if not call.done():
-                raise RemoteStorageError(f"Broker {actor.broker_id} has not finished its upload to {request.uri}.")
-            return call.result()
+            while not is_useless():
+                await asyncio.wait([call], timeout=UPLOAD_CHECK_INTERVAL_S)
+                if call.done():
+                    return call.result()
+            raise RequestTimeout(f"Broker {actor.broker_id} has not finished its upload to {request.uri}.")
         finally:
             call.cancel()

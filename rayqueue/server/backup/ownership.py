@@ -31,6 +31,7 @@ from rayqueue.format.backup import (
     object_name,
 )
 from rayqueue.format.tiered.manifests import KEPT_ENTRIES
+from rayqueue.metadata.records import BackupRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.cut import BackupServices, Cut, gather_all
 from rayqueue.server.backup.pieces import StoredLogs, without_objects
@@ -62,13 +63,14 @@ def _retained(backup: Backup, index: BackupIndex) -> Retained:
     return Retained(backup, index, frozenset([backup.index.name, *extents_by_object(index.logs)]), needs_of(index))
 
 
-def check_owner(uri: str, entry: BackupEntry | None, state: ClusterState) -> None:
+def check_owner(record: BackupRecord, entry: BackupEntry | None, state: ClusterState) -> None:
     """Checks that a cluster may write its backups to a store whose newest entry is `entry`.
 
     Raises:
         ClusterMismatch: The store has the backup of another cluster.
-        RemoteLogFenced: A restore has replaced the cluster.
+        RemoteLogFenced: A restore has replaced the cluster, or its disks are older than the backup.
     """
+    uri = record.uri
     if entry is None:
         return
     if entry.cluster_id != state.cluster_id:
@@ -81,12 +83,17 @@ def check_owner(uri: str, entry: BackupEntry | None, state: ClusterState) -> Non
             f"Another cluster has restored the backup in {uri}, and has replaced this one. Point the clients to that "
             f"cluster. If it is gone, start with an empty data directory to restore it. {_CONTINUE_ADVICE}"
         )
+    if entry.sequence > record.reserved:
+        raise RemoteLogFenced(
+            f"The disks of this cluster are older than its backup in {uri}. To continue from the backup, shut the "
+            f"cluster down, and start with an empty data directory. {_CONTINUE_ADVICE}"
+        )
 
 
 def check_new_location(uri: str, state: ClusterState) -> None:
     """Raises `ConfigError` if an existing cluster cannot start to write its backups to a location. It blocks."""
     try:
-        check_owner(uri, BackupStore.open(uri).newest(), state)
+        check_owner(state.backup.moved_to(uri), BackupStore.open(uri).newest(), state)
     except RayQueueError as error:
         raise ConfigError(f"Cannot use backup.uri={uri}. {error}") from error
 
@@ -142,25 +149,20 @@ class Ownership:
                 raise
             if entry is not None:
                 await self._load(entry)
-        if not self.record.reserved and not self._is_checked:
+        if not self.record.has_backup and not self._is_checked:
             await self._services.check_store(self.record.uri)
             self._is_checked = True
-        if self.entry is not None and self.record.sequence and self.record.sequence < self.entry.sequence:
+        if self.entry is not None and self.record.has_backup and self.record.sequence < self.entry.sequence:
             await self._record_entry()
 
     def _check_entry(self, entry: BackupEntry | None) -> None:
         record = self.record
-        check_owner(record.uri, entry, self._services.image.state)
+        check_owner(record, entry, self._services.image.state)
         sequence = 0 if entry is None else entry.sequence
         if sequence < record.sequence:
             raise RemoteStorageError(
                 f"{record.uri} lacks entry {record.sequence}, which this cluster has written. Check that the store is "
                 f"mounted. {_CONTINUE_ADVICE}"
-            )
-        if record.reserved and sequence > record.reserved:
-            raise RemoteLogFenced(
-                f"The disks of this cluster are older than its backup in {record.uri}. To continue from the backup, "
-                f"shut the cluster down, and start with an empty data directory. {_CONTINUE_ADVICE}"
             )
 
     async def _load(self, entry: BackupEntry) -> None:
@@ -176,8 +178,7 @@ class Ownership:
         self.retained = retained
         self.logs = {}
         self._listed_ms = None
-        # After the backup was turned off and on again, nothing shows that the disks continue the stored logs.
-        if self.record.sequence and retained and retained[0].backup == entry.backups[0]:
+        if self.record.has_backup and retained and retained[0].backup == entry.backups[0]:
             self.logs = {stored.key: stored for stored in retained[0].index.logs}
 
     def request_listing(self) -> None:
@@ -204,7 +205,7 @@ class Ownership:
 
     def is_newest(self, index: BackupIndex) -> bool:
         """Returns whether the newest backup is readable and has this content."""
-        if self.entry is None or not self.retained or not self.record.sequence:
+        if self.entry is None or not self.retained or not self.record.has_backup:
             return False
         return self.retained[0].backup == self.entry.backups[0] and self.retained[0].index == index
 
@@ -242,7 +243,7 @@ class Ownership:
         # The objects of failed cuts had the number of this entry, so they are garbage now.
         uploaded = extents_by_object(self.logs.values()).keys()
         self.logs = without_objects(self.logs, uploaded - self._needed_objects())
-        if self.record.sequence:
+        if self.record.has_backup:
             await self._record_entry()
 
     async def _append(self, entry: BackupEntry) -> None:

@@ -347,18 +347,19 @@ class _Takeover:
                 if stored is None:
                     journal.append(described)
                     continue
-                sequence = stored.sequence + 1
                 if generation <= stored.generation:
-                    # The repeated descriptor reserves a number, so the mark cannot name another cluster's generation.
-                    journal.append(replace(stored, sequence=sequence))
-                    self._directory.restore_marks.create(
-                        RestoreMark(sequence=sequence, cluster_id=self._state.cluster_id)
-                    )
-                    generation = sequence
+                    generation = self._reserve_generation(stored)
                     continue
                 groups = stored.groups if is_exact else without_progress(stored.groups, ())
-                journal.append(replace(described, sequence=sequence, generation=generation, groups=groups))
+                journal.append(replace(described, sequence=stored.sequence + 1, generation=generation, groups=groups))
                 return generation, stored
+
+    def _reserve_generation(self, stored: TopicDescriptor) -> int:
+        """Repeats a descriptor and marks its number, which therefore cannot be the generation of another cluster."""
+        sequence = stored.sequence + 1
+        self._directory.descriptors.append(replace(stored, sequence=sequence))
+        self._directory.restore_marks.create(RestoreMark(sequence=sequence, cluster_id=self._state.cluster_id))
+        return sequence
 
     def _publish(self, generation: int, leader_epoch: int, partition: int) -> int:
         """Appends a manifest with the files of the cut, in which all later files are retired. Returns its number."""

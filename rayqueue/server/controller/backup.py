@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rayqueue.errors import BrokerNotAvailable
+from rayqueue.errors import BrokerNotAvailable, RemoteLogFenced
 from rayqueue.metadata.records import (
     BackupRecord,
     ClusterSizeRecord,
@@ -36,9 +36,11 @@ def update_backup(state: ClusterState, request: UpdateBackup) -> ControllerResul
     return ControllerResult([] if request.record == state.backup else [request.record], Empty())
 
 
-def check_not_sealed(state: ClusterState, records: Iterable[Record]) -> None:
-    """Raises `BrokerNotAvailable` if the cluster is sealed, and its last backup must not lack one of the records."""
-    if state.backup.seal and not all(_passes_seal(state, record) for record in records):
+def check_writable(state: ClusterState, records: Iterable[Record]) -> None:
+    """Raises a `RayQueueError` if the cluster is sealed or fenced, and the records change its content."""
+    if state.backup.write_error and not all(_passes_seal(state, record) for record in records):
+        if state.backup.fenced:
+            raise RemoteLogFenced(state.backup.write_error)
         raise BrokerNotAvailable(state.backup.write_error)
 
 

@@ -369,7 +369,7 @@ class Controller:
         try:
             result = self._handle(event.request, wall_ms)
             features.check_records(self.state, result.records)
-            backup.check_not_sealed(self.state, result.records)
+            backup.check_writable(self.state, result.records)
             size = sum(len(encode_record(record)) for record in result.records)
             if size > COMMAND_BYTES_MAX:
                 raise RecordTooLarge(

@@ -199,6 +199,8 @@ def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRec
         names.append(TOKEN)
     if state.backup.uri and BACKUP_URI not in changed.values:
         names.append(BACKUP_URI)
+    elif state.backup.seal and changed.values[BACKUP_URI] != state.backup.uri:
+        names.append(BACKUP_URI)  # The old location would keep its clean mark.
     if names:
         name = names[0]
         value = changed.values.get(names[0])
