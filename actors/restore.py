@@ -114,16 +114,16 @@ def discard_unused(data_dir: str) -> None:
 
 def find_backup(uri: str, mode: RestoreMode | None) -> ChosenBackup | None:
     """Returns the backup to restore. It must run on a node for brokers. See `choose_backup`."""
-    with _advice_for_damage(mode):
+    with _advice_for_damage(uri, mode):
         return restore.choose_backup(BackupStore.open(uri), mode)
 
 
 @contextlib.contextmanager
-def _advice_for_damage(mode: RestoreMode | None) -> Iterator[None]:
+def _advice_for_damage(uri: str, mode: RestoreMode | None) -> Iterator[None]:
     try:
         yield
     except CorruptRemoteObject as error:
-        advice = "Run 'rayqueue backup verify' to check all objects."
+        advice = f"Run 'rayqueue backup verify {uri}' to check all objects."
         if mode in (None, "force"):
             advice += " If the previous backup is intact, pass restore='previous' (--restore previous)."
         raise CorruptRemoteObject(f"The backup is damaged, so nothing was restored. {error} {advice}") from error
@@ -168,7 +168,7 @@ class ClusterRestore:
         """
         self._run([(broker.node_id, partial(_prepare_staging, broker)) for broker in self._brokers])
         self._report(f"Restoring the backup of {utc_text(chosen.entry.backups[0].taken_ms)} from {chosen.uri}...")
-        with _advice_for_damage(self._mode):
+        with _advice_for_damage(chosen.uri, self._mode):
             claimed = restore.next_generation(self._download_newest(chosen), self._owner)
             if self._mode != "copy":
                 claimed = self._with_store(chosen.uri, restore.claim, self._mode, self._owner)

@@ -185,7 +185,7 @@ class AdminClient:
                 types, including extension types. Without a schema, the topic is untyped and stores keys, values and
                 headers as bytes.
             key_column: The column of `schema` that serves as the record key.
-            exist_ok: Whether to succeed if an identical topic already exists.
+            exist_ok: Whether to succeed if this topic already exists. It may have more partitions or a later schema.
 
         Raises:
             TopicAlreadyExists: The topic exists. With `exist_ok`, it exists with a different definition.

@@ -317,7 +317,7 @@ def _wait_for_start(
         # A cluster with data keeps starting. Otherwise a long recovery or one broken disk would keep it down forever.
         may_recover = isinstance(error, RequestTimeout) or (has_controller and isinstance(error, RayQueueError))
         if may_recover and not is_new and not isinstance(error, ClusterNotRunning):
-            message = f"{str(error).rstrip('.')}. The other processes keep starting. See 'rayqueue status'."
+            message = f"{str(error).rstrip('.')}. The cluster keeps running. See 'rayqueue status'."
             raise type(error)(message) from error
         if created is not None and created in named_actors.find_all(name, "coordinator").values():
             shut_down_cluster(name, keeps_monitor=request.has_monitor)

@@ -20,6 +20,7 @@ from rayqueue.server.controller.settings import RestoreMode, StartSettings, is_l
 T = TypeVar("T")
 
 POLL_INTERVAL_S = 1.0
+FINISH_TIMEOUT_S = 5.0
 CANCEL_TIMEOUT_S = 10.0
 
 
@@ -95,7 +96,9 @@ class RayRestore:
             while ray.wait(tasks, num_returns=len(tasks), timeout=POLL_INTERVAL_S)[1]:
                 self._report(self._progress)
         except BaseException:  # No task may write to a staging directory after the lock has been released.
-            for task in tasks:
+            # Ray can abort this process if a task ends while it is being cancelled, so a short step may finish.
+            _, running = ray.wait(tasks, num_returns=len(tasks), timeout=FINISH_TIMEOUT_S)
+            for task in running:
                 ray.cancel(task, force=True)
             ray.wait(tasks, num_returns=len(tasks), timeout=CANCEL_TIMEOUT_S)
             raise

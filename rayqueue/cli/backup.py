@@ -49,7 +49,8 @@ def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None
         rayqueue backup create
     """
     with connection.admin() as admin, output.on_interrupt("The backup continues."):
-        output.info("Taking a backup. 'rayqueue status' shows the progress of a long one.")
+        if (current := admin.describe_health().backup) is not None:
+            output.info(f"Taking a backup. {current.cause or 'Run rayqueue status to see the progress of a long one.'}")
         backup = admin.create_backup(timeout)
     if as_json:
         output.write_json(backup.to_dict())
@@ -125,6 +126,8 @@ def verify(uri: str | None, as_json: bool, connection: ConnectionOptions) -> Non
             advice += " Otherwise, start it with '--restore previous'."
         elif not results[0].problems:
             advice = "A restore uses the newest backup, which is intact."
+        else:
+            advice += " Otherwise, put the objects back from the bucket's earlier versions or from a replica of it."
         raise click.ClickException(f"A backup is damaged. {advice}")
 
 

@@ -208,7 +208,8 @@ class BackupStore:
             return entry
         if isinstance(self.store, DirectoryStore) and not os.path.isdir(os.path.dirname(self.uri)):
             raise RemoteStorageError(
-                f"The directory {os.path.dirname(self.uri)} does not exist. Mount it, or create it for a new backup."
+                f"The directory {os.path.dirname(self.uri)} does not exist. Mount it. Create it only if this location "
+                "has never had a backup."
             )
         if any(sequence > 1 for sequence in self.stored_objects().values()) and not self.journal.sequences():
             raise CorruptRemoteObject(f"{self.uri} has the objects of a backup, but {self.uri}/backups is empty.")

@@ -559,8 +559,9 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
             return f"The cluster rejects writes. {self.fenced}"
         if self.seal:
             return (
-                "The cluster rejects writes from its shutdown until its next start has reached the backup in "
-                f"{self.uri}. To continue without the backup, run 'rayqueue config unset backup.uri'."
+                f"The cluster rejects writes, because it is shutting down, or has not reached {self.uri} since its "
+                "start. If that store stays away, 'rayqueue config unset backup.uri' lets the cluster continue. A "
+                "restore would then lack the later writes."
             )
         return ""
 

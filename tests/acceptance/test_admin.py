@@ -71,7 +71,8 @@ def test_longest_topic_name_is_usable(env: Env, admin):
     assert env.read_numbers("n" * 249) == [0]
 
 
-def test_exist_ok_accepts_only_an_identical_topic(admin, topic):
+def test_exist_ok_accepts_only_the_same_topic_or_a_grown_one(admin, topic):
+    admin.create_topic(topic, partitions=2, exist_ok=True)
     admin.create_topic(topic, partitions=3, exist_ok=True)
     with pytest.raises(errors.TopicAlreadyExists):
         admin.create_topic(topic, partitions=3)

@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import pytest
 
 from tests.simulation.backups.mutants import MUTANTS
 from tests.simulation.backups.simulation import Simulation
-from tests.simulation.framework import planted, slow_but
+from tests.simulation.framework import planted
 
 pytestmark = pytest.mark.slow
 
-# Every third seed from these on has transactions in a compacted topic.
-CATCHING_SEEDS = {
-    "cut without the hold": 49,
-    "missing pin": 4,
-    "watermark below the epoch start": 25,
-    "pieces combined below the tombstone horizon": 16,
-    "previous backup deleted": 1,
-    "writes before the mark is removed": 28,
-}
-# A change of the product can change the course of a run, so the test continues with later seeds if it must.
+# These bugs are found soonest with faults that let the cluster take many cuts.
+QUICK_BUGS = {"cut without the hold": ["kill application"], "missing pin": ["kill application"]}
 MAX_SEEDS_PER_BUG = 150
 
 
-@pytest.mark.parametrize("seed", slow_but(range(3), range(60)))
+def _soak(cases: Iterable[object]) -> list[object]:
+    return [pytest.param(case, marks=pytest.mark.soak) for case in cases]
+
+
+@pytest.mark.parametrize("seed", [*range(6), *_soak(range(6, 60))])
 def test_every_backup_restores_an_instant_that_has_occurred(seed: int) -> None:
     result = Simulation(seed).run()
 
@@ -32,12 +30,13 @@ def test_every_backup_restores_an_instant_that_has_occurred(seed: int) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", slow_but({"cut without the hold", "missing pin"}, MUTANTS))
+@pytest.mark.parametrize("name", [*QUICK_BUGS, *_soak(name for name in MUTANTS if name not in QUICK_BUGS)])
 def test_planted_bug_is_caught(name: str) -> None:
-    first_seed = CATCHING_SEEDS[name]
+    kinds = QUICK_BUGS.get(name, ())
+    seeds = range(1, 3 * MAX_SEEDS_PER_BUG, 3)  # These runs have transactions in a compacted topic.
     with planted(MUTANTS, name):
-        results = (Simulation(first_seed + 3 * step).run() for step in range(MAX_SEEDS_PER_BUG))
+        results = (Simulation(seed, kinds=kinds).run() for seed in seeds)
         caught = next((result for result in results if result.problem), None)
 
     assert caught is not None and caught.problem.startswith("AssertionError")
-    assert not Simulation(caught.seed).run().problem
+    assert not Simulation(caught.seed, kinds=kinds).run().problem

@@ -213,12 +213,12 @@ def check_column(column: str, schema: pa.Schema | None, name: str, error_class: 
 
 def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
     """Describes the first difference between an existing topic and a requested one, or returns an empty string."""
-    if len(topic.partitions) != spec.partitions:
+    # A service that creates its topic at every start must keep working after it has gained partitions or columns.
+    if len(topic.partitions) < spec.partitions:
         return f"{len(topic.partitions)} partitions, not {spec.partitions}"
     replicas = len(topic.partitions[0].replicas)
     if spec.replication_factor not in (-1, replicas):
         return f"replication factor {replicas}, not {spec.replication_factor}"
-    # A service that creates its topic at every start must keep working after the schema has changed.
     requested = deserialize_schema(spec.schema) if spec.schema else None
     key_columns = [] if requested is None else key_columns_of_matching_versions(topic.schema, requested)
     if not key_columns and (topic.typed or requested is not None):

@@ -161,7 +161,7 @@ class Ownership:
         sequence = 0 if entry is None else entry.sequence
         if sequence < record.sequence:
             raise RemoteStorageError(
-                f"{record.uri} lacks entry {record.sequence}, which this cluster has written. Check that the store is "
+                f"{record.uri} lacks the last backup that this cluster has written. Check that the store is "
                 f"mounted. {_CONTINUE_ADVICE}"
             )
 
