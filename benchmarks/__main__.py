@@ -33,8 +33,10 @@ _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
 _PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
+_GROWTH_CHART = _DOCS / "images" / "growth.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
+_GROWTH_RESULTS = _PACKAGE / "results" / "growth.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
@@ -160,6 +162,14 @@ def report(file: Path, names: Sequence[str], baseline: Path | None, targets: boo
         _draw_chart(Results.load(file), names, chart)
 
 
+@main.command("plot-growth")
+@click.argument("file", type=_RESULTS_FILE)
+@click.argument("image", type=click.Path(dir_okay=False, path_type=Path))
+def plot_growth(file: Path, image: Path) -> None:
+    """Draw the results of the workloads 'growth-*' in FILE to the PNG file IMAGE."""
+    _draw_growth_chart(Results.load(file), image)
+
+
 @main.command()
 def publish() -> None:
     """Update the tables and the chart in the documentation and the README from the files in benchmarks/results.
@@ -179,7 +189,8 @@ def publish() -> None:
     summary = format_summary(published, _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
-    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART))
+    _draw_growth_chart(Results.load(_GROWTH_RESULTS), _GROWTH_CHART)
+    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")
 
 
@@ -192,6 +203,15 @@ def _draw_chart(results: Results, names: Sequence[str], path: Path) -> None:
 
     try:
         draw_chart(results, _metrics(names), path)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
+
+
+def _draw_growth_chart(results: Results, path: Path) -> None:
+    from benchmarks.chart import draw_growth_chart  # Importing Matplotlib is slow.
+
+    try:
+        draw_growth_chart(results, path)
     except ValueError as error:
         raise click.ClickException(str(error)) from None
 

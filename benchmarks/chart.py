@@ -1,4 +1,4 @@
-"""Draws the chart of rayqueue against Kafka."""
+"""Draws the chart of rayqueue against Kafka, and the chart of growth."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure as Canvas
 from matplotlib.patches import Patch
 
 from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
+from benchmarks.workloads import growth
 
 _WIN, _LOSS, _TEXT, _MUTED = "#1f6fb2", "#d9730d", "#1f2328", "#59636e"
 _TIMES = "\N{MULTIPLICATION SIGN}"
@@ -123,3 +125,42 @@ def _quantity(value: float, unit: str) -> str:
     if unit == "MB/s":
         return f"{value / 1e3:.2f} GB/s"
     return f"{format_number(value)} {unit}"
+
+
+def draw_growth_chart(results: Results, path: Path) -> None:
+    """Draws a column of plots for each dimension of growth that was measured, with a row for each measure.
+
+    Raises:
+        ValueError: The results contain no workload of growth.
+    """
+    dimensions = [one for one in growth.DIMENSIONS if one.metrics()[0].key in results.figures]
+    if not dimensions:
+        raise ValueError("The results contain none of the workloads 'growth-*', so there is nothing to draw.")
+    canvas = Canvas(figsize=(1 + 2.2 * len(dimensions), 6.2), dpi=160, facecolor="white", layout="constrained")
+    grid = canvas.subplots(len(growth.MEASURES), len(dimensions), sharex="col", squeeze=False)
+    labels = {"cpu": "CPU, µs for a row", "packets": "Packets for 1,000 rows", "rate": "Million rows/s"}
+    for row, measure in zip(grid, growth.MEASURES, strict=True):
+        row[0].set_ylabel(labels[measure])
+        scale = 1e-6 if measure == "rate" else 1.0
+        for axes, dimension in zip(row, dimensions, strict=True):
+            figures = [results.figures[dimension.metric(measure, size).key] for size in dimension.sizes]
+            _plot_rounds(axes, [figure.values for figure in figures], scale, "rayqueue", _WIN)
+            if figures[0].peer_values:
+                _plot_rounds(axes, [figure.peer_values for figure in figures], scale, "Kafka", _LOSS)
+            axes.set_xticks(range(len(figures)), [str(size) for size in dimension.sizes])
+            axes.set_ylim(0, 1.05 * axes.get_ylim()[1])
+            axes.spines[["top", "right"]].set_visible(False)
+    for axes, dimension in zip(grid[-1], dimensions, strict=True):
+        axes.set_xlabel(dimension.name.capitalize())
+    grid[0][0].legend(frameon=False)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    canvas.savefig(path)
+
+
+def _plot_rounds(axes: Axes, rounds: list[list[float]], scale: float, label: str, color: str) -> None:
+    """Plots the median of each size, and shades the range of its rounds."""
+    positions = range(len(rounds))
+    axes.plot(positions, [scale * statistics.median(values) for values in rounds], "o-", label=label, color=color)
+    lowest = [scale * min(values) for values in rounds]
+    highest = [scale * max(values) for values in rounds]
+    axes.fill_between(positions, lowest, highest, color=color, alpha=0.15, linewidth=0)

@@ -63,6 +63,17 @@ def network_bytes_sent() -> int:
     return psutil.net_io_counters().bytes_sent
 
 
+def network_packets_sent() -> int:
+    """Returns the packets that this machine has sent on all interfaces, including loopback."""
+    return psutil.net_io_counters().packets_sent
+
+
+def busy_seconds() -> float:
+    """Returns the CPU time that all processes of this machine have used."""
+    times = psutil.cpu_times()
+    return times.user + times.nice + times.system + times.irq + times.softirq
+
+
 def prepare_page_cache(directory: Path, size: int) -> None:
     """Writes pending data to disk, then writes and deletes a file of `size` bytes.
 

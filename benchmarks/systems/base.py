@@ -64,11 +64,12 @@ class Clients(Protocol):
 
 
 class System(ABC):
-    """A running cluster. Each topic has a replica on every broker.
+    """A running cluster.
 
     Attributes:
         name: `RAYQUEUE` or `KAFKA`.
         brokers: The number of brokers.
+        replication_factor: The number of replicas of each partition.
         clients: The factory for the system's own producers and consumers.
         kafka_clients: The factory for confluent-kafka's producers and consumers.
     """
@@ -76,6 +77,7 @@ class System(ABC):
     def __init__(self, name: str, brokers: int, clients: Clients, kafka_clients: KafkaClients) -> None:
         self.name = name
         self.brokers = brokers
+        self.replication_factor = min(brokers, 3)
         self.clients = clients
         self.kafka_clients = kafka_clients
         self._topic_numbers = itertools.count()
@@ -84,7 +86,8 @@ class System(ABC):
     def topic(self, partitions: int = 1, config: Settings | None = None) -> Iterator[str]:
         """Creates a topic, yields its name once all replicas are in sync, and deletes it afterwards."""
         name = f"bench{next(self._topic_numbers)}"
-        self.create_topic(name, partitions, {"min.insync.replicas": max(1, self.brokers - 1), **(config or {})})
+        min_in_sync = max(1, self.replication_factor - 1)
+        self.create_topic(name, partitions, {"min.insync.replicas": min_in_sync, **(config or {})})
         self.wait_until_in_sync(name)
         try:
             yield name

@@ -18,6 +18,14 @@ _TIMEOUT_S = 60.0
 _QUEUE_FULL_WAIT_S = 0.001
 
 
+def _serialize(table: pa.Table) -> pa.Buffer:
+    """Returns an IPC stream. `produce` accepts the Arrow buffer without a further copy in Python."""
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, table.schema) as stream:
+        stream.write_table(table)
+    return sink.getvalue()
+
+
 class KafkaWriter:
     """A `Writer` that runs a delivery callback only for failed records, which is the cheapest mode of the client."""
 
@@ -57,10 +65,16 @@ class KafkaWriter:
         self._producer.poll(0)
 
     def send_table(self, table: pa.Table) -> None:
-        sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, table.schema) as stream:
-            stream.write_table(table)
-        self.send(sink.getvalue())  # `produce` accepts the Arrow buffer without a further copy in Python.
+        self.send(_serialize(table))
+
+    def send_table_to(self, partition: int, table: pa.Table) -> None:
+        value = _serialize(table)
+        while True:
+            try:
+                self._producer.produce(self._topic, value, partition=partition)
+                return
+            except BufferError:
+                self._producer.poll(_QUEUE_FULL_WAIT_S)
 
     def flush(self) -> None:
         unacknowledged = self._producer.flush(_TIMEOUT_S)

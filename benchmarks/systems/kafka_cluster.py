@@ -93,7 +93,7 @@ class KafkaSystem(System):
 
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
         text_config = {name: str(value) for name, value in config.items()}
-        request = NewTopic(topic, partitions, self.brokers, config=text_config)
+        request = NewTopic(topic, partitions, self.replication_factor, config=text_config)
         self._admin.create_topics([request])[topic].result(_ADMIN_TIMEOUT_S)
 
     def delete_topic(self, topic: str) -> None:
@@ -107,7 +107,7 @@ class KafkaSystem(System):
 
     def is_in_sync(self, topic: str) -> bool:
         partitions = self._partitions(topic).values()
-        if not partitions or any(one.leader < 0 or len(one.isrs) < self.brokers for one in partitions):
+        if not partitions or any(one.leader < 0 or len(one.isrs) < self.replication_factor for one in partitions):
             return False
         try:
             self.message_count(topic)

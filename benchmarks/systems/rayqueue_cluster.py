@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -88,7 +88,7 @@ class RayqueueSystem(System):
         """Creates a topic. As in Kafka's protocol, the setting `schema` makes it a typed topic."""
         settings = dict(config)
         schema = parse_schema(settings.pop("schema")) if "schema" in settings else None
-        self._admin.create_topic(topic, partitions, self.brokers, settings, schema)
+        self._admin.create_topic(topic, partitions, self.replication_factor, settings, schema)
 
     def delete_topic(self, topic: str) -> None:
         node, log_dir = self.leader_node(topic), Path(self._partition(topic).path)
@@ -97,7 +97,7 @@ class RayqueueSystem(System):
 
     def is_in_sync(self, topic: str) -> bool:
         partitions = self._admin.describe_topic(topic).partitions
-        in_sync = all(len(partition.isr) == self.brokers and not partition.error for partition in partitions)
+        in_sync = all(len(partition.isr) == self.replication_factor and not partition.error for partition in partitions)
         return in_sync and all(process.state == "running" for process in self._cluster.status().processes)
 
     def message_count(self, topic: str) -> int:
@@ -113,9 +113,16 @@ class RayqueueSystem(System):
         processes = [process for process in self._cluster.status().processes if process.broker_id == broker_id]
         return self._nodes[processes[0].node_id], [process.pid for process in processes]
 
-    def processes(self) -> Processes:
+    def processes(self, role: str | None = None) -> Processes:
+        return self._select_processes(lambda process: role in (None, process.role))
+
+    def broker_processes(self) -> Processes:
+        """Returns the processes that belong to a broker."""
+        return self._select_processes(lambda process: process.broker_id >= 0)
+
+    def _select_processes(self, is_wanted: Callable[[Any], bool]) -> Processes:
         pids: Processes = {}
-        for process in self._cluster.status().processes:
+        for process in filter(is_wanted, self._cluster.status().processes):
             pids.setdefault(self._nodes[process.node_id], []).append(process.pid)
         return pids
 

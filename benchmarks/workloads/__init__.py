@@ -11,6 +11,7 @@ from benchmarks.workloads import (
     connections,
     decoding,
     failover,
+    growth,
     idle,
     kafka_java,
     kafka_services,
@@ -56,6 +57,7 @@ WORKLOADS: list[Workload] = [
     latency.RF1_10K,
     latency.FSYNC,
     ray_data.WORKLOAD,
+    growth.PARTITIONS,
     decoding.AVRO,
     decoding.PROTOBUF,
     queues.THROUGHPUT,
@@ -92,4 +94,8 @@ WORKLOADS: list[Workload] = [
     backup.HOLD,
     failover.WORKLOAD,
     failover.WITH_MANY_PARTITIONS,
+    # Three and more brokers, without Kafka
+    growth.BROKERS,
+    growth.PRODUCERS,
+    growth.WORKERS,
 ]

@@ -65,7 +65,7 @@ def _sleep(batch: pa.Table, call_s: float, row_s: float) -> pa.Table:
 
 
 @contextlib.contextmanager
-def _running_stage(
+def running_stage(
     system: RayqueueSystem, function: Any, source: str, target: str, workers: int = 1, **options: Any
 ) -> Iterator[rayqueue.Stage]:
     """Yields a stage whose workers are all ready, and have divided the partitions."""
@@ -116,7 +116,7 @@ def _latency_ms(session: Session, system: RayqueueSystem, partitions: int) -> fl
     with (
         system.topic(partitions, {"schema": _EVENTS}) as source,
         system.topic(1, {"schema": f"{_EVENTS},{_TIMES}"}) as target,
-        _running_stage(system, _sleep, source, target, batch_size=256, fn_args=[0.05, 0.0001]),
+        running_stage(system, _sleep, source, target, batch_size=256, fn_args=[0.05, 0.0001]),
         rayqueue.Consumer(target, auto_offset_reset="earliest", **system.connection) as consumer,
         session.worker(system.leader_node(source)).prepare(_as_load, _send_steadily, system.connection, source) as send,
     ):
@@ -154,7 +154,7 @@ def _busy_percent(session: Session, system: RayqueueSystem, partitions: int, hot
     with (
         system.topic(partitions, {"schema": _EVENTS}) as source,
         system.topic(1, {"schema": f"{_EVENTS},{_TIMES}"}) as target,
-        _running_stage(system, _sleep, source, target, WORKERS, **options),
+        running_stage(system, _sleep, source, target, WORKERS, **options),
         rayqueue.Producer(**system.connection) as producer,
     ):
         producer.produce_batch(source, pa.table({"user": users, "key": users, "sent": np.zeros(count)}))
@@ -211,7 +211,7 @@ def run_model(session: Session) -> dict[Metric, Figure]:
     def with_stage() -> float:
         with (
             system.topic(1, {"schema": f"text:string,embedding:fixed_size_list<float>[384],{_TIMES}"}) as target,
-            _running_stage(system, model, source, target, columns=["text"], **options),
+            running_stage(system, model, source, target, columns=["text"], **options),
         ):
             return count / _span_s(_results(system, target, count))
 

@@ -44,6 +44,7 @@ from rayqueue.server.replication.producer_state import ProducerStateManager
 TOPIC = "t"
 BROKER = "broker"
 LEADERS = ("a", "b")
+VALUE_AS_KEY = b"the value"
 _API_VERSIONS = {api.key: (api.min_version, api.max_version) for api in (METADATA, INIT_PRODUCER_ID, PRODUCE)}
 
 
@@ -263,8 +264,10 @@ class SimulatedProducer(BaseProducer[Any]):
         return super().produce(TOPIC, value, key, partition, on_delivery=on_delivery)
 
     def produce_table(self, values: list[bytes], key: bytes | None = None, partition: int | None = None) -> BatchFuture:
+        """Produces a table. With `VALUE_AS_KEY`, each row has its own key."""
         topic, _ = self._call(lambda: self.core.find_topic(TOPIC, partition))
-        table = pa.table({"value": values, "key": pa.array([key] * len(values), pa.binary())})
+        keys = values if key is VALUE_AS_KEY else [key] * len(values)
+        table = pa.table({"value": values, "key": pa.array(keys, pa.binary())})
         batches = self.core.prepare_table(topic, table, None, partition)
         for batch in batches:
             batch.partition()

@@ -28,7 +28,7 @@ from rayqueue.errors import (
 from rayqueue.format.codec import partition_of
 from rayqueue.format.ipc import split_message
 from tests.seeds import seeded_random
-from tests.simulation.producer import LEADERS, Cluster, SimulatedProducer
+from tests.simulation.producer import LEADERS, VALUE_AS_KEY, Cluster, SimulatedProducer
 
 
 def raising(error: type[RayQueueError], condition: Callable[[list[bytes]], bool] = bool) -> Callable[..., None]:
@@ -127,7 +127,8 @@ class History:
 
 
 def run_random_schedule(seed: int) -> Counter[str]:
-    random, cluster = seeded_random(seed), Cluster(3)
+    random = seeded_random(seed)
+    cluster = Cluster(random.choice([3, 3, 16]))
     cluster.first_epoch = random.choice([0, MAX_EPOCH - 1])
     producer = SimulatedProducer(
         cluster,
@@ -153,6 +154,10 @@ def run_random_schedule(seed: int) -> Counter[str]:
             history.produce(key, random.choice([None, None, 0]))
         elif action < 0.23:
             history.produce_table(random.randint(1, 4), key)
+        elif action < 0.25:
+            for _ in range(random.randint(1, 4)):
+                with contextlib.suppress(KeyboardInterrupt), signal_at(random.randint(1, 4000), interrupt):
+                    history.produce_table(random.randint(2, 30), VALUE_AS_KEY)
         else:
             producer.random_event(random)
     heal(cluster)
@@ -269,6 +274,118 @@ def test_another_thread_can_run_at_any_point_of_an_append(action: str) -> None:
         producer.flush()
         assert history.check() == {"NoneType": 2}
         assert all(producer.cluster.partitions[0].values[future.result(0).offset] == b"-1" for future in other)
+
+
+def test_late_requests_of_a_closed_connection_do_not_duplicate_the_batch_after_an_expired_one() -> None:
+    cluster = Cluster()
+    producer = SimulatedProducer(cluster, request_timeout_ms=600, delivery_timeout_ms=1000)
+    history = History(producer)
+    history.produce()
+    producer.flush()
+    old_transport = producer.transports[-1]
+    cluster.frozen.add(LEADERS[0])
+    history.produce()
+    producer.advance(0.5)
+    history.produce()
+    producer.process()
+    late_requests = list(old_transport.requests)
+    old_transport.requests.clear()
+    producer.advance(0.55)  # The first request times out, and then its record expires.
+
+    for _ in ("handshake", "second record"):
+        producer.process(producer.transports[-1].serve)
+    old_transport.requests.extend(late_requests)
+    for _ in late_requests:
+        producer.process(old_transport.serve)
+    cluster.frozen.clear()
+    producer.flush()
+
+    assert cluster.partitions[0].values == [b"0", b"1", b"2"]
+    history.check()
+
+
+# Many partitions
+
+MANY_PARTITIONS = 32
+
+
+def after_one_unacknowledged_table(**settings: Any) -> tuple[Cluster, History]:
+    """Returns a connected producer that has just sent a table to all partitions. The cluster's requests are cleared."""
+    cluster = Cluster(MANY_PARTITIONS)
+    history = History(SimulatedProducer(cluster, **settings))
+    history.produce_table(500, VALUE_AS_KEY)
+    history.producer.flush()
+    cluster.requests.clear()
+    history.produce_table(500, VALUE_AS_KEY)
+    assert sent_batches(cluster) == MANY_PARTITIONS, "Without a backlog, a table must be sent immediately."
+    cluster.requests.clear()
+    return cluster, history
+
+
+def sent_batches(cluster: Cluster) -> int:
+    return sum(len(request.batches) for request, _ in cluster.requests)
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_backlog_of_tables_becomes_one_batch_for_each_partition(compression: str) -> None:
+    cluster, history = after_one_unacknowledged_table(compression_type=compression)
+
+    for rows in (500, 1, 40, 500, 2, 500):
+        history.produce_table(rows, VALUE_AS_KEY)
+        history.producer.process()
+    history.producer.advance()
+
+    assert sent_batches(cluster) == MANY_PARTITIONS
+    history.check()
+    for number, partition in enumerate(cluster.partitions):
+        assert {partition_of(value, MANY_PARTITIONS) for value in partition.values} == {number}
+
+
+@pytest.mark.parametrize("event", ["time", "flush", "full batches"])
+def test_frozen_leader_does_not_stop_the_other_partitions(event: str) -> None:
+    cluster, history = after_one_unacknowledged_table(batch_size=2000)
+    producer = history.producer
+    cluster.frozen.add(LEADERS[1])
+    future = producer.produce(b"-1", partition=0)
+
+    if event == "flush":
+        producer.scheduler.start(producer.core.flush(None))
+    elif event == "full batches":
+        history.produce_table(3000, VALUE_AS_KEY)
+    producer.advance(0.05 if event == "time" else 0)
+
+    assert future.result(0).partition == 0
+
+
+def test_stalled_partition_does_not_keep_the_memory_of_whole_tables() -> None:
+    cluster = Cluster(MANY_PARTITIONS)
+    cluster.partitions[0].elect(None)
+    producer = SimulatedProducer(cluster)
+    values = [b"%1000d" % number for number in range(500)]
+    gc.collect()
+    before = pa.total_allocated_bytes()
+
+    for _ in range(10):
+        producer.produce_table(values, VALUE_AS_KEY)
+    producer.advance(1)
+    cluster.requests.clear()
+
+    assert pa.total_allocated_bytes() - before < 2_000_000  # The tables had 10 MB.
+
+
+def test_waiting_tables_are_partitioned_again_for_a_topic_that_was_created_again() -> None:
+    cluster, history = after_one_unacknowledged_table()
+    history.producer.flush()
+    history = History(history.producer)
+    cluster.create_topic(9)
+    cluster.now += 0.01
+
+    for _ in range(4):
+        history.produce_table(100, VALUE_AS_KEY)
+    history.producer.flush()
+
+    history.check()
+    assert sum(len(partition.values) for partition in cluster.partitions) == 400
 
 
 # Settings

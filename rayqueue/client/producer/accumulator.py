@@ -10,6 +10,10 @@ Unlike Kafka's accumulator, this one collects records by topic and partitions th
 batch with NumPy is much cheaper than partitioning each record in Python. Encoding comes last, so that slices which have
 waited are joined into one large batch.
 
+A batch costs the producer, each replica and every reader about the same time, however few records it has. Two rules
+keep this cost low with many partitions. New records wait for the previous `Round` of their topic. Tables that have
+waited together are then partitioned together, so that each partition's rows are copied in one step.
+
 This module does no I/O. Callers hold the client's lock unless a docstring states otherwise. A signal handler or a
 finalizer can add records while the same thread is elsewhere in this module. Adding records therefore changes only
 `incomplete`, `active_topics`, `available_memory` and the end of a topic's `pending` batches, and all other code
@@ -23,7 +27,7 @@ new batch under the lock.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, groupby, repeat
 from operator import attrgetter, is_not
@@ -71,8 +75,21 @@ ALL_ROWS = -1
 MAX_TOPIC_BATCH_BYTES = 4 << 20
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024
+# Tables are copied together up to this total size. Copying rows from a larger table misses the processor's cache.
+MAX_JOINED_TABLE_BYTES = 8 << 20
+# Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
+MIN_TAKE_BYTES = 128 * 1024
+
+# Later records wait only for a round with at least this many partitions, so a light load never waits.
+MIN_ROUND_PARTITIONS = 8
+# The longest wait for each partition of a round. It is a few times as long as the work for one batch.
+ROUND_WAIT_PER_PARTITION_S = 0.001
+MAX_ROUND_WAIT_S = 1.0
+# Records stop waiting at this size, which bounds the time to partition them.
+MAX_ROUND_BYTES = 32 << 20
 
 _validator_of = attrgetter("validator")
+_partition_of = attrgetter("partition")
 _is_tombstone = attrgetter("is_tombstone")
 
 
@@ -93,6 +110,27 @@ class CallbackExecutor(Protocol):
 
     def submit_calls(self, calls: Calls) -> None:
         """Works like `submit` for many callbacks. The executor advances the iterator while it runs them."""
+
+
+class Round(msgspec.Struct):
+    """Records of one topic that went to many partitions at the same time.
+
+    Later records of the topic wait until these have been acknowledged, or until they fill a batch for each partition.
+    This is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
+
+    Attributes:
+        last_batch: The last topic batch of the round.
+        deadline: The time at which later records stop waiting.
+        missing_bytes: The size of the further records that would fill the next round.
+    """
+
+    last_batch: TopicBatch
+    deadline: float
+    missing_bytes: int
+
+    def delays_later_records(self, now: float) -> bool:
+        """Returns whether the pending batches of the topic should still wait."""
+        return self.missing_bytes > 0 and now < self.deadline and not self.last_batch.is_done(ALL_ROWS)
 
 
 class ProducerTopic:
@@ -117,6 +155,7 @@ class ProducerTopic:
         queues: The queue of each partition.
         pending: The topic batches that have not been partitioned, in order.
         open_batch: The last of `pending` if it still accepts records, or None.
+        round: The round for which `pending` may have to wait, or None.
         last_seen: The latest time at which the topic is known to have existed under its current id.
         error: The reason why the topic accepts no more records, or None.
     """
@@ -132,6 +171,7 @@ class ProducerTopic:
         self.queues: list[PartitionQueue] = []
         self.pending: deque[TopicBatch] = deque()
         self.open_batch: TopicBatch | None = None
+        self.round: Round | None = None
         self.last_seen = -1.0
         self.error: RayQueueError | None = None
         self.config = config
@@ -247,6 +287,19 @@ class ProducerTopic:
         tombstones = boolean_array(np.fromiter(map(_is_tombstone, values), np.bool_, len(values)))
         return schema.build_batch(columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
 
+    def start_round(self, batches: list[TopicBatch], now: float) -> None:
+        """Records the batches that have just been moved to the partition queues."""
+        partitions = set()
+        for batch in batches:
+            partitions.update(map(_partition_of, batch.slices or ()))
+        if len(partitions) < MIN_ROUND_PARTITIONS:
+            self.round = None
+            return
+        wait_s = min(len(partitions) * ROUND_WAIT_PER_PARTITION_S, MAX_ROUND_WAIT_S)
+        # The buffer must have room for this round and the next one.
+        full_size = min(len(partitions) * self.config.batch_size, self.config.buffer_memory // 2, MAX_ROUND_BYTES)
+        self.round = Round(batches[-1], now + wait_s, full_size)
+
     def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
         """Returns the error for a partition that the topic does not have."""
         return UnknownTopicOrPartition(
@@ -261,10 +314,12 @@ class BatchSlice(msgspec.Struct, eq=False):
     Attributes:
         batch: The topic batch, or None once the slice has its outcome.
         rows: The row numbers in the topic batch.
-        data: The records as a `RecordBuffer`, as an Arrow batch, or already encoded. It is None after the outcome.
+        data: The records as a `RecordBuffer`, as an Arrow batch, or already encoded. It is None after the outcome,
+            and until `_copy_small_slices` has copied the rows of a small slice.
         size: The share of `buffer.memory`, in bytes.
         max_joined_size: The size up to which later slices may join this one, in bytes.
         layout: The layout of the records. Only slices with the same layout are joined.
+        first_row: The position of the records in an Arrow batch, which slices of several tables can share.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
         is_counted_as_failure: Whether `UnnoticedFailures` has counted the slice.
@@ -277,6 +332,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     size: int
     max_joined_size: int = 0
     layout: BatchLayout = BatchLayout()
+    first_row: int = 0
     base_offset: int = -1
     append_time: int = -1
     error: RayQueueError | None = None
@@ -304,6 +360,7 @@ class TopicBatch:
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
         slices: The slices, or None until the batch has been partitioned.
+        uncopied: The slices whose rows are still only in `source`.
         topic_id: The topic id for which `slices` was computed.
         queued: Whether the slices have been passed to the partition queues.
         timestamps: The timestamp of each record in milliseconds, once the buffer has been sealed.
@@ -314,7 +371,8 @@ class TopicBatch:
 
     __slots__ = (
         "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination",
-        "noticed_rows", "queued", "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "waiters",
+        "noticed_rows", "queued", "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "uncopied",
+        "waiters",
     )  # fmt: skip
 
     def __init__(
@@ -331,6 +389,7 @@ class TopicBatch:
         self.created = 0.0
         self.completed = 0
         self.slices: list[BatchSlice] | None = None
+        self.uncopied: Sequence[BatchSlice] = ()
         self.topic_id = b""
         self.timestamps: Sequence[int] = ()
         self.callbacks: list[OnDelivery | None] | None = None
@@ -409,10 +468,25 @@ class TopicBatch:
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
         slices = []
         layout = topic.layout_of(table)
-        rows_done = size_done = 0
+        uncopied = []
+        # No slice of such a table needs to be split, so its size is known without its data.
+        can_copy_later = table is self.source and self.size <= limit and len(assigned) > 1
+        max_uncopied_rows = count * (min(limit, topic.config.batch_size) // 2) // self.size if can_copy_later else 0
+        selections = [rows for _, rows in assigned if len(rows) > max_uncopied_rows]
+        copies = iter(_copy_selections(table, self.size, selections))
+        rows_done = 0
+        size_done = 0
         for partition, rows in assigned:
+            if len(rows) <= max_uncopied_rows:
+                rows_done += len(rows)
+                size = self.size * rows_done // count - size_done
+                size_done += size
+                piece = BatchSlice(self, partition, rows, None, size, max_joined_size, layout)
+                slices.append(piece)
+                uncopied.append(piece)
+                continue
             start = 0
-            for data in split_by_size(table if len(rows) == count else _take(table, rows), limit):
+            for data in split_by_size(next(copies), limit):
                 end = start + data.num_rows
                 rows_done += data.num_rows
                 size = self.size * rows_done // count - size_done
@@ -422,6 +496,7 @@ class TopicBatch:
                     piece.data = _encode_table([], data, layout, topic.codec)
                 slices.append(piece)
                 start = end
+        self.uncopied = uncopied
         return slices
 
     # Outcomes. These methods do not need the lock.
@@ -487,6 +562,91 @@ def _as_array(rows: Rows) -> Int64Array:
 
 def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
     return table.take(pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))]))
+
+
+def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -> list[pa.RecordBatch]:
+    """Returns the rows of each selection from a table of `size` bytes. The selections do not overlap.
+
+    The results share no memory, so that a stalled partition does not keep the memory of the others.
+    """
+    if len(selections) < 2 or size > len(selections) * MIN_TAKE_BYTES:
+        return [table if len(rows) == table.num_rows else _take(table, rows) for rows in selections]
+    ordered = _take(table, np.concatenate([_as_array(rows) for rows in selections]))
+    copies = []
+    start = 0
+    for rows in selections:
+        copies.append(pa.concat_batches([ordered.slice(start, len(rows))]))  # Concatenating copies the slice.
+        start += len(rows)
+    return copies
+
+
+def _copy_small_slices(pending: deque[TopicBatch]) -> None:
+    """Copies the small slices of the first pending tables into one Arrow batch for each partition.
+
+    The function can be repeated after an interrupt.
+    """
+    batches = _joinable_tables(pending)
+    slices_by_partition: defaultdict[int, list[BatchSlice]] = defaultdict(list)
+    starts: dict[TopicBatch | None, int] = {}
+    row_count = 0
+    for batch in batches:
+        starts[batch] = row_count
+        row_count += batch.count
+        for piece in batch.uncopied:
+            slices_by_partition[piece.partition].append(piece)
+    table = _concatenate([batch.source for batch in batches])
+    selections: list[Rows] = []
+    for slices in slices_by_partition.values():
+        rows = slices[0].rows
+        if len(batches) > 1:
+            rows = np.concatenate([piece.rows for piece in slices])
+            rows += np.array([starts[piece.batch] for piece in slices]).repeat([len(piece.rows) for piece in slices])
+        selections.append(rows)
+    copies = _copy_selections(table, sum(batch.size for batch in batches), selections)
+    for slices, data in zip(slices_by_partition.values(), copies, strict=True):
+        first_row = 0
+        for piece in slices:
+            piece.data = data
+            piece.first_row = first_row
+            first_row += len(piece.rows)
+    for batch in batches:
+        batch.uncopied = ()
+
+
+def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
+    """Returns the first pending batch, and the following ones whose small slices can be copied with its own."""
+    first = pending[0]
+    batches = [first]
+    size = first.size
+    for index in range(1, len(pending)):  # An iterator would fail if a signal handler added a batch.
+        batch = pending[index]
+        size += batch.size
+        if size > MAX_JOINED_TABLE_BYTES or not batch.uncopied or batch.uncopied[0].layout != first.uncopied[0].layout:
+            break
+        batches.append(batch)
+    return batches
+
+
+def _join_slices(slices: list[BatchSlice]) -> pa.RecordBatch:
+    """Returns the rows of slices whose data is an Arrow batch. Adjacent rows of a shared batch are taken as a whole."""
+    parts = []
+    first = slices[0]
+    end = first.first_row
+    for piece in slices:
+        if piece.data is not first.data or piece.first_row != end:
+            parts.append(_row_range(first.data, first.first_row, end))
+            first = piece
+        end = piece.first_row + len(piece.rows)
+    parts.append(_row_range(first.data, first.first_row, end))
+    return _concatenate(parts)
+
+
+def _row_range(table: pa.RecordBatch, start: int, end: int) -> pa.RecordBatch:
+    return table if end - start == table.num_rows else table.slice(start, end - start)
+
+
+def _concatenate(tables: list[pa.RecordBatch]) -> pa.RecordBatch:
+    return tables[0] if len(tables) == 1 else pa.concat_batches(tables)
 
 
 def _encode_table(
@@ -558,8 +718,7 @@ class PartitionQueue:
             buffers = [data] if len(slices) == 1 else [piece.data for piece in slices]
             batch = ProducerBatch(slices, record_count, *write_buffers(buffers))
         else:
-            table = data if len(slices) == 1 else pa.concat_batches([piece.data for piece in slices])
-            batch = _encode_table(slices, table, first.layout, self.topic.codec, memory)
+            batch = _encode_table(slices, _join_slices(slices), first.layout, self.topic.codec, memory)
         for _ in slices:
             queue.popleft()
         return batch
@@ -611,6 +770,8 @@ class RecordAccumulator:
         self.active_topics[topic] = None
         topic.open_batch = open_batch
         topic.pending += (batch,)
+        if topic.round is not None:
+            topic.round.missing_bytes -= batch.size
 
     def reserve(self, batch: TopicBatch, size: int) -> bool:
         """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
@@ -621,6 +782,8 @@ class RecordAccumulator:
         batch.size += extra
         records.room += extra
         self.available_memory -= extra
+        if batch.topic.round is not None:
+            batch.topic.round.missing_bytes -= extra
         return True
 
     def _seal(self, batch: TopicBatch, records: RecordBuffer) -> None:
@@ -637,9 +800,11 @@ class RecordAccumulator:
         self.available_memory += unused
 
     def close_open_batches(self) -> None:
-        """Makes all records ready to send without waiting for `linger.ms`."""
+        """Makes all records ready to send without waiting for `linger.ms` or for a round."""
         for topic in list(self.active_topics):
             topic.open_batch = None
+            if (last_round := topic.round) is not None:  # The caller may not hold the lock.
+                last_round.missing_bytes = 0
 
     def enqueue(self, topic: ProducerTopic) -> None:
         """Moves the first pending batch of a topic to the partition queues.
@@ -652,6 +817,8 @@ class RecordAccumulator:
             self._seal(batch, batch.records)
         if batch.topic_id != topic.info.topic_id:
             batch.partition()
+        if batch.uncopied:
+            _copy_small_slices(topic.pending)
         batch.queued = True
         del topic.pending[0]
         for piece in batch.slices or ():
@@ -715,6 +882,7 @@ class RecordAccumulator:
             if batch.records is not None:
                 self._seal(batch, batch.records)
             topic.pending.remove(batch)
+            batch.uncopied = ()
             batch.slices = [BatchSlice(batch, -1, range(batch.count), None, batch.size)]
             self.complete(batch.slices, -1, -1, error)
             return

@@ -7,7 +7,7 @@ When a batch fails, the leader either has it or has a gap in its place, and the 
 partition then *drains*. It sends the later batches again under their old numbers, until each one is known to be in the
 log (it is acknowledged) or known not to be (`OutOfOrderSequence`). Only then does the partition start the next epoch
 and renumber the remaining batches. With an earlier bump, a batch that the log holds under its old number could be
-written again under a new one.
+written again under a new one. A batch whose earlier attempt may still be written fails instead of being renumbered.
 """
 
 from __future__ import annotations
@@ -112,6 +112,7 @@ class SequenceState:
         self._next_sequence = 0
         self._draining = False
         self._fenced = False
+        self._gap_may_close = False  # Whether a failed batch of this epoch may still reach the leader.
         # A leader accepts any sequence number from a producer that it does not know. Until the first acknowledgement,
         # only one batch may be in flight, because a second one could overtake the first.
         self._acknowledged = not idempotent
@@ -161,6 +162,7 @@ class SequenceState:
             self.epoch += 1
         self._next_sequence = 0
         self._draining = self._fenced = self._acknowledged = False
+        self._gap_may_close = False
 
     def acknowledge(self, batch: ProducerBatch) -> None:
         """Removes a batch that the log contains."""
@@ -172,12 +174,20 @@ class SequenceState:
         """Removes a batch that has failed. After `ProducerFenced`, the partition continues under a new producer id."""
         self._draining |= batch.sequence != NO_SEQUENCE
         self._fenced |= fenced
+        self._gap_may_close |= batch.open_attempts > 0
         batch.request = None
         self.batches.remove(batch)
 
     def is_first_numbered(self, batch: ProducerBatch) -> bool:
         """Returns whether no earlier batch could still fill the gap before this one."""
         return batch is next(other for other in self.batches if other.sequence != NO_SEQUENCE)
+
+    def can_renumber(self, batch: ProducerBatch) -> bool:
+        """Returns whether a batch that the leader has rejected after a gap can never be written with its old number.
+
+        The requests of a closed connection can arrive late. They can contain both the missing batch and this one.
+        """
+        return not (self._gap_may_close and batch.open_attempts)
 
     def renumber(self, batch: ProducerBatch) -> None:
         """Drains the partition, and then sends a batch that is certainly not in the log under the next epoch."""

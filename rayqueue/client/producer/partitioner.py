@@ -94,8 +94,13 @@ class Partitioner:
         # The stable sort keeps the order within each partition. NumPy sorts 16-bit integers in linear time.
         order = np.argsort(targets.astype(np.uint16) if self.partition_count <= 1 << 16 else targets, kind="stable")
         counts = np.bincount(targets)
-        ends = np.cumsum(counts)
-        return [(int(p), order[ends[p] - counts[p] : ends[p]]) for p in np.flatnonzero(counts)]
+        partitions = np.flatnonzero(counts)
+        assigned: list[tuple[int, Rows]] = []
+        start = 0
+        for partition, end in zip(partitions.tolist(), np.cumsum(counts[partitions]).tolist(), strict=True):
+            assigned.append((partition, order[start:end]))
+            start = end
+        return assigned
 
     def assign_few(self, keys: Sequence[bytes | None], explicit: Sequence[int | None]) -> list[tuple[int, Rows]]:
         """Works like `assign` on lists, which is faster than NumPy for a few records."""

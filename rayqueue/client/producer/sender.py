@@ -19,7 +19,14 @@ from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask, Timer
-from rayqueue.client.producer.accumulator import PartitionQueue, ProducerTopic, RecordAccumulator, TopicBatch
+from rayqueue.client.producer.accumulator import (
+    MIN_ROUND_PARTITIONS,
+    PartitionQueue,
+    ProducerTopic,
+    RecordAccumulator,
+    Round,
+    TopicBatch,
+)
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.config.clients import ProducerConfig
@@ -258,14 +265,18 @@ class Sender:
         now = batch.created
         if not topic.pending:
             due = False  # A signal handler has produced another record, and has sent both.
+        elif topic.round is not None and self._waits_for_round(topic.round, now):
+            due = False
         elif topic.pending[0] is not topic.open_batch:
             due = len(self._in_flight) < self._config.max_in_flight or self._is_eager(now)
         else:
             due = (not self._linger or bool(self._accumulator.memory_waiters)) and (
                 not self._accumulator.ready and not self._in_flight or self._is_eager(now)
             )
+        # The batches that have waited for a round can be large together.
+        is_small = due and topic.pending[0].size <= MAX_CALLER_BYTES and (topic.round is None or topic.pending[0] is batch)
         # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
-        if due and self._config.enable_idempotence and topic.pending[0].size <= MAX_CALLER_BYTES:
+        if is_small and self._config.enable_idempotence:
             self._send_ready(now, in_caller=True)
         elif due:
             self.request_run()
@@ -273,6 +284,10 @@ class Sender:
         if self._timer is None or deadline < self._timer.deadline:
             self._run_at(deadline)
         scheduler.busy = False
+
+    def _waits_for_round(self, last_round: Round, now: float) -> bool:
+        """Without a request in flight, the rest of the round has no reachable leader, and waiting gains nothing."""
+        return bool(self._in_flight) and last_round.delays_later_records(now)
 
     def _is_eager(self, now: float) -> bool:
         """Returns whether a batch that is not full should be sent without waiting for more records."""
@@ -313,7 +328,9 @@ class Sender:
             if queue.retry_at > now:
                 deadline = min(deadline, queue.retry_at)
         for topic in list(accumulator.active_topics):
-            if topic.pending:
+            if topic.round is not None and self._waits_for_round(topic.round, now):
+                deadline = min(deadline, topic.round.deadline)
+            elif topic.pending:
                 due = topic.pending[0].created + self._linger
                 deadline = min(deadline, due if due > now else due + MAX_GATHER_S)
         # The timer continues briefly after the last request, so that a steady caller never has to wake this thread.
@@ -432,7 +449,10 @@ class Sender:
         windows = self._windows
         ready = accumulator.ready
         for topic in list(accumulator.active_topics):
+            if topic.round is not None and self._waits_for_round(topic.round, now):
+                continue
             pending = topic.pending
+            enqueued: list[TopicBatch] = []
             while pending:
                 batch = pending[0]
                 if batch is topic.open_batch and not accumulator.memory_waiters:
@@ -443,6 +463,7 @@ class Sender:
                         break
                 try:
                     accumulator.enqueue(topic)
+                    enqueued.append(batch)
                 except Exception as error:
                     if in_caller:
                         raise
@@ -451,6 +472,8 @@ class Sender:
                 del accumulator.active_topics[topic]
                 if pending:  # A signal handler has just produced a record.
                     accumulator.active_topics[topic] = None
+            if enqueued and topic.partition_count >= MIN_ROUND_PARTITIONS:
+                topic.start_round(enqueued, now)
 
         max_size = self._config.max_request_size
         while ready:
@@ -621,7 +644,7 @@ class Sender:
         if isinstance(error, OutOfOrderSequence) and batch.sequence != NO_SEQUENCE:
             if not state.is_first_numbered(batch):
                 return  # The batch is sent again after the earlier one that is missing.
-            if self._identity is None:
+            if self._identity is None and state.can_renumber(batch):
                 state.renumber(batch)
                 return
         elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
