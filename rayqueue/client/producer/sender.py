@@ -274,7 +274,9 @@ class Sender:
                 not self._accumulator.ready and not self._in_flight or self._is_eager(now)
             )
         # The batches that have waited for a round can be large together.
-        is_small = due and topic.pending[0].size <= MAX_CALLER_BYTES and (topic.round is None or topic.pending[0] is batch)
+        is_small = (
+            due and topic.pending[0].size <= MAX_CALLER_BYTES and (topic.round is None or topic.pending[0] is batch)
+        )
         # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
         if is_small and self._config.enable_idempotence:
             self._send_ready(now, in_caller=True)
