@@ -289,7 +289,7 @@ class ProducerTopic:
 
     def start_round(self, batches: list[TopicBatch], now: float) -> None:
         """Records the batches that have just been moved to the partition queues."""
-        partitions = set()
+        partitions: set[int] = set()
         for batch in batches:
             partitions.update(map(_partition_of, batch.slices or ()))
         if len(partitions) < MIN_ROUND_PARTITIONS:
