@@ -5,10 +5,12 @@ release has begun to store. The history of this file shows how the earlier sampl
 
     cluster/   the data directory of a cluster with one broker
     store/     the objects of its tiered topic
+    backup/    its backup
+    landing/   the files of its source
     pickles/   the values that cross Ray
 
 The script sets the wall clock to the year 2100. No retention, expiration or timeout that counts from a stored time has
-therefore started when a test opens the sample. The store has the URI of a bucket, which is redirected to a directory.
+therefore started when a test opens the sample. Each store has the URI of a bucket, and is redirected to a directory.
 """
 
 from __future__ import annotations
@@ -58,7 +60,9 @@ from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.acceptance.support import Env
 from tests.stored_stage import StoredStage
+from tests.unit.ingest.support import file_source
 from tests.unit.stage.support import running
 
 DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.removesuffix('.0')}")
@@ -66,10 +70,12 @@ DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.re
 RECREATED_FILES = (".*", "logs", "lock", "locks", "member-token", "nonce-*", "ports", "probe", "probe-*")
 TIMEOUT = 30.0
 CONFIG = {
+    "backup.uri": "s3://backup",
     "log.retention.check.interval.ms": 100,
     "offsets.topic.num.partitions": 1,
     "remote.storage.uri": "s3://sample",
 }
+BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 SENSOR_SCHEMA = {"type": "record", "name": "Sensor", "fields": [{"name": "id", "type": "int"}]}
 
 
@@ -231,6 +237,16 @@ class SampleWriter:
         stage.give_up(1)
         stage.report("failed", error="ValueError: The model is missing.")
 
+    def write_file_source(self) -> None:
+        """The source has read one file, and has given up one row of it. The file's time is a part of its version."""
+        path = Path("landing", "first.jsonl")
+        path.parent.mkdir()
+        path.write_text('{"n": 1}\n{"n": "two"}\n{"n": 3}\n')
+        os.utime(path, (0, 0))
+        self.admin.create_topic("landed", schema=pa.schema({"n": pa.int64()}))
+        with contextlib.closing(Env(self.cluster)) as env:
+            file_source(env, path.parent, "landed", name="lander").run_once()
+
     def write_pickles(self) -> None:
         coordinator, broker = self.cluster._coordinators[0], self.cluster._brokers[0]
         overview = coordinator.overview()
@@ -251,7 +267,7 @@ class SampleWriter:
 
 def write() -> list[object]:
     """Writes the sample into the working directory. All paths are relative, so the files contain none of this host."""
-    obstore.store.from_url = lambda *_, **__: obstore.store.LocalStore("store", mkdir=True)
+    obstore.store.from_url = lambda uri, **_: obstore.store.LocalStore(BUCKETS[uri], mkdir=True)
     # The metadata log gets a snapshot, which is followed by further entries.
     actor = rayqueue.actors.coordinator
     actor.RAFT_CONFIG = dataclasses.replace(actor.RAFT_CONFIG, snapshot_after_entries=30, kept_entries=1)
@@ -269,6 +285,7 @@ def write() -> list[object]:
         writer.write_queue()
         writer.write_delayed_queue()
         writer.write_stored_stage()
+        writer.write_file_source()
         writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")

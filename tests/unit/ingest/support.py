@@ -96,19 +96,22 @@ class LocalSource:
         return LocalSource(self.env, replace(self.spec, source_options={**self.spec.source_options, **options}))
 
 
-def source_spec(env: Env, open_source: Any, target: str | None, has_letters: bool, **settings: Any) -> StageSpec:
+def source_spec(
+    env: Env, open_source: Any, target: str | None, has_letters: bool, name: str = "", **settings: Any
+) -> StageSpec:
     """Returns a spec without `source_options`. A target of None is a topic that does not exist."""
     fields = worker_fields(1, 0, 0, None, {"bootstrap_servers": env.servers, **settings})
     letters = env.topic(prefix="letters") if has_letters else None
     target = target or unique_name("target")
-    return new_spec(open_source, target, None, unique_name("source"), letters, {**fields, "commit_interval": 0.01})
+    name = name or unique_name("source")
+    return new_spec(open_source, target, None, name, letters, {**fields, "commit_interval": 0.01})
 
 
 def file_source(
-    env: Env, directory: Path, target: str | None = None, has_letters: bool = True, **given: Any
+    env: Env, directory: Path, target: str | None = None, has_letters: bool = True, name: str = "", **given: Any
 ) -> LocalSource:
     """Deploys a source that lists its files only on request, unless the options have a `poll_interval`."""
-    spec = source_spec(env, files.open_source, target, has_letters)
+    spec = source_spec(env, files.open_source, target, has_letters, name)
     options = replace(FileOptions(str(directory), None, "**", {}, False, False, 3600.0), **given)
     return LocalSource(env, prepare_ledger(spec, options.origin, asdict(prepare_target(spec, options))))
 
