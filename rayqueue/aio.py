@@ -82,6 +82,7 @@ from rayqueue.client.consumer.core import (
     parse_times,
 )
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
@@ -549,15 +550,24 @@ class Consumer(BaseConsumer[AsyncioDriver]):
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
             loop started. With `None`, the loop waits for new records.
+        columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
+            saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments.
 
     Raises:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
     """
 
-    def __init__(self, *topics: Any, stop_at: Literal["latest", "end"] | None = None, **settings: Any) -> None:
+    def __init__(
+        self,
+        *topics: Any,
+        stop_at: Literal["latest", "end"] | None = None,
+        columns: Sequence[str] | None = None,
+        **settings: Any,
+    ) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
+        options = ConsumerOptions(columns=column_names(columns))
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
@@ -565,7 +575,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         self._running_callbacks: list[asyncio.Future[None]] = []  # Each future completes when its callback has ended.
         self._closed: asyncio.Future[None] | None = None
         self._driver = driver = AsyncioDriver(self._config)
-        self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground)
+        self._core = ConsumerCore(driver.metadata, self._config, driver.notify_foreground, options=options)
         driver.manage(self, self._core.close_abandoned)
         if names:
             self._core.deferred_subscription = Subscription(names, self._config.exclude_internal_topics)
@@ -653,7 +663,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     ) -> pa.Table:
         """Returns the available records as an Arrow table. See `rayqueue.Consumer.consume_arrow`."""
         table = await self._read(self._core.table_taker(max_records, columns), timeout)
-        return self._core.empty_table(column_names(columns)) if table is None else table
+        return self._core.empty_table(columns) if table is None else table
 
     def __aiter__(self) -> AsyncIterator[Message]:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""

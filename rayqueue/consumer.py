@@ -41,7 +41,7 @@ from rayqueue.client.consumer.core import (
     parse_times,
 )
 from rayqueue.client.consumer.message import Message
-from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
+from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
 from rayqueue.client.kafka_names import rejects_kafka_names
@@ -97,7 +97,7 @@ class BaseConsumer(Generic[DriverT]):
         | Name | Meaning |
         |---|---|
         | `records-consumed-total` | Records returned to the application. |
-        | `bytes-consumed-total` | Stored bytes of the batches that the consumer has begun to read. |
+        | `bytes-consumed-total` | Bytes of the batches that the consumer has begun to read, as it received them. |
         | `records-lag-max` | The largest distance from a position to the latest known high watermark. |
         | `records-lead-min` | The smallest distance from the start of a log to the position. |
         | `assigned-partitions` | Partitions that are assigned now. |
@@ -159,6 +159,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
             loop started. With `None`, the loop waits for new records.
+        columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
+            saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments, such as `auto_offset_reset="earliest"`.
 
     Raises:
@@ -166,8 +168,14 @@ class Consumer(BaseConsumer[BlockingDriver]):
         UnknownTopicOrPartition: A topic does not exist.
     """
 
-    def __init__(self, *topics: Any, stop_at: Literal["latest", "end"] | None = None, **settings: Any) -> None:
-        self._open(topics, stop_at, settings, DEFAULT_OPTIONS)
+    def __init__(
+        self,
+        *topics: Any,
+        stop_at: Literal["latest", "end"] | None = None,
+        columns: Sequence[str] | None = None,
+        **settings: Any,
+    ) -> None:
+        self._open(topics, stop_at, settings, ConsumerOptions(columns=column_names(columns)))
 
     def _open(
         self, topics: Sequence[Any], stop_at: str | None, settings: Mapping[str, Any], options: ConsumerOptions
@@ -350,7 +358,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             timeout: The maximum time to wait for the first record, in seconds. `None` waits indefinitely.
             columns: The columns to return, in this order. Other columns are not decoded. You can also select
                 `timestamp_type` and, in a typed topic, `key`, `headers`, `tombstone`, `rescued_value` and
-                `rescued_error`.
+                `rescued_error`. If the consumer has `columns`, they are the default, and you can select only from them.
 
         Returns:
             A table that is empty if the timeout expired. Its columns are `topic` (string), `partition` (int32),
@@ -365,7 +373,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         previous = self._core.subscriptions.returned
         try:
             table = self._read(self._core.table_taker(max_records, columns), timeout)
-            return self._core.empty_table(column_names(columns)) if table is None else table
+            return self._core.empty_table(columns) if table is None else table
         except BaseException as error:
             self._restore_late_result(previous, error)
             raise

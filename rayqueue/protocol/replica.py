@@ -30,6 +30,8 @@ EARLIEST_LOCAL_TIMESTAMP = EARLIEST_TIMESTAMP + 2  # The first offset on the lea
 # The subscription id in the response to an empty `FetchRequest`.
 PING = 0
 
+MAX_COLUMN_MASK_BYTES = 2048  # A topic has fewer field ids than such a mask has bits.
+
 # The `ReplicaAck.probe` of a follower whose release cannot confirm its leader.
 NO_PROBE = -1
 
@@ -161,6 +163,8 @@ class FetchPartition(ApiMessage):
             server replaces the aborted batches that it sends with control batches.
         last_epoch: The leader epoch of the last record that the consumer has read, or -1. If the partition has lost
             that record, the error is `LogTruncated`, and `readable_end` is the offset of the first lost one.
+        column_mask: The columns that the consumer reads, as `format.log.pruning` describes, or empty for all. The
+            server may omit the others.
     """
 
     subscription: int
@@ -172,6 +176,7 @@ class FetchPartition(ApiMessage):
     end: int = -1
     read_committed: bool = False
     last_epoch: int = -1
+    column_mask: Annotated[bytes, msgspec.Meta(max_length=MAX_COLUMN_MASK_BYTES), Since(3, ignorable=True)] = b""
 
 
 class MappedReads(ApiMessage):
@@ -210,6 +215,7 @@ class FetchPart(ApiMessage, gc=False):
         cost: The credit that the batches have used, in bytes.
         aborted: For a mapped subscription with `read_committed`, the fields of the next `AbortedTransaction`s. The
             parts so far have all that overlap the offsets from the subscription's first one up to `readable_end`.
+        column_mask: The subscription's mask if the batches have only its columns, or empty if they are whole.
     """
 
     subscription: int
@@ -223,6 +229,7 @@ class FetchPart(ApiMessage, gc=False):
     message: str = ""
     cost: int = 0
     aborted: Sequence[tuple[int, int, int]] | None = None
+    column_mask: Annotated[bytes, Since(3)] = b""
 
 
 class FetchResponse(ApiMessage, gc=False):

@@ -86,6 +86,7 @@ class TopicInput:
             # `auto_offset_reset` applies only to partitions without a committed offset.
             out_of_range_reset="none" if spec.on_missing == "error" else "earliest",
             is_supervised=True,
+            columns=columns.selected,
         )
         self._consumer = InternalConsumer(options, config)
         self._record_reader = RecordReader(spec.source, spec.connection)
@@ -151,7 +152,7 @@ class TopicInput:
                 self._consumer.wait_for_result(lambda: None, 0.0)
                 return []
             self._pause_only(paused)
-            table = self._consumer.consume_arrow(max_records, timeout_s, self._columns.selected)
+            table = self._consumer.consume_arrow(max_records, timeout_s)
         except OffsetOutOfRange as error:
             reason = "The source no longer has the stage's next record"
             advice = "To continue with its oldest record, deploy the stage with on_missing='earliest'."

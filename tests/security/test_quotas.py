@@ -122,6 +122,18 @@ def test_consumer_is_throttled(env: SecureEnv, kind: str):
 
 
 @pytest.mark.slow
+def test_fetch_quota_counts_the_columns_that_are_not_sent(env: SecureEnv):
+    topic = env.topic()
+    settings = env.login(limited_user(env, consumer_byte_rate=RATE), auto_offset_reset="earliest")
+    with rayqueue.Producer(**env.superuser) as producer:
+        for _ in range(RECORDS // 2):
+            producer.produce(topic, VALUE * 2).result(TIMEOUT)
+    with rayqueue.Consumer(topic, columns=["key"], **settings) as consumer, throttled():
+        assert sum(map(len, consumer.iter_batches(stop_at="latest"))) == RECORDS // 2
+    assert consumer.metrics()["bytes-consumed-total"] < RATE / 2
+
+
+@pytest.mark.slow
 def test_throttled_worker_can_acknowledge(env: SecureEnv):
     name, user = unique_name("queue"), limited_user(env, consumer_byte_rate=1)
     # A timeout would replace the connection, and thus hide an acknowledgement that waits behind a fetch.

@@ -1,7 +1,8 @@
 """Batches that a consumer has fetched, and their decoding into messages and Arrow record batches.
 
-A `CompletedFetch` holds batches exactly as the log stores them. The consumer decodes about a megabyte at a time into
-`DecodedBatches`, and converts a column to Python values only when the first message needs it.
+A `CompletedFetch` holds batches as the log stores them, unless the server has pruned their columns. The consumer
+decodes about a megabyte at a time into `DecodedBatches`, and converts a column to Python values only when the first
+message needs it.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ from rayqueue.format.log.batches import (
     unpack_entries,
 )
 from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.pruning import ALL_COLUMNS
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.schema.column_types import ColumnType, validity
 from rayqueue.format.schema.log_schema import key_bytes
@@ -88,6 +90,7 @@ class CompletedFetch:
         size: Their size after decompression, in bytes.
         check_crcs: Whether to verify the checksums.
         is_mapped: Whether `data` is in a mapped segment, whose index entries were verified when they were read.
+        column_mask: The columns that the batches have.
 
     Attributes:
         base_offset: The first offset of the first batch.
@@ -98,7 +101,15 @@ class CompletedFetch:
         CorruptRecord: An index entry is corrupt.
     """
 
-    def __init__(self, data: Buffer, entries: bytes, size: int, check_crcs: bool, is_mapped: bool = False) -> None:
+    def __init__(
+        self,
+        data: Buffer,
+        entries: bytes,
+        size: int,
+        check_crcs: bool,
+        is_mapped: bool = False,
+        column_mask: bytes = ALL_COLUMNS,
+    ) -> None:
         valid = count_valid_entries(entries) if check_crcs and not is_mapped else len(entries) // ENTRY_SIZE
         if valid * ENTRY_SIZE != len(entries):
             raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
@@ -113,6 +124,7 @@ class CompletedFetch:
         self.size = size
         self.stored_size = len(data)
         self.is_mapped = is_mapped
+        self.column_mask = column_mask
 
     def skip_aborted(self, aborted: AbortedTransactions) -> None:
         """Treats the batches of aborted transactions like markers, which have no records."""
@@ -238,7 +250,15 @@ class CompletedFetch:
                 # An idle application still holds its last message, which must not keep a deleted segment on the disk.
                 size = self._fields[stop].position - self._fields[start].position if stop < len(entries) else None
                 data = _copy(memoryview(data)[:size])
-            return read_batches(data, entries[start:stop], layout.schemas, layout.schema, columns, check_crc=False)
+            return read_batches(
+                data,
+                entries[start:stop],
+                layout.schemas,
+                layout.schema,
+                columns,
+                check_crc=False,
+                mask=self.column_mask,
+            )
 
         # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
         for index in reversed(range(first, end)):

@@ -167,6 +167,7 @@ class ConsumerCore:
         self.block_has_failed = False  # Whether the consumer's `with` block has ended with an exception.
         self._subscribing: Future[None] | None = None
         self._notify = notify
+        self._columns = options.columns
         self._has_started = False
         self._wakeup_requested = False
         self._progress: Future[None] | None = None
@@ -601,11 +602,23 @@ class ConsumerCore:
     def table_taker(self, max_records: Any, columns: Any) -> Callable[[], pa.Table | None]:
         """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
         count = None if max_records is None else positive_int(max_records, "max_records")
-        names = column_names(columns)
-        return partial(self.fetcher.take_table, count, names)
+        return partial(self.fetcher.take_table, count, self._select_columns(columns))
 
-    def empty_table(self, columns: tuple[str, ...] | None) -> pa.Table:
+    def _select_columns(self, columns: Any) -> tuple[str, ...] | None:
+        """Returns the columns for the argument of a call. They default to those of the consumer."""
+        names = column_names(columns)
+        if names is None:
+            return self._columns
+        if self._columns is not None and (missing := set(names).difference(self._columns)):
+            raise ConfigError(
+                f"The consumer was created with columns={list(self._columns)}, so it cannot return {sorted(missing)}. "
+                "Add them to the consumer's columns."
+            )
+        return names
+
+    def empty_table(self, columns: Any) -> pa.Table:
         """Returns a table without rows, in the schema of one of the consumer's topics. Any thread may call it."""
+        columns = self._select_columns(columns)
         decoders = self.fetcher.decoders
         if (layout := self._any_layout()) is not None:
             decoder = None if decoders is None else decoders.of(layout)

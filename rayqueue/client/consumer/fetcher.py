@@ -40,6 +40,7 @@ from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
+    ConfigError,
     CorruptRecord,
     LogTruncated,
     OffsetOutOfRange,
@@ -54,6 +55,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.ipc import CRC_RELEASES_GIL
 from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.pruning import ALL_COLUMNS, column_mask, mask_includes
 from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, negotiate_version
@@ -148,6 +150,8 @@ class Fetcher:
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         taken_bytes: The stored size of the batches from which records have been taken.
         decoders: The decoders for `value.format` and `key.format`, or None if both remain bytes.
+        expected_columns: The columns that new subscriptions request, or None for all. They never change a result,
+            because batches that lack a needed column are fetched again.
     """
 
     def __init__(
@@ -170,6 +174,8 @@ class Fetcher:
         self._on_error = on_error
         self._run_in_background = run_in_background if config.check_crcs and CRC_RELEASES_GIL else None
         self._watermarks_only = options.watermarks_only
+        self._tables_only = options.columns is not None
+        self.expected_columns = options.columns
         self._deserializers = Deserializers(
             resolve_deserializer(config.key_deserializer, "key.deserializer"),
             resolve_deserializer(config.value_deserializer, "value.deserializer"),
@@ -403,6 +409,7 @@ class Fetcher:
         session.subscriptions[state.subscription_id] = state
         mapped = bool(session.data_directory) and self._may_map(state)
         end = 0 if self._watermarks_only else -1 if state.end is None else state.end
+        state.column_mask = self._expected_mask(state.layout)
         session.to_add.append(
             FetchPartition(
                 state.subscription_id,
@@ -414,8 +421,19 @@ class Fetcher:
                 end,
                 self._config.read_committed,
                 state.consumed_epoch,
+                state.column_mask,
             )
         )
+
+    def _expected_mask(self, layout: TopicLayout) -> bytes:
+        is_decoded = self.decoders is not None and not layout.typed
+        if self.expected_columns is None or is_decoded:
+            return ALL_COLUMNS
+        try:
+            stored = layout.project(self.expected_columns).stored
+        except SchemaMismatch:
+            return ALL_COLUMNS  # The call that takes the records raises this error, unless the column exists by then.
+        return layout.schema.conversion(column_mask, stored)
 
     def _send_changes(self, session: FetchSessionHandler) -> None:
         """Sends new and ended subscriptions, and credit once a quarter of the session's window is free."""
@@ -601,8 +619,12 @@ class Fetcher:
             if part.entries:
                 if index >= len(buffers):
                     raise ProtocolError("A fetch response has fewer buffers than parts with batches.")
+                if part.column_mask and part.column_mask != state.column_mask:
+                    raise ProtocolError("A fetch response has other columns than the consumer has requested.")
                 try:
-                    fetch = CompletedFetch(buffers[index], part.entries, part.cost, self._config.check_crcs)
+                    fetch = CompletedFetch(
+                        buffers[index], part.entries, part.cost, self._config.check_crcs, column_mask=part.column_mask
+                    )
                 except CorruptRecord as error:
                     self._on_fetch_error(state, error)
                     continue
@@ -888,6 +910,11 @@ class Fetcher:
         schema_key: bytes | None = None,
     ) -> tuple[TopicPartitionState, DecodedBatches, int, int] | None:
         """Returns the next partition in turn that has records, its decoded batches, and the range of rows to return."""
+        if self._tables_only and not as_table:
+            raise ConfigError(
+                "A consumer with columns cannot return messages, which are whole records. Call consume_arrow() or "
+                "iter_batches(), or create the consumer without columns."
+            )
         ready = self.ready
         if self._config.fetch_min_bytes > 1 and not self._has_min_bytes():
             return None
@@ -931,6 +958,8 @@ class Fetcher:
             except SchemaMismatch:
                 self._scheduler.call_soon(self._metadata.request_update)  # The column may have just been added.
                 raise
+            if fetch.column_mask and self._refetch_missing_columns(state, fetch, stored):
+                continue
             deserializers = None if as_table else self._deserializers
             try:
                 wanted = deserializers if decoder is None else None
@@ -966,6 +995,22 @@ class Fetcher:
                 del ready[state]
             return state, decoded, start, stop
         return None
+
+    def _refetch_missing_columns(
+        self, state: TopicPartitionState, fetch: CompletedFetch, stored: tuple[str, ...] | None
+    ) -> bool:
+        """Subscribes again if pruned batches lack a column, and returns whether they do.
+
+        For example, a schema change can give a selected name to another column.
+        """
+        needed = state.layout.schema.conversion(column_mask, stored)
+        if mask_includes(fetch.column_mask, needed):
+            return False
+        if not mask_includes(self._expected_mask(state.layout), needed):
+            self.expected_columns = None
+        self._discard(state)
+        self._mark_changed(state)
+        return True
 
     def _decode_values(
         self,

@@ -10,7 +10,7 @@ from rayqueue.client.conversion.tables import TopicLayout
 
 @dataclass(frozen=True)
 class ConsumerOptions:
-    """The internal arguments of a `ConsumerCore`. The public consumers use the defaults.
+    """The internal arguments of a `ConsumerCore`. The public consumers set only `columns`.
 
     Attributes:
         create_layout: Returns the columns of a topic. It receives the `TopicInfo`, and `schema_version` or
@@ -19,12 +19,14 @@ class ConsumerOptions:
         watermarks_only: Whether to follow the high watermarks without fetching records.
         is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then
             keeps its partitions until the coordinator rejects it, so it must write only in transactions.
+        columns: The only columns that the consumer can return, or None for all.
     """
 
     create_layout: Callable[..., TopicLayout] | None = None
     out_of_range_reset: str | None = None
     watermarks_only: bool = False
     is_supervised: bool = False
+    columns: tuple[str, ...] | None = None
 
 
 DEFAULT_OPTIONS = ConsumerOptions()

@@ -12,6 +12,7 @@ from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
 from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.pruning import ALL_COLUMNS
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
@@ -104,6 +105,7 @@ class TopicPartitionState:
         log_start: The latest log start offset from the replica, or -1.
         session: The fetch session with a subscription for this partition, or None.
         subscription_id: The id of that subscription.
+        column_mask: The columns that the subscription has requested.
         lookup: The leader that is looking up the position, in a tuple that identifies the request, or None.
         current: The fetch that contains the position, once decoding has begun.
         fetches: The received fetches after `current`, in offset order.
@@ -144,6 +146,7 @@ class TopicPartitionState:
         self.log_start = -1
         self.session: Any = None
         self.subscription_id = 0
+        self.column_mask = ALL_COLUMNS
         self.lookup: tuple[Endpoint] | None = None
         self.current: CompletedFetch | None = None
         self.fetches: deque[CompletedFetch] = deque()

@@ -176,6 +176,7 @@ def decode(
     log_schema: LogSchema,
     columns: Sequence[str] | None = None,
     check_crc: bool = True,
+    pruned_schema: pa.Schema | None = None,
 ) -> list[pa.RecordBatch]:
     """Decodes consecutive batches with one layout. Uncompressed columns share memory with `data`.
 
@@ -185,6 +186,7 @@ def decode(
         log_schema: The schema version that the batches name.
         columns: The stored columns to return, in this order, or None for all.
         check_crc: Whether to check the CRC of each message and each entry first.
+        pruned_schema: The columns that the messages still have if they were pruned.
 
     Returns:
         One record batch for each entry. With `LogAppendTime`, the `timestamp` column holds the append time.
@@ -201,7 +203,7 @@ def decode(
     if not fields:
         return []
     layout_attributes = fields[0].attributes & LAYOUT_ATTRIBUTES
-    schema = log_schema.stored(layout_attributes)
+    schema = log_schema.stored(layout_attributes) if pruned_schema is None else pruned_schema
     indices = None if columns is None else _column_indices(schema, columns)
     batches = []
     for entry in fields:

@@ -17,6 +17,7 @@ from rayqueue.errors import SchemaMismatch
 from rayqueue.format.batch_header import LAYOUT_ATTRIBUTES, OPTIONAL_COLUMNS, SPARSE_BATCH
 from rayqueue.format.ipc import Bytes
 from rayqueue.format.log.batches import Entries, decode, first_layout
+from rayqueue.format.log.pruning import ALL_COLUMNS, PrunedLayout
 from rayqueue.format.schema.column_types import children_of, with_children
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
@@ -151,8 +152,11 @@ def read_batches(
     target: LogSchema,
     columns: tuple[str, ...],
     check_crc: bool = True,
+    mask: bytes = ALL_COLUMNS,
 ) -> list[pa.RecordBatch]:
     """Decodes consecutive batches with one layout, and converts them as `Projection.apply_in_slices` does.
+
+    If the batches were pruned, `mask` must be their column mask.
 
     Raises:
         CorruptRecord: A message or an entry is corrupt.
@@ -161,7 +165,12 @@ def read_batches(
     layout = first_layout(entries)
     source = schemas.version(layout.schema_version)
     selected = projection(source, layout.attributes, target, columns)
-    return selected.apply_in_slices(decode(pa.py_buffer(data), entries, source, selected.decoded, check_crc))
+    pruned_schema = None
+    if mask != ALL_COLUMNS:
+        pruned_schema = source.conversion(PrunedLayout, layout.attributes, mask).schema
+    return selected.apply_in_slices(
+        decode(pa.py_buffer(data), entries, source, selected.decoded, check_crc, pruned_schema)
+    )
 
 
 class LayoutConverter:

@@ -201,15 +201,7 @@ class LogSchema:
         The numbers are fixed, because a log schema has no dictionaries and no view types.
         """
         if attributes not in self._counts:
-            nodes = 0
-            buffers = 0
-            remaining = list(self.stored(attributes).types)
-            while remaining:
-                kind = remaining.pop()
-                nodes += 1
-                buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
-                remaining += [kind.field(index).type for index in range(kind.num_fields)]
-            self._counts[attributes] = nodes, buffers
+            self._counts[attributes] = count_nodes_and_buffers(self.stored(attributes).types)
         return self._counts[attributes]
 
     def attributes_of(self, batch: pa.RecordBatch) -> int:
@@ -457,6 +449,19 @@ def _check_null_size(field: SchemaField, max_record_bytes: float) -> None:
             f"its type has a fixed size, so even a null takes {size:.0f} bytes, which exceeds the topic's "
             f"max.message.bytes ({max_record_bytes}). Raise that setting first, or use a type of variable size",
         )
+
+
+def count_nodes_and_buffers(types: Sequence[pa.DataType]) -> tuple[int, int]:
+    """Returns the number of field nodes and of buffers that columns with these storage types have in a message."""
+    nodes = 0
+    buffers = 0
+    remaining = list(types)
+    while remaining:
+        kind = remaining.pop()
+        nodes += 1
+        buffers += 0 if pa.types.is_null(kind) else kind.num_buffers
+        remaining += [kind.field(index).type for index in range(kind.num_fields)]
+    return nodes, buffers
 
 
 def timestamp_position(column_count: int, attributes: int) -> int:

@@ -8,6 +8,9 @@ reflects the state of the partition at that time.
 
 A consumer's session sends in steps of the scheduler, and its reads wait for the memory account. A follower's session
 waits for neither.
+
+Only the read pool removes the columns that a consumer has not selected. Batches that are large enough for that are
+therefore read from disk even at the tail.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Any, Generic, TypeVar
 
 from rayqueue.errors import FencedLeaderEpoch, LogTruncated, OffsetOutOfRange, ProtocolError, RayQueueError
 from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.log.pruning import ALL_COLUMNS, PrunedSlice, may_prune
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.protocol.api import Api
@@ -64,6 +68,7 @@ class PartitionSubscription(ABC):
         active: False once the subscription has ended.
         from_disk: Batches that the read pool has returned and that have not been sent yet.
         sent_state: The watermarks in the last part, so that a part without batches is sent only after a change.
+        column_mask: The columns that the reader needs.
     """
 
     def __init__(self, session: FetchSession[Any], subscription_id: int, partition: Partition, offset: int) -> None:
@@ -74,6 +79,7 @@ class PartitionSubscription(ABC):
         self.active = True
         self.from_disk: LogSlice | None = None
         self.sent_state: tuple[int, ...] = ()
+        self.column_mask = ALL_COLUMNS
 
     def wake(self) -> None:
         """Sends the new batches and watermarks at the end of this loop iteration."""
@@ -222,7 +228,9 @@ class FetchSession(Generic[S]):
                 self.credit -= batches.decompressed_size
                 size += batches.decompressed_size
                 if connection.throttle.quotas is not None:
-                    connection.throttle.quotas.record(QuotaType.FETCH, len(batches.data))
+                    # The quota also protects the disk, from which the whole batches were read.
+                    removed_bytes = batches.removed_bytes if isinstance(batches, PrunedSlice) else 0
+                    connection.throttle.quotas.record(QuotaType.FETCH, len(batches.data) + removed_bytes)
                 data_parts.append(subscription.part(batches))
                 buffers.append(batches.data)
                 if size >= max_bytes:
@@ -272,7 +280,8 @@ class FetchSession(Generic[S]):
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
             is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
             lacks_memory = is_large and self._connection.charges.account.responses_are_full
-            if (fits or len(batches.entries) == ENTRY_SIZE) and not is_throttled and not lacks_memory:
+            needs_pool = subscription.column_mask and may_prune(batches, subscription.column_mask)
+            if (fits or len(batches.entries) == ENTRY_SIZE) and not (is_throttled or lacks_memory or needs_pool):
                 has_aborts = subscription.partition.unified_log.producers.transactions.aborted.ordered
                 return subscription.without_aborted(batches) if has_aborts else batches
         if subscription.prepare_read():
@@ -350,6 +359,8 @@ class ConsumerSubscription(PartitionSubscription):
     def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
         super().__init__(session, request.subscription, partition, request.offset)
         self.mapped = request.mapped
+        if not request.mapped:
+            self.column_mask = request.column_mask
         self._isolation = FetchIsolation.of_consumer(request.read_committed)
         self._end = request.end
         self._bounds = ReadBounds(0, 0, 0)  # As of the last call of `limit`.
@@ -407,7 +418,9 @@ class ConsumerSubscription(PartitionSubscription):
         self.wake()
 
     async def read(self, max_bytes: int) -> LogSlice | None:
-        return await self.session.manager.read(self.partition, self.offset, max_bytes, self._isolation, self._end)
+        return await self.session.manager.read(
+            self.partition, self.offset, max_bytes, self._isolation, self._end, self.column_mask
+        )
 
     def part(self, batches: LogSlice | None) -> FetchPart | None:
         partition = self.partition
@@ -425,6 +438,8 @@ class ConsumerSubscription(PartitionSubscription):
         if batches is not None:
             part.entries = batches.entries
             part.cost = batches.decompressed_size
+            if self.column_mask and isinstance(batches, PrunedSlice):
+                part.column_mask = self.column_mask
             traffic = partition.topic.traffic
             traffic.records_out += batches.next_offset - batches.base_offset
             traffic.bytes_out += len(batches.data)

@@ -32,6 +32,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import ABORT_MARKER, COMPRESSION_MASK, CONTROL_BATCH, TRANSACTIONAL, BatchLayout
 from rayqueue.format.ipc import declared_decompressed_size
+from rayqueue.format.log.pruning import ALL_COLUMNS, prune
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import (
@@ -398,7 +399,13 @@ class ReplicaManager:
             context.defer(context.writes, on_written)
 
     async def read(
-        self, partition: Partition, offset: int, max_bytes: int, isolation: FetchIsolation, end: int = -1
+        self,
+        partition: Partition,
+        offset: int,
+        max_bytes: int,
+        isolation: FetchIsolation,
+        end: int = -1,
+        column_mask: bytes = ALL_COLUMNS,
     ) -> LogSlice | None:
         """Reads whole batches from the leader's log on the read pool, starting with the one that contains `offset`.
 
@@ -408,6 +415,7 @@ class ReplicaManager:
             max_bytes: The limit for the decompressed size. The first batch is returned even if it is larger.
             isolation: How far the reader may read.
             end: No batch that starts at or after this offset is returned. It is -1 for no limit.
+            column_mask: The columns that a consumer needs. The result is a `PrunedSlice` if it lacks the others.
 
         Returns:
             The batches, or None if there are none yet.
@@ -431,7 +439,7 @@ class ReplicaManager:
                 found = log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
             else:
                 found = log.read(offset, max_bytes, limit)
-            return found and bounds.aborted.remove_from(found, log.schemas)
+            return found and prune(bounds.aborted.remove_from(found, log.schemas), log.schemas, column_mask)
 
         return await partition.read_at(offset, read)
 
