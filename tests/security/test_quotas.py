@@ -126,10 +126,10 @@ def test_fetch_quota_counts_the_columns_that_are_not_sent(env: SecureEnv):
     topic = env.topic()
     settings = env.login(limited_user(env, consumer_byte_rate=RATE), auto_offset_reset="earliest")
     with rayqueue.Producer(**env.superuser) as producer:
-        for _ in range(RECORDS // 2):
-            producer.produce(topic, VALUE * 2).result(TIMEOUT)
+        for _ in range(RECORDS // 4):
+            producer.produce(topic, VALUE * 4).result(TIMEOUT)
     with rayqueue.Consumer(topic, columns=["key"], **settings) as consumer, throttled():
-        assert sum(map(len, consumer.iter_batches(stop_at="latest"))) == RECORDS // 2
+        assert sum(map(len, consumer.iter_batches(stop_at="latest"))) == RECORDS // 4
     assert consumer.metrics()["bytes-consumed-total"] < RATE / 2
 
 

@@ -24,7 +24,7 @@ from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, count_no
 ALL_COLUMNS = b""  # The mask of whole batches.
 
 # Pruning must save half of the bytes. It has a fixed cost for each batch, so it must also save this much on average.
-MIN_SAVED_BYTES_PER_BATCH = 8 * 1024
+MIN_SAVED_BYTES_PER_BATCH = 16 * 1024
 
 _FIRST_FIELD_BIT = 8
 _ALIGNMENT = 8

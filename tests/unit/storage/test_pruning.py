@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import BatchHeader, pack_entry
+from rayqueue.format.batch_header import BatchHeader, pack_entry, parse_valid_entries
 from rayqueue.format.log.batches import encode_batch, unpack_entries
 from rayqueue.format.log.projection import read_batches
 from rayqueue.format.log.pruning import column_mask, prune
@@ -19,7 +19,7 @@ from rayqueue.format.schema.log_schema import SchemaHistory
 
 SCHEMAS = SchemaHistory()
 MASK = column_mask(SCHEMAS.current, ["key"])
-ROW = {"key": b"k", "value": bytes(10_000), "headers": [], "timestamp": 0}
+ROW = {"key": b"k", "value": bytes(20_000), "headers": [], "timestamp": 0}
 MESSAGE = encode_batch(pa.RecordBatch.from_pylist([ROW], SCHEMAS.current.stored()))
 
 
@@ -39,6 +39,7 @@ def damaged_copies(batches: LogSlice):
 
 
 def read_keys(pruned: LogSlice) -> list[bytes]:
+    parse_valid_entries(pruned.entries)  # A consumer checks the entries before it looks up their schema version.
     (batch,) = read_batches(pruned.data, unpack_entries(pruned.entries), SCHEMAS, SCHEMAS.current, ("key",), mask=MASK)
     return batch["key"].to_pylist()
 
