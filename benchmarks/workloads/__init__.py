@@ -12,6 +12,7 @@ from benchmarks.workloads import (
     connections,
     decoding,
     failover,
+    growth,
     idle,
     kafka_java,
     kafka_services,
@@ -58,6 +59,7 @@ WORKLOADS: list[Workload] = [
     latency.FSYNC,
     ray_data.WORKLOAD,
     columns.WORKLOAD,
+    growth.PARTITIONS,
     decoding.AVRO,
     decoding.PROTOBUF,
     queues.THROUGHPUT,
@@ -94,4 +96,8 @@ WORKLOADS: list[Workload] = [
     backup.HOLD,
     failover.WORKLOAD,
     failover.WITH_MANY_PARTITIONS,
+    # Three and more brokers, without Kafka
+    growth.BROKERS,
+    growth.PRODUCERS,
+    growth.WORKERS,
 ]
