@@ -19,7 +19,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Any
 
@@ -258,6 +258,8 @@ class _DeferredReply:
     Attributes:
         awaits_all_actors: Whether it also waits for every connected replica actor. The first topic with
             `flush.messages=1` needs that, because any of them can store the topic's state.
+        blockers: The incarnations that are known to delay the response. Finding them can take a scan of all partitions,
+            so the controller looks again only when this set is empty. A new record or a closed session empties it.
     """
 
     response: Any
@@ -265,6 +267,7 @@ class _DeferredReply:
     result: ControllerResult
     deadline_ms: int
     awaits_all_actors: bool
+    blockers: set[str] = field(default_factory=set)
 
 
 class Controller:
@@ -300,6 +303,7 @@ class Controller:
         self._context = context
         self._deferred: dict[int, _DeferredReply] = {}
         self._applied: dict[str, int] = {}  # The applied index of each process, by incarnation.
+        self._followers_listed_at = -1  # The `end` at which the keys of `_applied` were the registered processes.
         timeouts = context.session_timeouts(self.state.config)
         self._sessions = brokers.SessionManager(self.state, timeouts, now_ms, idle_ms or {})
         self._tasks = BackgroundTasks(self.state, now_ms)
@@ -326,6 +330,7 @@ class Controller:
                 self._append(brokers.unfence(self.state, event.incarnation), effects)
             case SessionClosed():
                 self._sessions.close(event.incarnation, now_ms)
+                self._forget_blockers()
             case Applied():
                 self._on_applied(event)
             case Stalled():
@@ -358,10 +363,16 @@ class Controller:
         return self.has_session(actor.incarnation) and self._applied.get(actor.incarnation, 0) >= registered
 
     def _on_applied(self, event: Applied) -> None:
-        current = set(map(self.state.incarnation_of, self.state.followers()))
-        self._applied = {incarnation: index for incarnation, index in self._applied.items() if incarnation in current}
-        if event.incarnation in current:
-            self._applied[event.incarnation] = max(event.index, self._applied.get(event.incarnation, 0))
+        """Records the progress of a process. All processes report each change, so a report must not visit them all."""
+        if self._followers_listed_at != self.end:
+            self._followers_listed_at = self.end
+            current = map(self.state.incarnation_of, self.state.followers())
+            self._applied = {incarnation: self._applied.get(incarnation, 0) for incarnation in current}
+        if event.incarnation in self._applied:
+            self._applied[event.incarnation] = max(event.index, self._applied[event.incarnation])
+        for deferred in self._deferred.values():
+            if event.index >= deferred.index:
+                deferred.blockers.discard(event.incarnation)
 
     # --- Requests ---
 
@@ -422,6 +433,7 @@ class Controller:
             batch.append(record)
         if batch:
             effects.append(Append(batch))
+            self._forget_blockers()
 
     def _on_settings_changed(self, record: SettingsRecord, effects: list[Effect]) -> None:
         self._sessions.timeouts = self._context.session_timeouts(self.state.config)
@@ -440,6 +452,10 @@ class Controller:
             effects.append(LogMessage(logging.ERROR, message))
 
     # --- Responses ---
+
+    def _forget_blockers(self) -> None:
+        for deferred in self._deferred.values():
+            deferred.blockers.clear()
 
     def _complete_replies(self, now_ms: int, effects: list[Effect]) -> None:
         for call, deferred in list(self._deferred.items()):
@@ -463,10 +479,13 @@ class Controller:
             if is_read:
                 return Reply(call, BrokerNotAvailable(f"{problem} Retry the request."), is_read=False)
             return Reply(call, RequestTimeout(f"{problem} The change may or may not take effect."), is_read=False)
+        if deferred.blockers and not expired:
+            return None
         missing = self._missing_actors(deferred)
         if not missing:
             return Reply(call, deferred.response, is_read)
         if not expired:
+            deferred.blockers = set(map(self.state.incarnation_of, missing))
             return None
         if deferred.result.on_timeout is not None:
             return Reply(call, deferred.result.on_timeout(deferred.response, missing), is_read)
@@ -491,6 +510,9 @@ class Controller:
         self.state.validate()
         self._sessions.validate()
         assert 0 <= self.committed <= self.end
+        for deferred in self._deferred.values():
+            if deferred.blockers:
+                assert deferred.blockers.issubset(map(self.state.incarnation_of, self._missing_actors(deferred)))
 
 
 class BackgroundTasks:

@@ -20,7 +20,7 @@ class ControllerResult:
         records: The records to append atomically.
         response: The response to send when they are committed. The controller sets `ChangeResponse.index`.
         awaited_actors: Returns the replica actors that must apply the records before the response is sent. It is
-            called again after each event, because leaders can change in the meantime.
+            called again after later records, because leaders can change in the meantime.
         await_disconnected: Whether to wait also for actors that have no session.
         timeout_ms: The maximum time to wait.
         on_timeout: Builds the response if some actors have not applied the records in time, from the original response
