@@ -116,6 +116,11 @@ class RayqueueSystem(System):
     def processes(self, role: str | None = None) -> Processes:
         return self._select_processes(lambda process: role in (None, process.role))
 
+    def running_standbys(self) -> int:
+        return sum(
+            (process.role, process.state) == ("standby", "running") for process in self._cluster.status().processes
+        )
+
     def broker_processes(self) -> Processes:
         """Returns the processes that belong to a broker."""
         return self._select_processes(lambda process: process.broker_id >= 0)

@@ -24,7 +24,7 @@ from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.nodes import one_per_host, one_per_machine
 from benchmarks.session import Session
-from benchmarks.systems.base import KAFKA, RAYQUEUE, CpuMeter, System
+from benchmarks.systems.base import KAFKA, RAYQUEUE, CpuMeter, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
@@ -216,8 +216,15 @@ def run_partitions(session: Session) -> dict[Metric, Figure]:
     return figures
 
 
+def _settled_cluster(session: Session, brokers: int) -> RayqueueSystem:
+    """Returns a cluster whose standby actors run. They start after the brokers, and would count as their cost."""
+    system = session.rayqueue(brokers)
+    wait_until(lambda: system.running_standbys() >= brokers, "the standby actors", TIMEOUT_S)
+    return system
+
+
 def run_producers(session: Session) -> dict[Metric, Figure]:
-    system = session.rayqueue(brokers=3)
+    system = _settled_cluster(session, brokers=3)
     turns = {}
     for size in BY_PRODUCERS.sizes:
         turns[size] = functools.partial(_write_to_new_topic, session, system, FIXED_PARTITIONS, size)
@@ -228,7 +235,7 @@ def run_producers(session: Session) -> dict[Metric, Figure]:
 
 
 def _idle_percent(session: Session, system: RayqueueSystem) -> float:
-    """Returns the mean CPU of a broker's processes. It excludes the coordinators, whose number does not grow."""
+    """Returns the mean CPU of a broker's processes. It excludes the coordinators, of which there are at most five."""
     meter = CpuMeter(system.broker_processes())
     time.sleep(session.scaled(IDLE_WINDOW_S))
     return meter.percent_of_core() / system.brokers
@@ -242,7 +249,7 @@ def run_brokers(session: Session) -> dict[Metric, Figure]:
     session.stop_clusters()
     try:
         for size in BY_BROKERS.sizes:
-            system = session.rayqueue(brokers=size)
+            system = _settled_cluster(session, brokers=size)
             partitions = PARTITIONS_PER_BROKER * size
             with system.topic(partitions, _TOPIC) as topic:
                 write = functools.partial(_write, session, system, topic, partitions, producers)
@@ -293,7 +300,7 @@ def _pass_through_stage(session: Session, system: RayqueueSystem, workers: int) 
 
 
 def run_workers(session: Session) -> dict[Metric, Figure]:
-    system = session.rayqueue(brokers=3)
+    system = _settled_cluster(session, brokers=3)
     return BY_WORKERS.figures({size: _pass_through_stage(session, system, size) for size in BY_WORKERS.sizes})
 
 
