@@ -2,8 +2,7 @@
 #
 #   make install         Install rayqueue and its development dependencies
 #   make extension       Compile the optional extension again, and show the compiler's errors
-#   make demo            Run a pipeline on real data, with process kills
-#   make ingest-demo     Run a Ray Data pipeline that is killed and resumed
+#   make demo            Run a pipeline on real data, with process kills and a restore on empty disks
 #   make docs            Build the documentation site in build/site
 #   make test            Run the fast tests
 #   make test-slow       Run the slow tests, including the documentation examples
@@ -67,7 +66,7 @@ DOCS := $(VENV)/.installed-docs
 FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
-.PHONY: help lock demo ingest-demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check chaos-restore
+.PHONY: help lock demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check chaos-restore
 .PHONY: extension compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
@@ -176,9 +175,6 @@ docs: $(DOCS)
 demo: $(DEMO)
 	@$(report_extension)
 	$(BIN)/rayqueue demo $(ARGS)
-
-ingest-demo: $(DEMO)
-	$(BIN)/python examples/ingest.py $(ARGS)
 
 # The tests start many processes. Without cached bytecode, each of them would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -15,7 +15,7 @@ import psutil
 import pyarrow as pa
 import pytest
 
-from rayqueue.cli.demo import data, report
+from rayqueue.cli.demo import report
 from rayqueue.testing import wait_until
 
 ROOT = Path(__file__).parent.parent
@@ -34,6 +34,7 @@ class Demo:
             stderr=subprocess.STDOUT,
             text=True,
             env={**os.environ, **environment},
+            start_new_session=True,
         )
 
     def assert_cleaned_up(self) -> None:
@@ -55,21 +56,27 @@ def demo(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Demo]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_demo_reads_back_every_flight(demo: Demo) -> None:
+def test_demo_verifies_a_result_for_every_flight(demo: Demo) -> None:
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 0, output
-    assert output.splitlines()[-1] == "336,776 flights in, 336,776 read back"
-    assert output.count("kill -9") == 4
+    assert output.splitlines()[-1] == "336,776 flights in, 336,776 results out"
+    assert output.count("kill -9") == 2
     assert "raylet" not in output and "WARNING" not in output
     demo.assert_cleaned_up()
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:
-    assert any("kill -9" in line for line in demo.process.stdout)
-    demo.process.send_signal(number)
+@pytest.mark.parametrize(
+    ("send", "number", "moment"),
+    [
+        pytest.param(os.killpg, signal.SIGINT, "Ending Ray", id="Ctrl-C between the clusters"),
+        pytest.param(os.kill, signal.SIGTERM, "kill -9", id="SIGTERM"),
+    ],
+)
+def test_interrupted_demo_cleans_up(demo: Demo, send, number: signal.Signals, moment: str) -> None:
+    assert any(moment in line for line in demo.process.stdout)
+    send(demo.process.pid, number)
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 128 + number, output
     assert "Traceback" not in output
@@ -81,7 +88,7 @@ def test_interrupted_demo_cleans_up(demo: Demo, number: signal.Signals) -> None:
 @pytest.mark.parametrize("demo", [["--console"]], indirect=True)
 def test_demo_with_the_console_runs_until_ctrl_c(demo: Demo) -> None:
     assert any("http://" in line for line in demo.process.stdout)
-    for _ in ("leader", "stage", "consumer", "queue"):
+    for _ in ("leader", "stage"):
         assert any("kill -9" in line for line in demo.process.stdout)
     demo.process.send_signal(signal.SIGINT)
     output, _ = demo.process.communicate()
@@ -89,57 +96,27 @@ def test_demo_with_the_console_runs_until_ctrl_c(demo: Demo) -> None:
     demo.assert_cleaned_up()
 
 
+@pytest.mark.parametrize("place", ["source", "model", "sink"])
 @pytest.mark.parametrize(
-    ("rows", "expected"),
+    ("rows", "is_correct"),
     [
-        pytest.param([0, 1, 2, 3], [True, True, True], id="correct"),
-        pytest.param([0, 1, 2], [False, False, False], id="lost"),
-        pytest.param([0, 1, 2, 2], [True, False, False], id="lost and duplicated"),
-        pytest.param([1, 0, 2, 3], [True, True, False], id="reordered"),
+        pytest.param([1, 0], True, id="correct"),
+        pytest.param([0], False, id="lost"),
+        pytest.param([0, 1, 1], False, id="duplicated"),
+        pytest.param([0, 0], False, id="lost and duplicated"),
+        pytest.param([2, 1], False, id="wrong"),
+        pytest.param([0, 3], False, id="not null"),
     ],
 )
-def test_demo_checks_detect_anomalies(rows: list[int], expected: list[bool]) -> None:
-    flights = [{"tailnum": "N1", "flight": number} for number in range(4)]
-    source = pa.Table.from_pylist(flights, schema=data.FLIGHTS_SCHEMA)
-    assert [passed for passed, _ in report.check_flights(source, 4, source.take(rows))] == expected
-
-
-@pytest.mark.parametrize(
-    ("rows", "wind", "restarts", "expected"),
-    [
-        pytest.param([1, 0], 30.0, 1, [True, True, True], id="correct"),
-        pytest.param([0], 30.0, 1, [True, False, False], id="lost"),
-        pytest.param([0, 1, 1], 30.0, 1, [True, False, False], id="duplicated"),
-        pytest.param([0, 1], 31.0, 1, [True, True, False], id="wrong"),
-        pytest.param([0, 1], 30.0, 0, [False, True, True], id="not killed"),
-    ],
-)
-def test_demo_checks_detect_anomalies_of_the_stage(rows: list[int], wind: float, restarts: int, expected) -> None:
-    hours = {"origin": ["JFK", "JFK"], "time_hour": pa.array([0, 3600], data.HOUR)}
-    log = pa.table({"partition": [0, 0], "offset": [0, 1], "dep_delay": [5, None], **hours})
-    weather = pa.table({"wind_speed": [30.0, 2.0], "visib": [1.0, 1.0], **hours})
-    results = {"dep_delay": [5, None], "wind_speed": [wind, 2.0], "visib": [1.0, 1.0]}
-    enriched = pa.table({"flights_partition": [0, 0], "flights_offset": [0, 1], **results})
-    checks = report.check_stage(log, weather, enriched.take(rows), report.Observations(stage_restarts=restarts))
-    assert [passed for passed, _ in checks] == expected
-
-
-@pytest.mark.parametrize(
-    ("reports", "expected"),
-    [
-        pytest.param([(1, 10, 1), (2, 20, 2)], [True, True], id="correct"),
-        pytest.param([(1, 10, 1), (1, 10, 2), (2, 20, 2)], [True, True], id="repeated"),
-        pytest.param([(1, 10, 1)], [False, False], id="lost the interrupted task"),
-        pytest.param([(2, 20, 2), (2, 20, 3)], [True, False], id="lost another task"),
-        pytest.param([(1, 11, 1), (2, 20, 2)], [True, False], id="wrong"),
-        pytest.param([(1, 10, 1), (2, 20, 1)], [False, True], id="not interrupted"),
-    ],
-)
-def test_demo_checks_detect_anomalies_of_the_queue(reports: list[tuple[int, int, int]], expected) -> None:
-    flights = pa.table({"year": [2013, 2013], "month": [1, 1], "day": [1, 2], "dep_delay": [10, 20]})
-    written = [{"date": f"2013-01-0{day}", "mean_delay": mean, "delivery": count} for day, mean, count in reports]
-    checks = report.check_queue(flights, written, report.Observations(interrupted_date="2013-01-02"))
-    assert [passed for passed, _ in checks] == expected
+def test_demo_checks_detect_anomalies(place: str, rows: list[int], is_correct: bool) -> None:
+    """Rows 2 and 3 are wrong versions of rows 0 and 1."""
+    flights = pa.table({"id": [0, 1, 0, 1], "dep_delay": [5, None, 6, 0], "distance": [100] * 4, "hour": [7] * 4})
+    results = pa.table({"id": flights["id"], "delay": [339.0, None, 339.001, 0.0]})
+    taken = {"source": [0, 1], "model": [0, 1], "sink": [0, 1], place: rows}
+    saved = [(row["id"], row["delay"]) for row in results.take(taken["sink"]).to_pylist()]
+    log = flights.take(taken["source"])
+    checks = report.check_results(flights[:2], [1, 2, 3, 4], log, results.take(taken["model"]), saved)
+    assert [check.passed for check in checks] == [is_correct or name != place for name in taken]
 
 
 @pytest.mark.slow
@@ -148,10 +125,9 @@ def test_demo_checks_detect_anomalies_of_the_queue(reports: list[tuple[int, int,
     "command",
     [
         "worker_pool.py --sizes 1 3 1 --rate 500",
-        "ingest.py --flights 40000 --seconds 3",
         pytest.param("debezium_to_iceberg.py", marks=pytest.mark.soak),  # `tests/decoding` runs its recipe.
     ],
-    ids=["worker_pool", "ingest", "debezium_to_iceberg"],
+    ids=["worker_pool", "debezium_to_iceberg"],
 )
 def test_example_succeeds(command: str, ray_address: str) -> None:
     result = subprocess.run(

@@ -14,6 +14,7 @@ the last poll whose input is committed. A client can therefore write a request, 
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections import deque
 from collections.abc import Collection
@@ -94,7 +95,8 @@ class LedgerInput:
         self._polls = 0
         self._next_poll_s = math.inf
         self._is_poll_requested = False
-        self._steps_with_rows = 0
+        # The turn selects the partition for rows without keys. With a fixed start, short runs would fill only one.
+        self._turn = random.randrange(2**31)
         self._failure: InputFailed | None = None
 
     @property
@@ -206,8 +208,8 @@ class LedgerInput:
 
     def _complete(self, step: Step) -> Checkpoint | None:
         """Returns the work of a step with the offsets after it, or None if nothing has changed."""
-        work = step.to_checkpoint(self._spec.targets[0], self._steps_with_rows)
-        self._steps_with_rows += bool(work.results)
+        work = step.to_checkpoint(self._spec.targets[0], self._turn)
+        self._turn += bool(work.results)
         changed = step.shards
         for shard, owned in self._shards.items():
             if owned.is_loading:

@@ -15,8 +15,10 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
+from rayqueue.health.stages import stage_notes
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
+from tests.stored_stage import StoredStage
 
 ONLY_ON_REQUEST_MS = 3_600_000
 
@@ -489,3 +491,17 @@ def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: st
 
     assert damaged.name in newest["problems"][0]
     assert not previous["problems"]
+
+
+def test_status_advises_to_deploy_a_restored_stage(site: Site) -> None:
+    with site.cluster() as cluster:
+        write(cluster, b"a")
+        stage = StoredStage({"bootstrap_servers": cluster.bootstrap_servers}, "index", "events", "", name="index")
+        stage.report("running")
+
+    with site.cluster() as cluster, admin_of(cluster) as admin:
+        restored = admin.describe_stage("index")
+        assert restored.state == "not running" or "deploy it again" in " ".join(stage_notes(restored, "index"))
+        stage.settings = {"bootstrap_servers": cluster.bootstrap_servers}
+        stage.deploy()
+        assert stage_notes(admin.describe_stage("index"), "index") == []

@@ -26,9 +26,10 @@ from rayqueue.cli.options import examples
 def demo(data_dir: Path | None, with_console: bool) -> None:
     """Run a pipeline on real flight data and verify the result.
 
-    The demo starts its own Ray instance with three brokers and sends 336,776 flights through a consumer group, a stage
-    and a queue. It kills a partition leader and a worker of each along the way. It then reads the records back and
-    compares them with the source. The exit status is 1 if a check fails.
+    The demo starts its own Ray instance with three brokers. It ingests 336,776 flights from CSV files, runs a model
+    over them, and writes the results to SQLite. It kills a partition leader and a worker along the way. It then deletes
+    the cluster with its disks, and a new cluster continues from the backup. The exit status is 1 if a result differs
+    from an independent computation.
     """
     if data_dir is not None and data_dir.exists() and any(data_dir.iterdir()):
         raise click.BadParameter(f"{data_dir} is not empty. Choose a new directory.", param_hint="--data-dir")
@@ -36,10 +37,8 @@ def demo(data_dir: Path | None, with_console: bool) -> None:
     output.reserve_stdout()
     from rich.console import Console
 
-    from rayqueue.cli.demo.main import run, run_with_console
+    from rayqueue.cli.demo.main import run
 
     terminal = Console(file=output.stdout(), highlight=False, soft_wrap=True)
-    if with_console:
-        run_with_console(terminal, data_dir)
-    elif not run(terminal, data_dir):
+    if not run(terminal, data_dir, with_console):
         raise click.exceptions.Exit(1)

@@ -1,41 +1,36 @@
-"""Runs the demo: starts a cluster and the services, sends the flights, and kills four processes along the way."""
+"""Runs the demo: delivers files to the pipeline, kills processes, and replaces the cluster."""
 
 from __future__ import annotations
 
 import contextlib
 import io
+import itertools
 import os
+import shutil
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
-import numpy as np
-import pyarrow as pa
+import pyarrow.compute as pc
 from rich.console import Console
-from rich.progress import Progress
 
 import rayqueue
-from rayqueue.cli.demo import data, live, processes, report, services
-from rayqueue.cli.demo.processes import TIMEOUT_S
-from rayqueue.cli.demo.services import GROUP, Json, Settings
+from rayqueue.cli.demo import data, pipeline, report
+from rayqueue.cli.demo.pipeline import Settings, Stages
+from rayqueue.cli.demo.report import Check
 from rayqueue.cluster import Cluster
 from rayqueue.errors import RayQueueError
 
-# The producer sends seven days at a time. The processes are killed after this many weeks have been sent.
-KILL_LEADER_WEEK = 6
-KILL_STAGE_WORKER_WEEK = 12
-KILL_MEMBER_WEEK = 18
-KILL_REPORTER_WEEK = 24
+TIMEOUT_S = 120.0
 
-MEMBER = "worker-1"
-KILLED_MEMBER = "worker-2"
-KILLED_REPORTER = "reporter-1"
-NEXT_REPORTER = "reporter-2"
-
-SECONDS_PER_WEEK = 0.15  # The producer is paced so that the failures happen under a steady load.
+# With the console, a file arrives every second, and each replica keeps about five minutes of records.
+FILES_PER_EVENT = 15
+KEPT_FILES = 300
+RETENTION = {"retention.ms": "5m", "retention.bytes": "16MiB", "segment.bytes": "8MiB", "segment.ms": "1m"}
 
 # Every process takes time to start. Without a standby, Ray restarts the killed leader's process.
 FEW_PROCESSES = {"console.enable": False, "num.standby.replica.actors": 0}
@@ -49,182 +44,161 @@ RAY_ENVIRONMENT = {
 }
 
 
-def run(console: Console, data_dir: Path | None = None) -> bool:
-    """Runs the demo and prints its report.
-
-    Args:
-        console: The console to print to.
-        data_dir: An empty directory in which to keep the cluster's data. By default the data is deleted at the end.
-
-    Returns:
-        Whether all checks passed.
-    """
-    flights = data.read_flights()
-    weather = data.read_weather()
-    with _private_cluster(console, data_dir, FEW_PROCESSES) as (cluster, client, admin):
-        observed = Pipeline(cluster, client, admin, console).run(flights)
-        outcome = report.check(client, admin, flights, weather, observed)
-    report.show(console, outcome, data_dir)
-    return outcome.passed
-
-
-def run_with_console(console: Console, data_dir: Path | None = None) -> None:
-    """Runs the traffic and the failures of `live` until Ctrl-C. The arguments are those of `run`."""
-    data.read_weather()  # Fails early if the data is not installed.
-    with _private_cluster(console, data_dir, live.RETENTION) as (cluster, client, admin):
-        try:
-            live.LivePipeline(cluster, client, admin, console).run()
-        except KeyboardInterrupt:
-            console.print("\nShutting down...")
-
-
-class Pipeline:
-    """The services of the demo. The producer runs in this process, and the others run in Ray actors."""
-
-    def __init__(self, cluster: Cluster, client: Settings, admin: rayqueue.AdminClient, console: Console) -> None:
-        self._cluster = cluster
-        self._client = client
-        self._admin = admin
-        self._console = console
-        self._observed = report.Observations()
-        self._services = processes.Services(client)
-
-    def run(self, flights: pa.Table) -> report.Observations:
-        """Runs all services until they have processed all flights."""
-        days = _split_by_day(flights)
-        self._console.print("Starting a consumer group, a stage and a queue...")
-        self._observed.interrupted_date = services.daily_task(days[7 * KILL_REPORTER_WEEK - 1])["date"]
-        queue = services.open_queue(self._client)
-        for name in (MEMBER, KILLED_MEMBER):
-            self._services.start(name, services.process_flights, name)
-        dying_work = _summarize_or_die(self._observed.interrupted_date)
-        self._services.start(KILLED_REPORTER, services.write_reports, KILLED_REPORTER, dying_work)
-        self._services.prepare([NEXT_REPORTER])
-        stage = services.deploy_stage(self._client)
-        self._observed.killed_reporter_pid = self._services.pid(KILLED_REPORTER)
-        self._wait_until("the consumer group has formed", lambda: self._group_members() == [MEMBER, KILLED_MEMBER])
-        self._wait_until("the stage has started", lambda: stage.status().workers == services.STAGE_WORKERS)
-
-        self._console.print(f"Sending {flights.num_rows:,} flights, and a task for each of the {len(days)} days...")
-        self._send(days, queue)
-
-        self._console.print("Waiting for the remaining workers to finish...")
-        self._wait_until("the consumer group has rebalanced", lambda: self._group_members() == [MEMBER])
-        self._wait_until("the consumer group has no lag", lambda: self._admin.describe_group(GROUP).lag == 0)
-        with services.worker_producer(self._client, KILLED_MEMBER) as producer:
-            producer.init_transactions()  # This ends the killed member's transaction, if its timeout has not.
-        self._wait_until("the queue is empty", lambda: queue.qsize() + queue.in_flight() == 0)
-        self._wait_until("the stage has replaced its worker", lambda: stage.status().workers == services.STAGE_WORKERS)
-        self._observed.stage_restarts = stage.wait(TIMEOUT_S, until_caught_up=True).restarts
-        self._wait_until("all replicas are in sync", lambda: not self._admin.describe_cluster().under_replicated)
-        stage.stop()
-        self._services.stop()
-        return self._observed
-
-    def _send(self, days: list[pa.Table], queue: rayqueue.Queue) -> None:
-        """Sends the flights week by week. Most weeks are one batch each, and a few are sent as single records."""
-        events = {
-            KILL_LEADER_WEEK: self._kill_leader,
-            KILL_STAGE_WORKER_WEEK: self._kill_stage_worker,
-            KILL_MEMBER_WEEK: self._kill_member,
-            KILL_REPORTER_WEEK: self._replace_reporter,
-        }
-        weeks = [days[first : first + 7] for first in range(0, len(days), 7)]
-        with rayqueue.Producer(**self._client) as producer, _progress_bar(self._console) as progress:
-            for number, week in enumerate(progress.track(weeks, description=""), start=1):
-                flights = pa.concat_tables(week)
-                started = time.monotonic()
-                services.send_flights(producer, flights, as_batch=number % 20 != 0)
-                if number == KILL_LEADER_WEEK + 1:
-                    self._observed.failover_s = time.monotonic() - started
-                self._observed.flights_acknowledged += flights.num_rows
-                queue.put_nowait_batch(services.daily_task(day) for day in week)
-                time.sleep(max(0.0, started + SECONDS_PER_WEEK - time.monotonic()))
-                if number in events:
-                    pid, description = events[number]()
-                    self._console.print(f"  kill -9 {pid}: {description}")
-
-    def _kill_leader(self) -> tuple[int, str]:
-        pid, partitions = processes.kill_leader(self._cluster, 0)
-        self._observed.killed_leader_epochs = {p.partition: p.leader_epoch for p in partitions}
-        return pid, processes.describe_leader(partitions)
-
-    def _kill_stage_worker(self) -> tuple[int, str]:
-        return processes.kill_stage_worker(self._client, "earliest"), "a worker of the stage"
-
-    def _kill_member(self) -> tuple[int, str]:
-        member = next(m for m in self._admin.describe_group(GROUP).members if m.client_id == KILLED_MEMBER)
-        self._observed.killed_member = KILLED_MEMBER
-        self._observed.killed_member_partitions = [tp.partition for tp in member.assignment]
-        self._observed.member_killed_at = time.time()
-        return self._services.kill(KILLED_MEMBER), "a member of the consumer group"
-
-    def _replace_reporter(self) -> tuple[int, str]:
-        self._services.wait_for_death(KILLED_REPORTER)
-        self._services.start(NEXT_REPORTER, services.write_reports, NEXT_REPORTER, services.summarize_day)
-        description = f"a worker of the queue, in the middle of the task for {self._observed.interrupted_date}"
-        return self._observed.killed_reporter_pid, description
-
-    def _group_members(self) -> list[str]:
-        """Returns the sorted names of the group's members, or an empty list while the group is rebalancing."""
-        if not any(group.group == GROUP and group.state == "Stable" for group in self._admin.list_groups()):
-            return []
-        return sorted(member.client_id for member in self._admin.describe_group(GROUP).members)
-
-    def _wait_until(self, description: str, condition: Callable[[], bool]) -> None:
-        """Polls a condition. Raises the exception of any service that fails in the meantime."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while not condition():
-            self._services.watch(0.2)
-            if time.monotonic() > deadline:
-                raise RayQueueError(f"The demo timed out after {TIMEOUT_S:.0f} s while waiting until {description}.")
-
-
-def _summarize_or_die(date: str) -> Callable[[Json], Json]:
-    """Returns work that kills its own process during the task for a date. A kill from outside could miss the task."""
-
-    def work(task: Json) -> Json:
-        if task["date"] == date:
-            os.kill(os.getpid(), signal.SIGKILL)
-        return services.summarize_day(task)
-
-    return work
-
-
-def _split_by_day(flights: pa.Table) -> list[pa.Table]:
-    starts = [0, *(np.flatnonzero(np.diff(flights["day"].to_numpy())) + 1), flights.num_rows]
-    return [flights[start:end] for start, end in zip(starts, starts[1:], strict=False)]
-
-
-def _progress_bar(console: Console) -> Progress:
-    # By default, the bar would take over both standard streams, and print the messages that the demo holds back.
-    return Progress(
-        console=console, transient=True, disable=not console.is_terminal, redirect_stdout=False, redirect_stderr=False
-    )
-
-
-@contextlib.contextmanager
-def _private_cluster(
-    console: Console, data_dir: Path | None, config: Settings
-) -> Iterator[tuple[Cluster, Settings, rayqueue.AdminClient]]:
-    """Runs three brokers with the demo's topics on a new Ray instance, so that the demo kills only its own processes.
-
-    Yields:
-        The cluster, the settings for its clients, and an admin client.
-    """
-    console.print("Starting Ray and three brokers...")
+def run(console: Console, data_dir: Path | None, with_console: bool) -> bool:
+    """Runs the demo, and returns whether all checks have passed. The other arguments are the command's options."""
     os.environ.update(RAY_ENVIRONMENT)
-    with (
-        _warnings_only_on_failure(),
-        tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary,
-        rayqueue.start(
-            brokers=3, data_dir=data_dir or temporary, config={"num.replica.actors": 1, **config}
-        ) as cluster,
-    ):
-        client = {"bootstrap_servers": cluster.internal_bootstrap_servers, "token": cluster.token}
-        with rayqueue.AdminClient(**client) as admin:
-            admin.create_topics(services.TOPICS)
-            yield cluster, client, admin
+    with _warnings_only_on_failure(), tempfile.TemporaryDirectory(prefix="rayqueue-demo-") as temporary:
+        demo = Demo(console, data_dir or Path(temporary))
+        if with_console:
+            demo.run_until_interrupted()
+            return True
+        passed = demo.run()
+    if data_dir is not None:
+        console.print(f"To browse the topics, run: rayqueue start --data-dir {demo.disks}")
+    return passed
+
+
+class Demo:
+    """The files, the model and the database, which outlive each cluster."""
+
+    def __init__(self, console: Console, directory: Path) -> None:
+        self.disks = directory / "disks"
+        self._console = console
+        self._upcoming = directory / "upcoming"
+        self._landing = directory / "landing"
+        self._backup = directory / "backup"
+        self._database = directory / "predictions.db"
+        console.print("[bold]CSV files -> topic -> model -> topic -> SQLite[/]")
+        console.print("Writing a file of flights for each day of 2013, and training a model of delays on January...")
+        self._flights = data.read_flights()
+        self._weights = pipeline.train(self._flights.filter(pc.field("month") == 1))
+        data.write_days(self._flights, self._upcoming)
+        self._landing.mkdir()
+
+    def run(self) -> bool:
+        """Processes the year on two clusters, one after the other. Returns whether all checks have passed."""
+        console = self._console
+        # The default interval is 10 seconds. The demo takes its backup itself, so that it always loses the same work.
+        config = {**FEW_PROCESSES, "backup.uri": str(self._backup), "backup.interval.ms": "1h"}
+        with self._cluster(3, config) as (cluster, client, admin):
+            stages = self._deploy(client)
+            checks = [self._survive_kills(cluster, client, admin, stages)]
+            backed_up = self._catch_up(stages)
+            console.print("Taking a backup, and deleting the files that are done...")
+            admin.create_backup()
+            for month in list(self._landing.iterdir()):
+                shutil.rmtree(month)
+            self._deliver("July and August", range(7, 9))
+            lost = self._catch_up(stages) - backed_up
+            console.print("[bold]Ending Ray without another backup, and deleting the disks of all brokers...[/]")
+        shutil.rmtree(self.disks)
+
+        # A restored cluster can have any size, and one broker starts sooner than three.
+        with self._cluster(1, config) as (cluster, client, admin):
+            restored = report.read_topic(client, "predictions").num_rows
+            text = f"Restore: The new cluster began with {restored:,} results, and had to repeat {lost:,}."
+            checks.append(Check(restored == backed_up, text))
+            stages = self._deploy(client)
+            self._deliver("September to December", range(9, 13))
+            self._catch_up(stages)
+            console.print("Verifying every result...")
+            log = report.read_topic(client, "flights")
+            predictions = report.read_topic(client, "predictions")
+        saved = report.read_database(self._database)
+        checks += report.check_results(self._flights, self._weights, log, predictions, saved)
+        return report.show(console, checks, self._flights, saved)
+
+    def _survive_kills(self, cluster: Cluster, client: Settings, admin: rayqueue.AdminClient, stages: Stages) -> Check:
+        """Kills two processes as soon as the first result exists, and checks that both are replaced."""
+        epoch = admin.describe_topic("flights").partitions[0].leader_epoch
+        self._deliver("January to March", range(1, 4))
+        self._kill_worker(client, "earliest")
+        self._kill_leader(cluster)
+        self._deliver("April to June", range(4, 7))
+        stages.source.wait(TIMEOUT_S, until_caught_up=True)
+        restarts = stages.model.wait(TIMEOUT_S, until_caught_up=True).restarts
+        is_elected = admin.describe_topic("flights").partitions[0].leader_epoch > epoch
+        return Check(is_elected and restarts > 0, "Failover: A new leader and a new worker replaced the killed ones.")
+
+    def run_until_interrupted(self) -> None:
+        """Delivers the files again and again under new names, and repeats a cycle of failures."""
+        console = self._console
+        with self._cluster(3, RETENTION) as (cluster, client, admin):
+            self._deploy(client)
+            events = itertools.cycle(["leader", "worker", "election"])
+            try:
+                console.print(f"\nThe console is at [bold]{cluster.console_url}[/]")
+                console.print(f"A process fails or returns every {FILES_PER_EVENT} seconds. Press Ctrl-C to stop.\n")
+                for number, day in enumerate(itertools.cycle(sorted(self._upcoming.glob("*/*.csv"))), start=1):
+                    shutil.copy(day, self._landing / f"{number}.csv")
+                    (self._landing / f"{number - KEPT_FILES}.csv").unlink(missing_ok=True)
+                    if number % FILES_PER_EVENT == 0 and not admin.describe_cluster().under_replicated:
+                        match next(events):
+                            case "leader":
+                                self._kill_leader(cluster)
+                            case "worker":
+                                self._kill_worker(client, "latest")
+                            case "election":
+                                console.print(f"  {admin.elect_leaders()} partitions return to their preferred leaders")
+                    time.sleep(1)
+            except KeyboardInterrupt:
+                console.print("\nShutting down...")
+
+    @contextlib.contextmanager
+    def _cluster(self, brokers: int, config: Settings) -> Iterator[tuple[Cluster, Settings, rayqueue.AdminClient]]:
+        """Runs a cluster on a new Ray instance, so that the demo kills only its own processes.
+
+        Yields:
+            The cluster, the settings for its clients, and an admin client.
+        """
+        size = "one broker" if brokers == 1 else f"{brokers} brokers"
+        self._console.print(f"Starting a new Ray instance and {size} on empty disks...")
+        cluster = rayqueue.start(
+            brokers=brokers,
+            data_dir=self.disks,
+            config={"num.replica.actors": 1, **config},
+            restore="force" if "backup.uri" in config else None,
+        )
+        try:
+            client = {"bootstrap_servers": cluster.internal_bootstrap_servers, "token": cluster.token}
+            with rayqueue.AdminClient(**client) as admin:
+                yield cluster, client, admin
+        finally:
+            cluster.shutdown(timeout_s=0)  # This skips the last backup.
+
+    def _deploy(self, client: Settings) -> Stages:
+        self._console.print("Deploying the source, the model and the sink...")
+        return pipeline.deploy(client, self._landing, self._weights, self._database)
+
+    def _deliver(self, description: str, months: range) -> None:
+        self._console.print(f"  The files of {description} arrive.")
+        for month in months:
+            (self._upcoming / f"{month:02}").rename(self._landing / f"{month:02}")
+
+    def _catch_up(self, stages: Stages) -> int:
+        """Waits until the delivered files have reached the database. Returns the number of results so far."""
+        for stage in stages:
+            status = stage.wait(TIMEOUT_S, until_caught_up=True)
+        self._console.print(f"  The sink has saved {status.records_in:,} results.")
+        return status.records_in
+
+    def _kill_leader(self, cluster: Cluster) -> None:
+        status = cluster.status()
+        (leader,) = [topic.partitions[0].leader for topic in status.topics if topic.name == "flights"]
+        (pid,) = [each.pid for each in status.processes if (each.role, each.broker_id) == ("replica", leader)]
+        self._kill(pid, "the leader of partition flights-0")
+
+    def _kill_worker(self, client: Settings, result: Literal["earliest", "latest"]) -> None:
+        """Kills the worker that has written the model's first result, or that writes its next one."""
+        with rayqueue.Consumer("predictions", auto_offset_reset=result, **client) as consumer:
+            message = consumer.poll(TIMEOUT_S)
+        if message is None:
+            raise RayQueueError(f"The demo's model wrote no result within {TIMEOUT_S:.0f} s.")
+        self._kill(message.value["worker_pid"], "the worker that runs the model")
+
+    def _kill(self, pid: int, description: str) -> None:
+        os.kill(pid, signal.SIGKILL)
+        self._console.print(f"  kill -9 {pid}: {description}")
 
 
 @contextlib.contextmanager

@@ -226,6 +226,11 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
             )
         return "not running", "Its supervisor sends no reports. The process that started it has probably exited."
     if report.state == "running" and not group.members:
+        if stage.activity is None and not report.reason:  # The report can be older than the start of the cluster.
+            return "starting", (
+                "No worker has connected yet. If Ray is new or was restarted, as is usual for a restore, the stage "
+                "continues only after you deploy it again."
+            )
         return "starting", report.reason
     return report.state, report.reason
 

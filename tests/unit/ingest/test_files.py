@@ -544,6 +544,17 @@ def test_deployment_rejects_what_would_lose_or_repeat_rows(env: Env, tmp_path: P
         find_target(source.spec, str(tmp_path))
 
 
+def test_deployments_do_not_all_begin_with_the_same_partition(env: Env, tmp_path: Path) -> None:
+    source = file_source(env, tmp_path, env.topic(schema=NUMBERS, partitions=8))
+    for number in range(12):  # The choice is random, so two deployments usually suffice.
+        write(tmp_path / f"{number}.csv", csv([number]))
+        source.run_once()
+        partitions = {record.partition for record in env.read(source.target)}
+        if len(partitions) > 1:
+            break
+    assert len(partitions) > 1
+
+
 def test_reset_of_the_group_repeats_no_row(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.csv", csv([1]))
     source = numbers_source(env, tmp_path)
