@@ -15,7 +15,6 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.health.stages import stage_notes
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.cli_support import Cli
 from tests.stored_stage import StoredStage
@@ -500,8 +499,7 @@ def test_status_advises_to_deploy_a_restored_stage(site: Site) -> None:
         stage.report("running")
 
     with site.cluster() as cluster, admin_of(cluster) as admin:
-        restored = admin.describe_stage("index")
-        assert restored.state == "not running" or "deploy it again" in " ".join(stage_notes(restored, "index"))
+        assert "deploy it again" in " ".join(Cli(cluster.bootstrap_servers).run("status").stdout.lower().split())
         stage.settings = {"bootstrap_servers": cluster.bootstrap_servers}
         stage.deploy()
-        assert stage_notes(admin.describe_stage("index"), "index") == []
+        assert admin.describe_stage("index").reason == ""

@@ -109,14 +109,16 @@ class Demo:
         return report.show(console, checks, self._flights, saved)
 
     def _survive_kills(self, cluster: Cluster, client: Settings, admin: rayqueue.AdminClient, stages: Stages) -> Check:
-        """Kills two processes as soon as the first result exists, and checks that both are replaced."""
+        """Kills two processes while files arrive, and checks that both are replaced."""
         epoch = admin.describe_topic("flights").partitions[0].leader_epoch
         self._deliver("January to March", range(1, 4))
         self._kill_worker(client, "earliest")
+        self._deliver("April", range(4, 5))  # Only a new worker can process these.
+        self._catch_up(stages)
+        restarts = stages.model.status().restarts
+        self._deliver("May and June", range(5, 7))
         self._kill_leader(cluster)
-        self._deliver("April to June", range(4, 7))
         stages.source.wait(TIMEOUT_S, until_caught_up=True)
-        restarts = stages.model.wait(TIMEOUT_S, until_caught_up=True).restarts
         is_elected = admin.describe_topic("flights").partitions[0].leader_epoch > epoch
         return Check(is_elected and restarts > 0, "Failover: A new leader and a new worker replaced the killed ones.")
 
@@ -164,7 +166,8 @@ class Demo:
             with rayqueue.AdminClient(**client) as admin:
                 yield cluster, client, admin
         finally:
-            cluster.shutdown(timeout_s=0)  # This skips the last backup.
+            with _postponed_signals():
+                cluster.shutdown(timeout_s=0)  # This skips the last backup.
 
     def _deploy(self, client: Settings) -> Stages:
         self._console.print("Deploying the source, the model and the sink...")
@@ -199,6 +202,19 @@ class Demo:
     def _kill(self, pid: int, description: str) -> None:
         os.kill(pid, signal.SIGKILL)
         self._console.print(f"  kill -9 {pid}: {description}")
+
+
+@contextlib.contextmanager
+def _postponed_signals() -> Iterator[None]:
+    """Delays Ctrl-C and SIGTERM until the block has ended, so that the demo deletes no files of a running cluster."""
+    received: list[int] = []
+    with contextlib.ExitStack() as stack:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            handler = signal.signal(number, lambda caught, _: received.append(caught))
+            stack.callback(signal.signal, number, handler)
+        yield
+    if received:
+        signal.raise_signal(received[0])
 
 
 @contextlib.contextmanager
