@@ -499,7 +499,7 @@ def test_status_advises_to_deploy_a_restored_stage(site: Site) -> None:
         stage.report("running")
 
     with site.cluster() as cluster, admin_of(cluster) as admin:
-        assert "deploy it again" in " ".join(Cli(cluster.bootstrap_servers).run("status").stdout.lower().split())
+        assert "deploy it again" in " ".join(Cli(cluster.bootstrap_servers)("status").stdout.lower().split())
         stage.settings = {"bootstrap_servers": cluster.bootstrap_servers}
         stage.deploy()
         assert admin.describe_stage("index").reason == ""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -75,11 +76,9 @@ def deploy(client: Settings, landing: Path, weights: list[float], database: Path
         admin.create_topic("flights", partitions=3, schema=FLIGHTS_SCHEMA, key_column="tailnum", exist_ok=True)
         admin.create_topic("predictions", schema=PREDICTIONS_SCHEMA, exist_ok=True)
     options: Settings = {"num_cpus": 0, **client}  # The workers reserve no CPU, so that they fit on any machine.
+    map_topic = partial(rayqueue.map_topic, batch_size=8192, **options)
     with ThreadPoolExecutor() as pool:  # Each call waits until its worker has started.
         source = pool.submit(rayqueue.ingest_files, landing, "flights", name="load", poll_interval=0.5, **options)
-        options["batch_size"] = 8192
-        model = pool.submit(
-            rayqueue.map_topic, Predict, "flights", "predictions", name="predict", fn_constructor_args=[weights], **options
-        )
-        sink = pool.submit(rayqueue.map_topic, Save, "predictions", None, name="save", fn_constructor_args=[database], **options)
+        model = pool.submit(map_topic, Predict, "flights", "predictions", name="predict", fn_constructor_args=[weights])
+        sink = pool.submit(map_topic, Save, "predictions", None, name="save", fn_constructor_args=[database])
     return Stages(source.result(), model.result(), sink.result())
