@@ -21,6 +21,7 @@ from rayqueue.errors import (
 from rayqueue.metadata.records import (
     COORDINATOR,
     GROUPS,
+    BackupRecord,
     BrokerDrainRecord,
     LoweredMinIsrRecord,
     ReadOnlyRemoteLogRecord,
@@ -30,6 +31,7 @@ from rayqueue.metadata.records import (
     RemotePointerRecord,
     RemoveSubjectVersionRecord,
     RemoveUserRecord,
+    RestoreRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
@@ -533,9 +535,22 @@ def test_random_snapshots_cover_every_record_type() -> None:
     # test_tiering covers these.
     kinds |= {RemoteLogRecord, ReadOnlyRemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}
     kinds.add(RemoveSubjectVersionRecord)
+    kinds |= {BackupRecord, RestoreRecord}  # The next test covers these.
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}
+
+
+def test_snapshot_has_the_state_of_the_backup_and_of_the_last_restore() -> None:
+    image = random_cluster(0).controller.image
+    backup = BackupRecord("s3://state", reserved=9, sequence=7, oldest_manifests={"events": {0: 3}})
+    restore = RestoreRecord("owner", epoch=5, original_stores=("s3://tiers",))
+    image.replay(backup)
+    image.replay(restore)
+
+    state = MetadataImage.load(image.dump()).state
+
+    assert (state.backup, state.restore) == (backup, restore)
 
 
 def test_invalid_snapshot_is_rejected() -> None:
