@@ -139,14 +139,14 @@ class RayqueueSystem(System):
 
 
 @contextlib.contextmanager
-def start_rayqueue(nodes: list[Node], brokers: int) -> Iterator[RayqueueSystem]:
+def start_rayqueue(nodes: list[Node], brokers: int, uses_sockets: bool = False) -> Iterator[RayqueueSystem]:
     """Starts a cluster with default settings and shuts it down afterwards.
 
     A cluster with several brokers uses sockets for all traffic, even on one machine. A cluster with one broker keeps
-    the shortcuts that rayqueue takes for clients on the same machine.
+    the shortcuts that rayqueue takes for clients on the same machine, unless `uses_sockets` is set.
     """
     name = f"bench-{uuid.uuid4().hex[:8]}"
-    shares_host = brokers > 1 and len(one_per_host(nodes)) == 1
+    shares_host = (brokers > 1 or uses_sockets) and len(one_per_host(nodes)) == 1
     config = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_host else {}
     try:
         cluster = rayqueue.start(name, brokers, nodes[0].directory / name, config)

@@ -5,6 +5,7 @@ as fast as they can. On one machine, the CPU time and the messages for a row sho
 machines, the same workloads also show how the throughput scales.
 
 Messages are counted as network packets, because that meter is the same for both systems, and includes replication.
+It also includes TCP's acknowledgements and Ray's own traffic. No client uses shared memory to write.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from benchmarks.nodes import one_per_host, one_per_machine
 from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, RAYQUEUE, CpuMeter, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
-from benchmarks.systems.rayqueue_cluster import RayqueueSystem
+from benchmarks.systems.rayqueue_cluster import RayqueueSystem, start_rayqueue
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.stages import TIMEOUT_S, running_stage
 from rayqueue.client.producer.partitioner import partitions_of_keys
@@ -94,6 +95,7 @@ DIMENSIONS = (BY_PARTITIONS, BY_BROKERS, BY_PRODUCERS, BY_WORKERS)
 PARTITION_COST = Metric("growth_partitions", "CPU for a keyed row with 768 partitions", "µs/row", target_ratio=4)
 REPLICA_COST = Metric("growth_brokers", "The replicas' CPU for a row with 12 brokers", "µs/row", target_ratio=1.5)
 IDLE_COST = Metric("growth_idle", "Idle CPU of each of 12 brokers", "% of a core", target_ratio=1.1)
+COORDINATOR_COST = Metric("growth_coordinators", "Idle CPU of all coordinators with 12 brokers", "% of a core")
 
 
 def _values(rounds: Sequence[Cost], measure: str) -> list[float]:
@@ -203,7 +205,9 @@ def run_partitions(session: Session) -> dict[Metric, Figure]:
     """One producer writes to one broker. The rounds share their topics, because creating those takes seconds."""
     turns = {}
     with contextlib.ExitStack() as stack:
-        for system in session.systems(brokers=1):
+        _, *peers = session.systems(brokers=1)
+        over_sockets = stack.enter_context(start_rayqueue(session.nodes, 1, uses_sockets=True))
+        for system in (over_sockets, *peers):
             for size in BY_PARTITIONS.sizes:
                 topic = stack.enter_context(system.topic(size, _TOPIC if system.name == RAYQUEUE else None))
                 turns[system.name, size] = functools.partial(_write, session, system, topic, size, 1)
@@ -234,11 +238,12 @@ def run_producers(session: Session) -> dict[Metric, Figure]:
 # Brokers
 
 
-def _idle_percent(session: Session, system: RayqueueSystem) -> float:
-    """Returns the mean CPU of a broker's processes. It excludes the coordinators, of which there are at most five."""
-    meter = CpuMeter(system.broker_processes())
+def _idle_percent(session: Session, system: RayqueueSystem) -> dict[Metric, float]:
+    broker_processes = system.broker_processes()
+    coordinators = CpuMeter(system.processes(role="coordinator"))
+    brokers = CpuMeter(broker_processes)
     time.sleep(session.scaled(IDLE_WINDOW_S))
-    return meter.percent_of_core() / system.brokers
+    return {IDLE_COST: brokers.percent_of_core() / system.brokers, COORDINATOR_COST: coordinators.percent_of_core()}
 
 
 def run_brokers(session: Session) -> dict[Metric, Figure]:
@@ -259,7 +264,8 @@ def run_brokers(session: Session) -> dict[Metric, Figure]:
         session.stop_clusters()
     figures = BY_BROKERS.figures(rounds)
     figures[REPLICA_COST] = Figure(_values(rounds[12], "replica_cpu"), "3 brokers", _values(rounds[3], "replica_cpu"))
-    figures[IDLE_COST] = Figure(idle[12], "3 brokers", idle[3])
+    for metric in (IDLE_COST, COORDINATOR_COST):
+        figures[metric] = Figure([one[metric] for one in idle[12]], "3 brokers", [one[metric] for one in idle[3]])
     return figures
 
 
@@ -275,27 +281,45 @@ def _busy_seconds(session: Session) -> float:
 
 
 def _pass_through_stage(session: Session, system: RayqueueSystem, workers: int) -> list[Cost]:
-    """Measures rows on their way from a producer through a stage. The CPU time is that of the whole machines."""
-    tables = _tables_per_round(session) // 2
-    rows = tables * TABLE_ROWS
+    """Measures rows from a producer on each machine through a stage. The CPU time is that of the whole machines."""
+    machines = one_per_machine(session.nodes)
+    tables = int(session.scaled(TABLES_PER_ROUND))
+    rows = len(machines) * tables * TABLE_ROWS
+
+    def wait_for_stage() -> int:
+        """Polls only the group's offsets, because the status of a stage takes CPU time from its workers."""
+        total = system.message_count(source)
+        wait_until(lambda: committed_rows() == total, "the stage to catch up", TIMEOUT_S)
+        return total
+
+    def committed_rows() -> int:
+        return sum(position.offset or 0 for position in observer.committed(partitions))
 
     def measure() -> Cost:
         session.prepare_page_cache(2 * rows * ROW_BYTES, system.replication_factor)
         busy_s = _busy_seconds(session)
         packets = _packets_sent(session)
         started_s = time.perf_counter()
-        produce(tables)
-        stage.wait(timeout=TIMEOUT_S, until_caught_up=True)
+        for finish in [load.start(tables) for load in loads]:
+            finish()
+        total = wait_for_stage()
         rate = rows / (time.perf_counter() - started_s)
         packets = _packets_sent(session) - packets
-        return Cost((_busy_seconds(session) - busy_s) / rows * 1e6, 1000 * packets / rows, rate)
+        cost = Cost((_busy_seconds(session) - busy_s) / rows * 1e6, 1000 * packets / rows, rate)
+        if system.message_count(target) < total:  # The offsets also count the markers of the transactions.
+            raise AssertionError(f"The stage has written fewer than {total} results.")
+        return cost
 
-    with (
-        system.topic(FIXED_PARTITIONS, _TOPIC) as source,
-        system.topic(FIXED_PARTITIONS, _TOPIC) as target,
-        running_stage(system, _unchanged, source, target, workers, batch_size=TABLE_ROWS) as stage,
-        session.worker(session.nodes[0]).prepare(_rayqueue_producer, system.connection, source) as produce,
-    ):
+    with contextlib.ExitStack() as stack:
+        source = stack.enter_context(system.topic(FIXED_PARTITIONS, _TOPIC))
+        target = stack.enter_context(system.topic(FIXED_PARTITIONS, _TOPIC))
+        partitions = [rayqueue.TopicPartition(source, number) for number in range(FIXED_PARTITIONS)]
+        stage = stack.enter_context(running_stage(system, _unchanged, source, target, workers, batch_size=TABLE_ROWS))
+        observer = stack.enter_context(rayqueue.Consumer(group_id=stage.status().group_id, **system.connection))
+        loads = []
+        for node in machines:
+            load = session.worker(node).prepare(_rayqueue_producer, system.connection, source)
+            loads.append(stack.enter_context(load))
         return session.alternate({workers: measure})[workers]
 
 
@@ -307,4 +331,4 @@ def run_workers(session: Session) -> dict[Metric, Figure]:
 PARTITIONS = Workload("growth-partitions", [PARTITION_COST, *BY_PARTITIONS.metrics()], run_partitions)
 PRODUCERS = Workload("growth-producers", BY_PRODUCERS.metrics(), run_producers)
 WORKERS = Workload("growth-workers", BY_WORKERS.metrics(), run_workers)
-BROKERS = Workload("growth-brokers", [REPLICA_COST, IDLE_COST, *BY_BROKERS.metrics()], run_brokers)
+BROKERS = Workload("growth-brokers", [REPLICA_COST, IDLE_COST, COORDINATOR_COST, *BY_BROKERS.metrics()], run_brokers)

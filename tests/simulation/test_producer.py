@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from rayqueue.client.producer import accumulator
 from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
 from rayqueue.errors import (
     BufferFull,
@@ -173,7 +174,8 @@ def run_random_schedule(seed: int) -> Counter[str]:
 
 
 @pytest.mark.slow
-def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int) -> None:
+def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accumulator, "MIN_ROUND_BYTES", 0)  # The schedules have only tiny records.
     outcomes: Counter[str] = Counter()
     for seed in range(60 * soak):
         try:
@@ -316,7 +318,8 @@ def after_one_unacknowledged_table(**settings: Any) -> tuple[Cluster, History]:
     history.produce_table(500, VALUE_AS_KEY)
     history.producer.flush()
     cluster.requests.clear()
-    history.produce_table(500, VALUE_AS_KEY)
+    history.produce_table(3000, VALUE_AS_KEY)
+    history.producer.process()
     assert sent_batches(cluster) == MANY_PARTITIONS, "Without a backlog, a table must be sent immediately."
     cluster.requests.clear()
     return cluster, history
@@ -339,6 +342,17 @@ def test_backlog_of_tables_becomes_one_batch_for_each_partition(compression: str
     history.check()
     for number, partition in enumerate(cluster.partitions):
         assert {partition_of(value, MANY_PARTITIONS) for value in partition.values} == {number}
+
+
+def test_light_load_does_not_wait_for_earlier_tables() -> None:
+    cluster, history = after_one_unacknowledged_table()
+    history.producer.flush()
+    cluster.frozen.update(LEADERS)
+
+    for _ in range(2):
+        cluster.requests.clear()
+        history.produce_table(30, VALUE_AS_KEY)
+        assert cluster.requests
 
 
 @pytest.mark.parametrize("event", ["time", "flush", "full batches"])

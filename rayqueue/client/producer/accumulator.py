@@ -80,8 +80,9 @@ MAX_JOINED_TABLE_BYTES = 8 << 20
 # Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
 MIN_TAKE_BYTES = 128 * 1024
 
-# Later records wait only for a round with at least this many partitions, so a light load never waits.
+# Later records wait only for a round with at least this many partitions and bytes. A light load stays below them.
 MIN_ROUND_PARTITIONS = 8
+MIN_ROUND_BYTES = 64 * 1024
 # The longest wait for each partition of a round. It is a few times as long as the work for one batch.
 ROUND_WAIT_PER_PARTITION_S = 0.001
 MAX_ROUND_WAIT_S = 1.0
@@ -290,9 +291,11 @@ class ProducerTopic:
     def start_round(self, batches: list[TopicBatch], now: float) -> None:
         """Records the batches that have just been moved to the partition queues."""
         partitions: set[int] = set()
+        size = 0
         for batch in batches:
+            size += batch.size
             partitions.update(map(_partition_of, batch.slices or ()))
-        if len(partitions) < MIN_ROUND_PARTITIONS:
+        if len(partitions) < MIN_ROUND_PARTITIONS or size < MIN_ROUND_BYTES:
             self.round = None
             return
         wait_s = min(len(partitions) * ROUND_WAIT_PER_PARTITION_S, MAX_ROUND_WAIT_S)
@@ -422,6 +425,7 @@ class TopicBatch:
         small_size = min(batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
         if type(source) is not RecordBuffer:
             slices = self._slice_table(source, self.destination, config.max_request_size)
+            self.uncopied = [piece for piece in slices if piece.data is None]
         elif self.size > small_size or self.count > SMALL_BATCH_RECORDS:
             slices = self._slice_table(*self._records_to_table(), batch_size)
         elif partition_count == 1 and source.partitions() is None:
@@ -466,38 +470,42 @@ class TopicBatch:
             assigned = topic.partitioner.assign(count, topic.keys_of(table), destination)
         # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
-        slices = []
         layout = topic.layout_of(table)
-        uncopied = []
-        # No slice of such a table needs to be split, so its size is known without its data.
-        can_copy_later = table is self.source and self.size <= limit and len(assigned) > 1
-        max_uncopied_rows = count * (min(limit, topic.config.batch_size) // 2) // self.size if can_copy_later else 0
-        selections = [rows for _, rows in assigned if len(rows) > max_uncopied_rows]
-        copies = iter(_copy_selections(table, self.size, selections))
+        slices = []
         rows_done = 0
         size_done = 0
-        for partition, rows in assigned:
-            if len(rows) <= max_uncopied_rows:
-                rows_done += len(rows)
-                size = self.size * rows_done // count - size_done
-                size_done += size
-                piece = BatchSlice(self, partition, rows, None, size, max_joined_size, layout)
-                slices.append(piece)
-                uncopied.append(piece)
-                continue
-            start = 0
-            for data in split_by_size(next(copies), limit):
-                end = start + data.num_rows
-                rows_done += data.num_rows
-                size = self.size * rows_done // count - size_done
-                size_done += size
-                piece = BatchSlice(self, partition, rows[start:end], data, size, max_joined_size, layout)
-                if topic.codec != "none" and 2 * size > max_joined_size:
-                    piece.data = _encode_table([], data, layout, topic.codec)
-                slices.append(piece)
-                start = end
-        self.uncopied = uncopied
+        for partition, rows, data in self._divide(table, assigned, limit):
+            rows_done += len(rows)
+            size = self.size * rows_done // count - size_done
+            size_done += size
+            piece = BatchSlice(self, partition, rows, data, size, max_joined_size, layout)
+            if data is not None and topic.codec != "none" and 2 * size > max_joined_size:
+                piece.data = _encode_table([], data, layout, topic.codec)
+            slices.append(piece)
         return slices
+
+    def _divide(
+        self, table: pa.RecordBatch, assigned: list[tuple[int, Rows]], limit: int
+    ) -> list[tuple[int, Rows, pa.RecordBatch | None]]:
+        """Returns the partition, the rows and the data of each slice. A small slice gets its data later."""
+        max_small_rows = 0
+        if table is self.source and self.size <= limit and len(assigned) > 1:  # No slice has to be split.
+            half_batch = min(limit, self.topic.config.batch_size) // 2
+            max_small_rows = self.count * half_batch // self.size
+        parts: list[tuple[int, Rows, pa.RecordBatch | None]] = []
+        large: dict[int, Rows] = {}
+        for partition, rows in assigned:
+            if len(rows) <= max_small_rows:
+                parts.append((partition, rows, None))
+            else:
+                large[partition] = rows
+        copies = _copy_selections(table, self.size, list(large.values()))
+        for (partition, rows), copy in zip(large.items(), copies, strict=True):
+            start = 0
+            for data in split_by_size(copy, limit):
+                parts.append((partition, rows[start : start + data.num_rows], data))
+                start += data.num_rows
+        return parts
 
     # Outcomes. These methods do not need the lock.
 

@@ -273,12 +273,11 @@ class Sender:
             due = (not self._linger or bool(self._accumulator.memory_waiters)) and (
                 not self._accumulator.ready and not self._in_flight or self._is_eager(now)
             )
-        # The batches that have waited for a round can be large together.
-        is_small = (
-            due and topic.pending[0].size <= MAX_CALLER_BYTES and (topic.round is None or topic.pending[0] is batch)
-        )
         # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
-        if is_small and self._config.enable_idempotence:
+        sends_in_caller = due and self._config.enable_idempotence and topic.pending[0].size <= MAX_CALLER_BYTES
+        if topic.round is not None and len(topic.pending) > 1:
+            sends_in_caller = False  # The batches that have waited for the round can be large together.
+        if sends_in_caller:
             self._send_ready(now, in_caller=True)
         elif due:
             self.request_run()
@@ -288,7 +287,7 @@ class Sender:
         scheduler.busy = False
 
     def _waits_for_round(self, last_round: Round, now: float) -> bool:
-        """Without a request in flight, the rest of the round has no reachable leader, and waiting gains nothing."""
+        """Returns whether later records should wait. Without a request in flight, no acknowledgement is coming."""
         return bool(self._in_flight) and last_round.delays_later_records(now)
 
     def _is_eager(self, now: float) -> bool:

@@ -20,6 +20,7 @@ Tombstones and rescued records can have nulls in required columns.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
@@ -145,25 +146,25 @@ class LogSchema:
         self.root: SchemaField = field_tree(definition).root
         self.declared = {child.name: ColumnType(child.to_field()) for child in self.root.children}
         self.names = MetadataColumns.for_columns({*self.declared, *self.root.former_names} if self.typed else ())
-        self._conversions: dict[Hashable, Any] = {}
+        # Each kind has its own cache, so that a reader with many column masks cannot evict the writers' converters.
+        self._conversions: defaultdict[Hashable, dict[Hashable, Any]] = defaultdict(dict)
         self._stored: dict[int, pa.Schema] = {}
         self._counts: dict[int, tuple[int, int]] = {}
 
     def conversion(self, create: Callable[..., T], *arguments: Hashable) -> T:
         """Returns `create(self, *arguments)`, and caches it. A global cache would keep evicted versions alive."""
-        key = (create, arguments)
-        cache = self._conversions
+        cache = self._conversions[create]
         try:
-            conversion: T = cache[key]
+            conversion: T = cache[arguments]
         except KeyError:
             if len(cache) >= _MAX_CACHED_CONVERSIONS:
                 cache.clear()
-            conversion = cache[key] = create(self, *arguments)
+            conversion = cache[arguments] = create(self, *arguments)
         return conversion
 
     def cached_conversion(self, create: Callable[..., T], *arguments: Hashable) -> T | None:
         """Returns the result of `conversion` if it is cached, and otherwise None."""
-        return self._conversions.get((create, arguments))
+        return self._conversions[create].get(arguments)
 
     @cached_property
     def former_names(self) -> FormerNames | None:
