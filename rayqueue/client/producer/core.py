@@ -538,7 +538,9 @@ class ProducerCore:
         undelivered = self.accumulator.undelivered()
         if undelivered:
             self._aborted_records += undelivered
-            log.error("Closed a producer with %d undelivered records", undelivered)
+            log.error(
+                "Closed a producer with %d undelivered records, which may or may not have been written", undelivered
+            )
             self.sender.abort(ClientClosed("The producer was closed before the record was acknowledged."))
 
     def _watch_scheduler(self) -> None:

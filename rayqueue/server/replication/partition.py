@@ -643,6 +643,8 @@ class Partition:
             counters.elections += old.leader != new.leader
             counters.isr_shrinks += len(set(old.isr) - set(new.isr))
             counters.isr_expands += len(set(new.isr) - set(old.isr))
+            if set(old.isr) != set(new.isr):
+                logger.info("The ISR of partition %s has changed from %s to %s", self, list(old.isr), list(new.isr))
 
     def _apply_metadata(self) -> None:
         """Brings the role in line with the metadata and the health of the log. It can be called at any time."""
