@@ -135,13 +135,13 @@ class Demo:
                     shutil.copy(day, self._landing / f"{number}.csv")
                     (self._landing / f"{number - KEPT_FILES}.csv").unlink(missing_ok=True)
                     if number % FILES_PER_EVENT == 0 and not admin.describe_cluster().under_replicated:
-                        match next(events):
-                            case "leader":
-                                self._kill_leader(cluster)
-                            case "worker":
-                                self._kill_worker(client, "latest")
-                            case "election":
-                                console.print(f"  {admin.elect_leaders()} partitions return to their preferred leaders")
+                        event = next(events)
+                        if event == "leader":
+                            self._kill_leader(cluster)
+                        elif event == "worker":
+                            self._kill_worker(client, "latest")
+                        else:
+                            console.print(f"  {admin.elect_leaders()} partitions return to their preferred leaders")
                     time.sleep(1)
             except KeyboardInterrupt:
                 console.print("\nShutting down...")
