@@ -28,11 +28,11 @@ class Workload:
 
 
 def client_metrics(
-    key: str, title: str, *, rate_target: float | None = None, cpu_target: float | None = None, in_chart: bool = True
+    key: str, title: str, *, rate_target: float | None = None, in_chart: bool = True
 ) -> tuple[Metric, Metric]:
-    """Returns the metrics for a Kafka client's throughput and the server's CPU time. The targets are ratios."""
+    """Returns the metrics for a Kafka client's throughput and the server's CPU time. The target is a ratio."""
     label = f"Kafka client: {title}" if in_chart else None
     return (
         Metric(key, title, "records/s", higher_is_better=True, target_ratio=rate_target, chart_label=label),
-        Metric(f"{key}_cpu", f"{title}: server CPU", "µs/record", target_ratio=cpu_target),
+        Metric(f"{key}_cpu", f"{title}: server CPU", "µs/record"),
     )

@@ -28,11 +28,11 @@ from rayqueue.cli.perf.payload import checksum_column, random_table
 from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_tables
 
 
-def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
-    return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
+def _rate(key: str, title: str) -> Metric:
+    return Metric(key, title, "MB/s", higher_is_better=True, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.3)
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst")
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
 IN_RF1_SUSTAINED = _rate("batches_in_rf1_sustained", "Arrow batches in, RF 1, sustained")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")

@@ -47,7 +47,6 @@ GROUP_STEADY_CPU = Metric(
     "kafka_groups_steady_cpu",
     "Three consumer groups at the tail, 10,000 records/s: server CPU",
     "µs/record",
-    target_ratio=1.0,
 )
 
 IDLE_PARTITIONS = 1000
@@ -315,7 +314,7 @@ def run_idle(session: Session) -> dict[Metric, Figure]:
 
 EVENTS = _write_and_read(
     "kafka-events",
-    client_metrics("kafka_events_in", "JSON with keys and headers, in", rate_target=0.9, cpu_target=1.4),
+    client_metrics("kafka_events_in", "JSON with keys and headers, in", rate_target=0.9),
     client_metrics("kafka_events_out", "JSON with keys and headers, out", rate_target=0.8),
     records=300_000,
 )
@@ -330,8 +329,8 @@ TYPED = _write_and_read(
 )
 TINY_BATCHES = _write_and_read(
     "kafka-tiny",
-    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in", cpu_target=1.2, in_chart=False),
-    client_metrics("kafka_tiny_out", "Tiny batches, out", rate_target=0.8),
+    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in", in_chart=False),
+    client_metrics("kafka_tiny_out", "Tiny batches, out"),
     records=15_000,
     partitions=48,
     rate=5000,

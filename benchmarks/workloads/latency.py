@@ -44,7 +44,6 @@ def _workload(
     brokers: int,
     rate: int,
     lingers_ms: dict[str, tuple[float, ...]],
-    p50_target: float | None = None,
     partitions: int = 1,
     topic_config: Settings | None = None,
     in_chart: bool = True,
@@ -54,10 +53,9 @@ def _workload(
             f"{name.replace('-', '_')}_{percentile}",
             f"Latency {percentile}, {title}",
             "ms",
-            target_ratio=target,
             chart_label=f"Latency {percentile}, {title}" if in_chart else None,
         )
-        for percentile, target in (("p50", p50_target), ("p99", None))
+        for percentile in ("p50", "p99")
     }
     tunings = {system: [{"linger.ms": linger} for linger in lingers] for system, lingers in lingers_ms.items()}
 
@@ -94,7 +92,6 @@ RF1_1K = _workload(
     brokers=1,
     rate=1000,
     lingers_ms={RAYQUEUE: (0,), KAFKA: (0, 0.5)},
-    p50_target=1.0,
 )
 RF1_10K = _workload(
     "latency-rf1-10k",

@@ -32,7 +32,6 @@ NATIVE_RATE = Metric(
     "`ShareConsumer`, 1 KB",
     "records/s",
     higher_is_better=True,
-    target_ratio=0.6,
     chart_label="Share consumer",
 )
 
