@@ -26,6 +26,7 @@ DIRECTORY = Path(__file__).parent
 DIGESTS = {
     "0.2.0": "eccd514787bd215edef8f4625f7eb3f7f82363bfc3eb12ed4f305eef853f62c6",
     "0.3.0": "d46f0dbc7e48a6217b910100bd9ecaca0c6b6c9f900ac4f04ffe1880f51c50d1",
+    "0.4.0": "c17f3e84e490e2de94db2ff8fce54f1dc456f9a0497f3497a81ec992767c04fa",
 }
 # No process serves both of these RPCs, and release 0.2.0 has published their key.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+import os
 import pickle
 import shutil
 import urllib.request
@@ -39,9 +40,14 @@ from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.acceptance.support import TIMEOUT, Env
+from tests.unit.ingest.support import file_source
 from tests.unit.stage.support import running
 
-SAMPLE_0_2, SAMPLE_0_3 = Path(__file__).with_name("data-0.2"), Path(__file__).with_name("data-0.3")
+SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
+SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
+SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
+FEATURE_LEVELS = {SAMPLE_0_3: 2, SAMPLE_0_4: 3}
+BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
 RECORDS = {
@@ -62,7 +68,7 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
 def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
@@ -77,14 +83,14 @@ def finalize_level_2(data_dir: Path) -> None:
         storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
 
 
-def open_sample(sample: Path, directory: Path, *omitted: str) -> Iterator[Env]:
-    """Starts a cluster on a copy of the sample. The bucket in its metadata is redirected to the copy of the store."""
+def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
+    """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
     if sample == SAMPLE_0_2:
         finalize_level_2(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(obstore.store, "from_url", lambda *_, **__: obstore.store.LocalStore(directory / "store"))
-        with InProcessCluster(directory / "cluster") as cluster, closing(Env(cluster)) as env:
+        patch.setattr(obstore.store, "from_url", lambda uri, **_: obstore.store.LocalStore(directory / BUCKETS[uri]))
+        with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
             yield env
     open_store.cache_clear()
 
@@ -245,6 +251,34 @@ class TestRelease03(ContentOfEverySample):
             assert json.load(response)["compatibilityPolicy"] == "LENIENT"
 
 
+@pytest.mark.slow
+class TestRelease04(TestRelease03):
+    sample = SAMPLE_0_4
+
+    def test_source_reads_only_the_new_file(self, env, monkeypatch):
+        monkeypatch.chdir(env.cluster.data_dir.parent)
+        os.utime("landing/first.jsonl", (0, 0))  # Git does not keep the time, which is a part of the file's version.
+        Path("landing/second.jsonl").write_text('{"n": 4}\n')
+        assert len(env.admin.list_dead_letters("lander")) == 1
+        source = file_source(env, Path("landing"), "landed", name="lander")
+        source.run_once()
+        assert source.column() == [1, 3, 4]
+        assert source.states() == {"first.jsonl": "failed"}  # One of its rows is a dead letter.
+
+
+@pytest.fixture
+def env_from_backup(tmp_path: Path) -> Iterator[Env]:
+    yield from open_sample(SAMPLE_0_4, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
+
+
+@pytest.mark.slow
+def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
+    for topic, expected in RECORDS.items():
+        assert contents(env_from_backup.read(topic)) == expected
+    assert committed_offsets(env_from_backup, "copier") == [("numbers", 4)]
+    assert_has_subject(env_from_backup)
+
+
 def assert_has_subject(env: Env) -> None:
     versions = env.admin.describe_subject("history-value").versions
     assert [(version.version, version.schema_id) for version in versions] == [(1, 1), (2, 2)]
@@ -280,7 +314,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_3], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
 def test_descriptions_from_ray_can_be_loaded(sample):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -289,7 +323,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
     assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
     assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (2, [])
+    assert (overview.controller.feature_level, overview.placement.problems) == (FEATURE_LEVELS[sample], [])
     (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
     changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
@@ -301,7 +335,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_3], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
