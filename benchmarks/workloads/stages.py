@@ -188,7 +188,7 @@ def _timed_embedder() -> type:
     class TimedEmbedder(semantic_search.Embedder):
         def __call__(self, batch: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
             started_s = time.time()
-            result = super().__call__(batch)
+            result = {"text": batch["text"], "embedding": self.embed(batch["text"].tolist())}
             count = len(batch["text"])
             return {**result, "started": np.full(count, started_s), "ended": np.full(count, time.time())}
 
