@@ -36,7 +36,6 @@ _CHART = _DOCS / "images" / "benchmark.png"
 _GROWTH_CHART = _DOCS / "images" / "growth.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
-_GROWTH_RESULTS = _PACKAGE / "results" / "growth.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
@@ -108,7 +107,7 @@ def run(
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about 50 minutes. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes about two hours. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
     selected = _select(names)
@@ -172,7 +171,7 @@ def plot_growth(file: Path, image: Path) -> None:
 
 @main.command()
 def publish() -> None:
-    """Update the tables and the chart in the documentation and the README from the files in benchmarks/results.
+    """Update the tables and the charts in the documentation and the README from the files in benchmarks/results.
 
     A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
     """
@@ -189,7 +188,7 @@ def publish() -> None:
     summary = format_summary(published, _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
-    _draw_growth_chart(Results.load(_GROWTH_RESULTS), _GROWTH_CHART)
+    _draw_growth_chart(published, _GROWTH_CHART)
     names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")
 

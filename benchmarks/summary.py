@@ -12,6 +12,7 @@ from benchmarks.results import Results
 # The key of each metric in the table, with a label that needs no knowledge of the benchmarks.
 ROWS = {
     "produce_records": "Produce single records from Python",
+    "rows_rate": "Produce typed rows, as JSON for Kafka",
     "consume_records": "Consume single records in Python",
     "batches_in_rf1": "Write Arrow batches",
     "ray_data_read": "Read a topic with Ray Data",
@@ -19,22 +20,34 @@ ROWS = {
     "failover_killed": "Pause of writes after a leader is killed",
     "kafka_events_in": "Produce JSON with a Kafka client",
     "kafka_events_out": "Consume JSON with a Kafka client",
-    "share_kafka_client": "Consume in a share group with a Kafka client",
 }
+# The keys of the metrics that use a Kafka client with both systems have these prefixes.
+KAFKA_CLIENT_PREFIXES = ("kafka_", "share_kafka_client")
 # The rounds of a run differ by more than this factor, so a smaller difference has no winner.
 SMALLEST_DIFFERENCE = 1.1
 
 
 def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
-    """Returns a Markdown table with the `ROWS`. The results must contain all of them, with Kafka's figures."""
+    """Returns a Markdown table with the `ROWS` and the worst rate of a Kafka client.
+
+    The results must come from a full run with Kafka.
+    """
     by_key = {metric.key: metric for metric in metrics}
+    worst = _worst_kafka_client_rate(results, metrics)
+    rows = {**ROWS, worst.key: f"The worst rate of a Kafka client ({worst.title})"}
     lines = ["| Workload | rayqueue | Kafka | Faster |", "| :-- | --: | --: | :-- |"]
-    for key, label in ROWS.items():
-        metric, figure = by_key[key], results.figures[key]
+    for key, label in rows.items():
+        metric = by_key[key]
+        figure = results.figures[key]
         ours = f"{format_number(figure.median)} {metric.unit}"
         theirs = f"{format_number(statistics.median(figure.peer_values))} {metric.unit}"
         lines.append(f"| {label} | {ours} | {theirs} | {_name_winner(metric, figure)} |")
     return "\n".join(lines)
+
+
+def _worst_kafka_client_rate(results: Results, metrics: Sequence[Metric]) -> Metric:
+    rates = [metric for metric in metrics if metric.higher_is_better and metric.key.startswith(KAFKA_CLIENT_PREFIXES)]
+    return min(rates, key=lambda metric: statistics.median(results.figures[metric.key].ratios))
 
 
 def _name_winner(metric: Metric, figure: Figure) -> str:
