@@ -55,7 +55,8 @@ def _name_winner(metric: Metric, figure: Figure) -> str:
     factor = max(ratio, 1 / ratio)
     if factor < SMALLEST_DIFFERENCE:
         return "About equal"
-    if min(figure.ratios) < 1 < max(figure.ratios):
-        return "Differs between rounds"
     winner = "rayqueue" if (ratio > 1) == metric.higher_is_better else "Kafka"
-    return f"{winner}, {float(f'{factor:.2g}'):g} times"
+    verdict = f"{winner}, {float(f'{factor:.2g}'):g} times"
+    if min(figure.ratios) < 1 < max(figure.ratios):
+        return f"{verdict}, but not in every round"
+    return verdict
