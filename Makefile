@@ -223,8 +223,8 @@ compat: $(DEV)
 
 # pyproject.toml lists the packages that are measured.
 COVERAGE_TESTS := $(addprefix tests/unit/,controller groups raft replication share transactions)
-COVERAGE_TESTS += tests/unit/test_iceberg_faults.py tests/unit/test_tiering_faults.py tests/registry/test_tiering.py
-COVERAGE_TESTS += tests/scenarios tests/simulation tests/wire tests/kafka/test_share_groups.py tests/kafka/test_transactions.py
+COVERAGE_TESTS += tests/tiering/unit/test_iceberg_faults.py tests/tiering/unit/test_tiering_faults.py tests/registry/test_tiering.py
+COVERAGE_TESTS += tests/raft/scenarios tests/simulation tests/wire tests/kafka/test_share_groups.py tests/kafka/test_transactions.py
 COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,iceberg queue queue_admin share_consumer tiering transactions transaction_admin)
 COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,power_failure remote_files restore)
 COVERAGE_TESTS += $(patsubst %,tests/unit/test_%.py,checkpoints iceberg_changes iceberg_expiry)
@@ -278,7 +278,7 @@ lint: $(DEV)
 	$(BIN)/ruff check --no-cache .
 	$(BIN)/ruff format --no-cache --check .
 	$(call copy_installed_layout,build/imports) && cp -R tests build/imports/
-	cd build/imports && $(abspath $(BIN))/lint-imports --no-cache --no-logo ../../pyproject.toml
+	cd build/imports && $(abspath $(BIN))/lint-imports --no-cache --no-logo ../../.ci/import-contracts.toml
 
 format: $(DEV)
 	$(BIN)/ruff check --no-cache --fix .

@@ -54,11 +54,11 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.dead_letters import DeadLetterCalls
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageDescription
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
+from rayqueue.operations.dead_letters import DeadLetterCalls
 from rayqueue.protocol.ledger import RetryRows
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl

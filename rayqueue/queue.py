@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
 from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
-from rayqueue.dead_letters import DeadLetterCalls
+from rayqueue.operations.dead_letters import DeadLetterCalls
 from rayqueue.types import Duration
 
 __all__ = ["Empty", "Full", "Queue", "Task"]

@@ -22,8 +22,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from rayqueue.actors.process import GC_THRESHOLDS
-from tests.local_ray import QUIET_RAY, local_ray
-from tests.seeds import RUN_SEED
+from tests.support.local_ray import QUIET_RAY, local_ray
+from tests.support.seeds import RUN_SEED
+
+pytest_plugins = ["tests.support.fixtures"]
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
@@ -163,6 +165,13 @@ def fail_on_logged_assertion(caplog: pytest.LogCaptureFixture) -> Iterator[None]
     yield
     errors = [record.exc_info[1] for record in caplog.get_records("call") if record.exc_info]
     assert [error for error in errors if isinstance(error, AssertionError)] == []
+
+
+@pytest.fixture(autouse=True)
+def no_ray_in_unit_tests(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes `import ray` raise `ModuleNotFoundError` in a unit test, even if another test has already imported it."""
+    if request.path.parent.name == "unit":
+        monkeypatch.setitem(sys.modules, "ray", None)
 
 
 @pytest.fixture(scope="session")

@@ -20,8 +20,8 @@ from rayqueue.cli.main import cli
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.server.controller.placement import COORDINATOR_PORT_OFFSET
 from rayqueue.server.options import BrokerOptions, external_options
-from tests import manifests
-from tests.manifests import CLUSTER_YAML, DEPLOY
+from tests.support import manifests
+from tests.support.manifests import CLUSTER_YAML, DEPLOY
 
 SPOT = {"ray.io/market-type": "spot"}
 

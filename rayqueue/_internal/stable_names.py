@@ -24,7 +24,7 @@ from typing import Any
 _MOVED = [
     ("rayqueue.client.serve.backlog", "rayqueue.serve.backlog", ["BacklogMonitor"]),
     ("rayqueue.client.serve.result_store", "rayqueue.serve.result_store", ["TaskStatus"]),
-    ("rayqueue.client.share.async_queue", "rayqueue.async_queue", ["Queue"]),
+    ("rayqueue.client.share.async_queue", "rayqueue.aio.queue", ["Queue"]),
     ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle", "Task"]),
     (
         "rayqueue.format.schema_changes",

@@ -36,13 +36,13 @@ from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visibility import Visibility, visible_sample, without_figure
 from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
-from rayqueue.dead_letters import read_dead_letters
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.format.schema.type_text import parse_schema
 from rayqueue.health.stages import StageDescription, command_argument, find_stage, stage_notes, topic_uses
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
+from rayqueue.operations.dead_letters import read_dead_letters
 from rayqueue.protocol.groups import SHARE_GROUP
 from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
 from rayqueue.security.acls import Operation, ResourceType

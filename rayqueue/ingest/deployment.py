@@ -31,7 +31,7 @@ from rayqueue.producer import Producer
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.ledger import HEADER_PREFIX, LEDGER_SUFFIX, LedgerHeader
 from rayqueue.stage.api import check_arguments
-from rayqueue.stage.cluster_client import StageClient
+from rayqueue.stage.control.cluster_client import StageClient
 from rayqueue.stage.deployment import check_writable
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TopicPartition

@@ -48,7 +48,7 @@ from rayqueue.ingest.stores import (
     open_file_store,
 )
 from rayqueue.ingest.target import Target
-from rayqueue.ledgers import FAILED_STATES
+from rayqueue.operations.ledgers import FAILED_STATES
 from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
 from rayqueue.protocol.ledger import (
     FILE_PREFIX,
@@ -60,11 +60,11 @@ from rayqueue.protocol.ledger import (
     path_key,
 )
 from rayqueue.stage.calls import CallFailed
-from rayqueue.stage.input import InputFailed
-from rayqueue.stage.output import OutputProducer
-from rayqueue.stage.schedule import retry_delay_s
+from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.waiting import ClusterWait
+from rayqueue.stage.worker.output import OutputProducer
+from rayqueue.stage.worker.schedule import retry_delay_s
 
 log = logging.getLogger("rayqueue.stage")
 

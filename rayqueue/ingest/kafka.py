@@ -29,7 +29,6 @@ from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS
 from rayqueue.consumer import InternalConsumer
 from rayqueue.data.topic_range import OnMissing
-from rayqueue.dead_letters import as_records
 from rayqueue.errors import RayQueueError, SchemaMismatch, SchemaRegistryUnavailable
 from rayqueue.ingest.kafka_topic import (
     FETCH_WAIT_S,
@@ -43,6 +42,7 @@ from rayqueue.ingest.kafka_topic import (
 from rayqueue.ingest.kafka_values import RecordConverter
 from rayqueue.ingest.source import MAX_STEP_S, Backlog, Shard, Step, start_thread
 from rayqueue.ingest.target import Converted, Target
+from rayqueue.operations.dead_letters import as_records
 from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
 from rayqueue.protocol.ledger import (
     PARTITION_PREFIX,
@@ -53,10 +53,10 @@ from rayqueue.protocol.ledger import (
     kafka_key,
 )
 from rayqueue.stage.calls import CallFailed
-from rayqueue.stage.input import InputFailed
-from rayqueue.stage.resending import RESEND_CHECK_INTERVAL_S, Resender, ResendPosition, source_of, timestamp_of
-from rayqueue.stage.schedule import MAX_RETRY_DELAY_S
+from rayqueue.stage.inputs.interface import InputFailed
+from rayqueue.stage.inputs.resending import RESEND_CHECK_INTERVAL_S, Resender, ResendPosition, source_of, timestamp_of
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S
 
 log = logging.getLogger("rayqueue.stage")
 

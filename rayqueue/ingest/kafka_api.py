@@ -11,9 +11,9 @@ from rayqueue.ingest.ledger_input import LedgerInput
 from rayqueue.ingest.target import Target
 from rayqueue.stage.api import Stage, worker_fields
 from rayqueue.stage.deployment import deploy
-from rayqueue.stage.output import OutputProducer
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.waiting import ClusterWait
+from rayqueue.stage.worker.output import OutputProducer
 
 
 def ingest_kafka(

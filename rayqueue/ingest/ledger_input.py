@@ -34,10 +34,10 @@ from rayqueue.protocol.ledger import REQUEST_PREFIX
 from rayqueue.protocol.stages import join_targets
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.checkpoint import Checkpoint, Counts
-from rayqueue.stage.input import InputFailed, OwnershipListener, ReadResult
+from rayqueue.stage.inputs.interface import InputFailed, OwnershipListener, ReadResult
 from rayqueue.stage.records import Lane, Records
-from rayqueue.stage.runner import cannot_continue
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.worker.runner import cannot_continue
 from rayqueue.types import TopicPartition
 
 _COLUMNS = ("partition", "key", "value")

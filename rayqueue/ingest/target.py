@@ -25,10 +25,10 @@ from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.ingest.formats import NewField, UnfitRows, UnknownFields
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.calls import CallFailed
-from rayqueue.stage.input import InputFailed
-from rayqueue.stage.output import OutputProducer
+from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.waiting import ClusterWait
+from rayqueue.stage.worker.output import OutputProducer
 
 log = logging.getLogger("rayqueue.stage")
 

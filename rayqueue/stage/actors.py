@@ -9,9 +9,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from rayqueue.stage.control.supervisor import Supervisor
 from rayqueue.stage.messages import Message, dispatch
-from rayqueue.stage.supervisor import Supervisor
-from rayqueue.stage.worker_service import WorkerService
+from rayqueue.stage.worker.service import WorkerService
 
 
 class StageSupervisor:

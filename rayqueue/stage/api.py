@@ -32,19 +32,19 @@ from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import FINAL_STATES, join_targets
 from rayqueue.ray_api import ray_session
 from rayqueue.stage.actors import StageWorkerActor
-from rayqueue.stage.cluster_client import SourcePoll, StageClient
-from rayqueue.stage.deployment import deploy, release
-from rayqueue.stage.function import is_async
-from rayqueue.stage.messages import StatusResponse, from_fields
-from rayqueue.stage.spec import OnTombstone, StageSpec
-from rayqueue.stage.status import StageStatus, status_from
-from rayqueue.stage.supervisor_handle import (
+from rayqueue.stage.control.cluster_client import SourcePoll, StageClient
+from rayqueue.stage.control.supervisor_handle import (
     UNREACHABLE,
     SupervisorHandle,
     SupervisorName,
     actor_names,
     find_supervisors,
 )
+from rayqueue.stage.deployment import deploy, release
+from rayqueue.stage.messages import StatusResponse, from_fields
+from rayqueue.stage.spec import OnTombstone, StageSpec
+from rayqueue.stage.status import StageStatus, status_from
+from rayqueue.stage.worker.function import is_async
 from rayqueue.types import Duration
 
 # These settings would break the guarantee, or are arguments of `map_topic`.

@@ -35,14 +35,12 @@ from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.stages import FINAL_STATES, LetterRange
 from rayqueue.ray_api import ray_session
-from rayqueue.stage import stored_spec
 from rayqueue.stage.actors import StageSupervisor
-from rayqueue.stage.cluster_client import StageClient
-from rayqueue.stage.messages import SupervisorState, from_fields, message
-from rayqueue.stage.policies import explain_idle_workers
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.supervisor import CLUSTER_TIMEOUT_S
-from rayqueue.stage.supervisor_handle import (
+from rayqueue.stage.control import stored_spec
+from rayqueue.stage.control.cluster_client import StageClient
+from rayqueue.stage.control.policies import explain_idle_workers
+from rayqueue.stage.control.supervisor import CLUSTER_TIMEOUT_S
+from rayqueue.stage.control.supervisor_handle import (
     NAMESPACE,
     UNREACHABLE,
     LegacySupervisor,
@@ -51,8 +49,10 @@ from rayqueue.stage.supervisor_handle import (
     find_others,
     find_supervisors,
 )
-from rayqueue.stage.tombstones import check_tombstones
-from rayqueue.stage.topic_columns import check_columns, find_decoded_schema
+from rayqueue.stage.inputs.tombstones import check_tombstones
+from rayqueue.stage.inputs.topic_columns import check_columns, find_decoded_schema
+from rayqueue.stage.messages import SupervisorState, from_fields, message
+from rayqueue.stage.spec import StageSpec
 
 log = logging.getLogger("rayqueue.stage")
 

@@ -21,12 +21,12 @@ from rayqueue.protocol.stages import LetterRange
 from rayqueue.server.tiering import checkpoints
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint
+from rayqueue.stage.inputs.resending import Resender
 from rayqueue.stage.records import Records
-from rayqueue.stage.resending import Resender
 from tests.chaos.processes import python_environment
-from tests.simulation.partitions.mutants import TIERED_MUTANTS
-from tests.simulation.shares import mutants as share_mutants
-from tests.simulation.transactions import mutants as transaction_mutants
+from tests.queues.simulation import mutants as share_mutants
+from tests.replication.simulation.mutants import TIERED_MUTANTS
+from tests.transactions.simulation import mutants as transaction_mutants
 
 _read_letters = Resender._read
 _add_results = Checkpoint.add_results

@@ -20,7 +20,7 @@ from tests.chaos.processes import ROOT, python_environment
 from tests.chaos.restore_checker import Observations, find_anomalies, summarize
 from tests.chaos.waiting import pause
 from tests.compat.s3_server import S3Server
-from tests.local_ray import QUIET_RAY
+from tests.support.local_ray import QUIET_RAY
 
 STEP_TIMEOUT_S = 300.0
 FILE_INTERVAL_S = 0.2

@@ -29,8 +29,8 @@ from tests.codec.twins import (
     plain_records,
     store_rows,
 )
-from tests.schemas import typed_definition, typed_schema
-from tests.seeds import seeded_random
+from tests.support.schemas import typed_definition, typed_schema
+from tests.support.seeds import seeded_random
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="The extension is not built.")
 

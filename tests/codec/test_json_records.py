@@ -23,9 +23,9 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from tests.acceptance.column_samples import SUPPORTED, nested
 from tests.codec.twins import check_json_parser, check_json_writer, kafka_payload, plain_records
-from tests.schemas import typed_definition
+from tests.support.column_samples import SUPPORTED, nested
+from tests.support.schemas import typed_definition
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
 POINT = pa.struct([pa.field("a", pa.int8(), nullable=False), pa.field("b", pa.string())])

@@ -22,7 +22,7 @@ from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, MAX_TIM
 from rayqueue.protocol.kafka import records
 from tests.codec.twins import NO_LIMIT, NOW_MS, check_kafka_records, header_of, kafka_payload, store
 from tests.kafka.support import build_batch, compress_batch, parse_batches, parse_records, replace_payload
-from tests.seeds import seeded_random
+from tests.support.seeds import seeded_random
 
 LIMIT = 1 << 20
 

@@ -11,9 +11,9 @@ import pytest
 from rayqueue import AdminClient, Consumer, Producer
 from rayqueue.format import codec
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT
 from tests.codec.twins import compiled
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(compiled is None, reason="The extension is not built.")]
 

@@ -16,7 +16,7 @@ from rayqueue.format.codec import plain
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.codec.twins import check_record_message, check_stored_batches, check_twins, header_of, store, store_rows
-from tests.seeds import seeded_random
+from tests.support.seeds import seeded_random
 
 blobs = st.none() | st.binary(max_size=12)
 headers = st.none() | st.lists(st.tuples(st.text(max_size=3), blobs), min_size=1, max_size=3)

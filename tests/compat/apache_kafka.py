@@ -9,9 +9,9 @@ from pathlib import Path
 from benchmarks.systems.kafka_cluster import local_kafka
 from rayqueue.protocol.kafka import apis
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.compat import install
 from tests.compat.peer import Peer
+from tests.support.env import TIMEOUT
 
 Address = tuple[str, int]
 

@@ -10,8 +10,8 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, KafkaApi
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import RawKafkaConnection, build_batch, parse_records
+from tests.support.env import TIMEOUT
 
 CLOSED = "The server closed the connection."
 TIME_MS = int(time.time() * 1000)

@@ -11,9 +11,9 @@ import pytest
 from rayqueue import errors
 from rayqueue.format.tiered.store import CloudStore
 from rayqueue.testing import wait_until
-from tests.acceptance.support import unique_name
 from tests.compat import install
 from tests.compat.harness import free_port
+from tests.support.env import unique_name
 
 CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "not-a-real-secret", "AWS_REGION": "us-east-1"}
 START_TIMEOUT_S = 120

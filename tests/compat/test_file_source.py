@@ -15,9 +15,9 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.ingest.stores import FileChanged, open_file_store
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import Env, unique_name
 from tests.compat.s3_server import CREDENTIALS, S3Server
-from tests.unit.ingest.test_files import padded_csv, parquet
+from tests.ingest.unit.test_files import padded_csv, parquet
+from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("ray_connection")]
 

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import trustme
 
-from tests import manifests
 from tests.compat import install
-from tests.manifests import DEPLOY
+from tests.support import manifests
+from tests.support.manifests import DEPLOY
 
 pytestmark = pytest.mark.compat
 

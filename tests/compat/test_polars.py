@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import Env
-from tests.acceptance.tiering_support import SETTINGS, TIERED, wait_until_only_remote
 from tests.compat import install
+from tests.support.env import Env
+from tests.support.tiering_support import SETTINGS, TIERED, wait_until_only_remote
 
 pytestmark = pytest.mark.compat
 

@@ -15,10 +15,10 @@ import pytest
 
 import rayqueue
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.iceberg_support import WITH_TABLE, operations_of, scan, wait_for_table
-from tests.acceptance.support import TIMEOUT, Env
-from tests.acceptance.tiering_support import SETTINGS, wait_until_only_remote
 from tests.compat import install
+from tests.support.env import TIMEOUT, Env
+from tests.support.iceberg_support import WITH_TABLE, operations_of, scan, wait_for_table
+from tests.support.tiering_support import SETTINGS, wait_until_only_remote
 
 pytestmark = pytest.mark.compat
 

@@ -9,9 +9,9 @@ from rayqueue.errors import ConcurrentTransactions
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import Message
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.compat.peer import TIME_MS, Peer
 from tests.kafka.support import build_batch, fetch_request
+from tests.support.env import TIMEOUT
 
 READ_COMMITTED = 1
 # The request versions with which the Java client speaks each version of the transaction protocol.

@@ -10,8 +10,8 @@ import msgspec
 import rayqueue
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.protocol.ledger import FILE_PREFIX, LEDGER_SUFFIX, POLL_KEY, FileEntry, path_key
-from tests.acceptance.support import take
-from tests.stored_stage import StoredStage
+from tests.support.env import take
+from tests.support.stored_stage import StoredStage
 
 
 class StoredSource:

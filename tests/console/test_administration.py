@@ -9,9 +9,9 @@ import pytest
 from rayqueue import Acl
 from rayqueue.security.scram import ScramMechanism
 from rayqueue.testing import wait_until
-from tests.acceptance.support import unique_name
 from tests.console.support import Api
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.env import unique_name
 
 
 @pytest.fixture

@@ -19,15 +19,15 @@ from rayqueue.protocol.health import OUT_OF_MEMORY, Restart
 from rayqueue.protocol.ledger import FileEntry
 from rayqueue.protocol.stages import StageActivity, StageReport, join_targets
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.queue_support import reject
-from tests.acceptance.support import TIMEOUT, Env, take, unique_name
-from tests.acceptance.transaction_support import commit_stage_progress, open_transaction
 from tests.console.proxy import PREFIX, reverse_proxy
 from tests.console.stored_source import StoredSource
 from tests.registry.support import Rest
 from tests.registry.support import record as avro_record
 from tests.security.support import PASSWORD, TOKEN
-from tests.stored_stage import StoredStage
+from tests.support.env import TIMEOUT, Env, take, unique_name
+from tests.support.queue_support import reject
+from tests.support.stored_stage import StoredStage
+from tests.support.transaction_support import commit_stage_progress, open_transaction
 
 # The headless shell is Chromium without its user interface, which takes less CPU time.
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")

@@ -15,14 +15,14 @@ from aiohttp import web
 import rayqueue
 from rayqueue.console.app import create_app
 from rayqueue.console.visitor import needs_of
-from tests.acceptance.queue_support import reject
-from tests.acceptance.support import unique_name
-from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.stored_source import StoredSource
 from tests.console.support import Api
 from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
-from tests.stored_stage import StoredStage
+from tests.support.env import unique_name
+from tests.support.queue_support import reject
+from tests.support.stored_stage import StoredStage
+from tests.support.transaction_support import commit_stage_progress
 
 
 def create_idle_app() -> web.Application:

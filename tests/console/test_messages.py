@@ -256,7 +256,7 @@ def test_readers_are_limited_and_end_when_their_clients_disconnect(api: Api) -> 
 
 @pytest.mark.slow
 def test_extension_types_are_never_resolved(api: Api, admin: rayqueue.AdminClient, monkeypatch: Any) -> None:
-    from tests.acceptance.pickles import PickledParameters
+    from tests.support.pickles import PickledParameters
 
     admin.create_topic("extension", schema=pa.schema({"x": PickledParameters()}))
     calls = []
@@ -270,7 +270,7 @@ def test_extension_types_are_never_resolved(api: Api, admin: rayqueue.AdminClien
 
 @pytest.mark.slow
 def test_every_column_type_can_be_shown_searched_exported_and_queried(tmp_path: Path) -> None:
-    from tests.acceptance.column_samples import SUPPORTED
+    from tests.support.column_samples import SUPPORTED
 
     table = pa.table({f"c{number}": column for number, column in enumerate(SUPPORTED.values())})
     with InProcessCluster(tmp_path, console=True) as cluster:

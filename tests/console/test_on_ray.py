@@ -15,8 +15,8 @@ import pytest
 import rayqueue
 from rayqueue.cluster import Cluster, ProcessStatus
 from rayqueue.testing import wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT, process_title, wait_for_status
 from tests.console.support import Api
+from tests.support.ray_processes import RAY_TIMEOUT, process_title, wait_for_status
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
 

@@ -21,7 +21,7 @@ from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
 from rayqueue.protocol.stages import StageActivity, StageReport
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api
-from tests.stored_stage import StoredStage
+from tests.support.stored_stage import StoredStage
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "monitoring"

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.console.support import Api, Response
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.env import TIMEOUT, take, unique_name
 
 HEADERS = [("trace", b"\xff"), ("trace", None), (" a=b ", b"")]
 ORDERS = pa.schema([("id", pa.int64()), pa.field("total", pa.float64(), nullable=False)])

@@ -16,10 +16,10 @@ import pytest
 from rayqueue.console import query_worker, rescued
 from rayqueue.console.reader import RecordSelection
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import Env
 from tests.console.support import Api
 from tests.console.test_messages import page
+from tests.support.cli_support import Cli
+from tests.support.env import Env
 
 RIDES = pa.schema([pa.field("id", pa.int64(), nullable=False), ("km", pa.float64()), ("extra", pa.json_())])
 LENIENT = {"schema.validation": "lenient"}

@@ -10,11 +10,11 @@ import pytest
 from rayqueue.console.source_files import MAX_FILES
 from rayqueue.protocol.ledger import FileEntry
 from rayqueue.testing import wait_until
-from tests.acceptance.support import unique_name
 from tests.console.stored_source import StoredSource
 from tests.console.support import Api, Scrape
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
-from tests.stored_stage import StoredStage
+from tests.support.env import unique_name
+from tests.support.stored_stage import StoredStage
 
 pytestmark = pytest.mark.slow
 

@@ -23,12 +23,12 @@ from rayqueue.health.status import Finding
 from rayqueue.protocol.groups import STAGE_MARK
 from rayqueue.protocol.stages import StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, Env, take, unique_name
-from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api, Scrape
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
-from tests.stored_stage import StoredStage, update_stage
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, Env, take, unique_name
+from tests.support.stored_stage import StoredStage, update_stage
+from tests.support.transaction_support import commit_stage_progress
 
 REASON = "The model server refuses connections."
 TRACEBACK = 'Traceback (most recent call last):\n  File "model.py", line 3\nConnectionError: refused'

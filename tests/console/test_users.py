@@ -22,10 +22,10 @@ from rayqueue.console.reader_threads import MAX_READERS_PER_USER
 from rayqueue.errors import AuthenticationError, TopicAuthorizationFailed
 from rayqueue.server.network import guesses
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import take, unique_name
-from tests.acceptance.transaction_support import commit_stage_progress
 from tests.console.support import Api
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.env import take, unique_name
+from tests.support.transaction_support import commit_stage_progress
 
 BROWSER = "127.0.0.9"
 needs_second_address = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has all of 127.0.0.0/8.")

@@ -14,11 +14,11 @@ from rayqueue.console.reader import RecordSelection
 from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.queue_support import malicious_pickle, reject, share_group
-from tests.acceptance.support import TIMEOUT, Env, take, unique_name
-from tests.acceptance.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
 from tests.console.support import Api, Scrape
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, Env, take, unique_name
+from tests.support.queue_support import malicious_pickle, reject, share_group
+from tests.support.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,9 @@ import pytest
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import Env
-from tests.acceptance.tiering_support import SETTINGS
 from tests.decoding.external_registry import ExternalRegistry
+from tests.support.env import Env
+from tests.support.tiering_support import SETTINGS
 
 
 @pytest.fixture(scope="package")

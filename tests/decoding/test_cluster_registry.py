@@ -17,9 +17,9 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 from rayqueue.console import query_worker
 from rayqueue.console.reader import RecordSelection
-from tests.acceptance.support import Env, unique_name
 from tests.console.support import Api
 from tests.decoding.support import frame, message_class, proto_source, record
+from tests.support.env import Env, unique_name
 
 ROWS = [{"n": number, "place": {"city": city}} for number, city in enumerate(["Oslo", "Rome", "Oslo"])]
 PLACE = {"type": "object", "properties": {"city": {"type": "string"}}}

@@ -13,7 +13,7 @@ import pytest
 
 import rayqueue
 from rayqueue.testing import wait_until
-from tests.acceptance.support import Env, unique_name
+from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
 

@@ -10,11 +10,11 @@ import pytest
 import rayqueue
 from rayqueue.client.decoding import protobuf, registries
 from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType
-from tests.acceptance.support import Env, unique_name
 from tests.decoding.external_registry import ExternalRegistry
 from tests.decoding.support import avro, bad_rows, decode, frame, proto_source, record
 from tests.registry.hostile_schemas import OVERSIZED, doubling_avro, doubling_json_schema, doubling_protobuf
 from tests.registry.support import Rest
+from tests.support.env import Env, unique_name
 
 
 def avro_case(schema: Any, payload: bytes, row: dict[str, Any]) -> tuple[str, str, bytes, dict[str, Any]]:

@@ -21,12 +21,12 @@ import trustme
 import rayqueue
 from rayqueue import TopicPartition, aio, errors
 from rayqueue.testing import wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, Env, take, unique_name
-from tests.acceptance.tiering_support import TIERED, wait_until_only_remote
 from tests.decoding.external_registry import ExternalRegistry
 from tests.decoding.support import encode_avro, frame, record
 from tests.installation.support import add_old_version
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, Env, take, unique_name
+from tests.support.tiering_support import TIERED, wait_until_only_remote
 
 OLD, NEW = record(n="int"), record(n="long", city=("string", {"default": "Oslo"}))
 BAD = b"not framed"

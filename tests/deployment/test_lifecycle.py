@@ -16,7 +16,7 @@ from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.protocol.features import Release
 from rayqueue.ray_api import named_actors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
+from tests.support.ray_processes import RAY_TIMEOUT, wait_for_status, wait_until_healthy
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -18,13 +18,13 @@ import rayqueue
 from rayqueue.cluster import finalize_upgrade
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors, private
-from rayqueue.stage import supervisor_handle
+from rayqueue.stage.control import supervisor_handle
 from rayqueue.testing import wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
 from tests.deployment import application
 from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, previous_release
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
+from tests.support.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
 
 pytestmark = [pytest.mark.timeout(1200), pytest.mark.usefixtures("ray_connection")]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from pyiceberg.catalog import load_catalog
 
-from tests.acceptance.iceberg_support import IncrementalReader, operations_of
 from tests.deployment.builds import previous_release
+from tests.support.iceberg_support import IncrementalReader, operations_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -8,8 +8,8 @@ import pytest
 
 import rayqueue
 from rayqueue.testing import wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT, send_signal, wait_for_status, wait_until_healthy
 from tests.console.support import Api
+from tests.support.ray_processes import RAY_TIMEOUT, send_signal, wait_for_status, wait_until_healthy
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(400)]
 

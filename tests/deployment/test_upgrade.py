@@ -26,8 +26,6 @@ from rayqueue.ray_api import named_actors
 from rayqueue.server.raft.messages import RECORDS
 from rayqueue.server.raft.storage import read_state
 from rayqueue.testing import wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
-from tests.acceptance.transaction_support import commit_stage_progress
 from tests.deployment.builds import (
     NEXT_LEVEL,
     NEXT_RECORD_TAG,
@@ -39,6 +37,8 @@ from tests.deployment.builds import (
 )
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
+from tests.support.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
+from tests.support.transaction_support import commit_stage_progress
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
 

@@ -82,13 +82,13 @@ from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
 from rayqueue.stage import api as stage_api
 from rayqueue.stage import messages as stage_messages
-from rayqueue.stage import supervisor_handle
 from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
+from rayqueue.stage.control import supervisor_handle
+from rayqueue.stage.control.supervisor import Supervisor
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
-from rayqueue.stage.supervisor import Supervisor
-from rayqueue.stage.worker import WorkerReport
-from rayqueue.stage.worker_service import WorkerService
+from rayqueue.stage.worker.service import WorkerService
+from rayqueue.stage.worker.threads import WorkerReport
 from tests.formats import describe
 from tests.formats.describe import Layouts, encoding
 

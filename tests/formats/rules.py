@@ -33,9 +33,9 @@ SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
 # No supported release depends on these layouts. A layout of stored data never belongs here.
 # Each entry is the start of their names. A stage of release 0.3 must be deployed again, so its actors cannot be loaded.
 RETIRED = (
-    "method rayqueue.stage.supervisor:",
+    "method rayqueue.stage.control.supervisor:",
     "pickle rayqueue.stage.spec:StageSpec",
-    "pickle rayqueue.stage.worker:WorkerReport",
+    "pickle rayqueue.stage.worker.threads:WorkerReport",
 )
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")

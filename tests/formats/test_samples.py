@@ -39,9 +39,9 @@ from rayqueue.server.raft.messages import Append, Entry
 from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT, Env
-from tests.unit.ingest.support import file_source
-from tests.unit.stage.support import running
+from tests.ingest.unit.support import file_source
+from tests.stage.unit.support import running
+from tests.support.env import TIMEOUT, Env
 
 SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
 SAMPLE_0_3 = Path(__file__).with_name("data-0.3")

@@ -60,10 +60,10 @@ from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.status import StageStatus
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import Env
-from tests.stored_stage import StoredStage
-from tests.unit.ingest.support import file_source
-from tests.unit.stage.support import running
+from tests.ingest.unit.support import file_source
+from tests.stage.unit.support import running
+from tests.support.env import Env
+from tests.support.stored_stage import StoredStage
 
 DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.removesuffix('.0')}")
 # Every start creates these files if they are missing. The hidden ones are the caches of libraries.

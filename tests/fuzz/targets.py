@@ -45,7 +45,7 @@ from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
 from tests.kafka import produce_twins
 from tests.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
 from tests.kafka.support import build_batch, compress_batch
-from tests.schemas import typed_definition, typed_history
+from tests.support.schemas import typed_definition, typed_history
 
 _MAX_BYTES = 1 << 16
 _MAX_FRAMES = 8

@@ -7,7 +7,7 @@ import pytest
 from rayqueue.format import codec
 from tests.codec.twins import compiled, converter_of
 from tests.fuzz import targets
-from tests.seeds import seeded_random
+from tests.support.seeds import seeded_random
 
 
 @pytest.fixture(scope="module", autouse=True)

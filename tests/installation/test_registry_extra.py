@@ -14,12 +14,12 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, Env, take
 from tests.console.support import Api
 from tests.decoding.support import encode_avro, frame, record
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, Env, take
 
 ADVICE = "pip install '.[registry]'"
 AVRO = record(n="int")

@@ -20,7 +20,7 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import KafkaApi
 from rayqueue.protocol.kafka.codec import Message, load_schemas
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, Env, unique_name
+from tests.support.env import TIMEOUT, Env, unique_name
 
 PRODUCE_VERSION = 9  # The last versions of Produce and Fetch that name their topics are 12.
 FETCH_VERSION = 12

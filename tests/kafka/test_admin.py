@@ -14,7 +14,7 @@ from confluent_kafka.admin import (
 
 from rayqueue.protocol.kafka import apis
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
+from tests.support.env import TIMEOUT, unique_name
 
 TOPIC, BROKER, LOGGER = 2, 4, 8
 SET, DELETE, APPEND, SUBTRACT = range(4)

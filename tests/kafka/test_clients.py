@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
+from tests.support.env import TIMEOUT
 
 RECORDS = [
     {"key": b"k", "value": b"v", "headers": [("trace", b"1"), ("trace", b"2"), ("none", None)], "timestamp": 5_000},

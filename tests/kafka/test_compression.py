@@ -20,7 +20,6 @@ from rayqueue.protocol.kafka import apis, conversion, records
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.server.replication import log_validator
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import (
     FETCH_VERSION,
     build_batch,
@@ -29,6 +28,7 @@ from tests.kafka.support import (
     parse_batches,
     parse_records,
 )
+from tests.support.env import TIMEOUT
 
 ALL_CODECS = pytest.mark.parametrize("codec", KAFKA_CODECS[1:])
 SCHEMAS = pytest.mark.parametrize("schema", [None, pa.schema({"text": pa.string()})], ids=["untyped", "typed"])

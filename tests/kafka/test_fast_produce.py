@@ -13,9 +13,9 @@ from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES, ProduceApi
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.produce_twins import NOW_MS, TwinServers, check_decoding, produce_frame
 from tests.kafka.support import PRODUCE_VERSION, build_batch, compress_batch, produce_request, replace_payload
+from tests.support.env import TIMEOUT
 
 pytestmark = pytest.mark.skipif(codec.NAME != "compiled", reason="The fast path needs the extension.")
 

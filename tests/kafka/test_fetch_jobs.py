@@ -18,8 +18,8 @@ from rayqueue.server.replication.client_reads import ClientReadQueue
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import FETCH_VERSION, build_batch, fetch_request, parse_records
+from tests.support.env import TIMEOUT
 
 PARTITIONS = 4
 

@@ -9,8 +9,8 @@ from rayqueue import errors
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka import fetch_sessions
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import FETCH_VERSION, build_batch, parse_records
+from tests.support.env import TIMEOUT
 
 
 @pytest.fixture

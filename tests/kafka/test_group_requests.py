@@ -23,7 +23,7 @@ from rayqueue.server.groups import consumer_protocol
 from rayqueue.server.kafka import topic_matcher
 from rayqueue.server.kafka.topic_matcher import match_topics
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
+from tests.support.env import TIMEOUT, unique_name
 
 
 class Group:

@@ -15,7 +15,7 @@ from confluent_kafka.admin import AdminClient
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import GroupNotEmpty, InconsistentGroupProtocol
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
+from tests.support.env import TIMEOUT, unique_name
 
 CLASSIC = {"heartbeat_interval_ms": 100, "session_timeout_ms": 10_000}
 EAGER = {**CLASSIC, "partition_assignment_strategy": "range"}

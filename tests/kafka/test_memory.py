@@ -11,8 +11,8 @@ from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka.server import MAX_LARGE_RESPONSES
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import FETCH_VERSION, RawKafkaConnection, build_batch, fetch_request, parse_records
+from tests.support.env import TIMEOUT
 
 LIMIT_BYTES = 8 << 20
 

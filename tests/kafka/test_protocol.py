@@ -19,7 +19,6 @@ from rayqueue.protocol.kafka.apis import InvalidRequiredAcks, UnknownTopicId
 from rayqueue.protocol.kafka.json_records import MAX_VALUE_BYTES
 from rayqueue.server.kafka import metadata_apis, produce
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import (
     FETCH_VERSION,
     PRODUCE_VERSION,
@@ -31,7 +30,8 @@ from tests.kafka.support import (
     replace_payload,
     request_frame,
 )
-from tests.seeds import seeded_random
+from tests.support.env import TIMEOUT
+from tests.support.seeds import seeded_random
 
 
 def values_of(partition) -> list[bytes]:

@@ -12,8 +12,8 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from rayqueue.format.json import json_columns
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka import record_errors
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import build_batch, produce_request, replace_payload
+from tests.support.env import TIMEOUT
 
 COMPACTED = {"cleanup.policy": "compact"}
 RIDES = pa.schema([pa.field("id", pa.string(), nullable=False), ("km", pa.int32())])

@@ -16,9 +16,9 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.server.share.coordinator import ShareCoordinatorShard
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
-from tests.acceptance.transaction_support import open_transaction, write_mixed_transactions
 from tests.kafka.support import build_batch, parse_records
+from tests.support.env import TIMEOUT, unique_name
+from tests.support.transaction_support import open_transaction, write_mixed_transactions
 
 GAP, ACCEPT, RELEASE, REJECT, RENEW, RETURN = 0, 1, 2, 3, 4, 100
 GROUP_RESOURCE, GROUP_SOURCE, DEFAULT_SOURCE = 32, 8, 5

@@ -12,8 +12,8 @@ from rayqueue.format import codec
 from rayqueue.server.kafka import record_reader
 from rayqueue.server.replication import read_cache
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import build_batch, parse_records
+from tests.support.env import TIMEOUT
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from rayqueue import TopicPartition
 from rayqueue.errors import ConfigError, InvalidTimestamp, SerializationError
 from rayqueue.protocol.kafka import apis
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT
 from tests.kafka.support import parse_records, timed_batch
+from tests.support.env import TIMEOUT
 
 MOON_LANDING = datetime(1969, 7, 20, 20, 17, tzinfo=UTC)
 MOON_LANDING_MS = -14_182_980_000

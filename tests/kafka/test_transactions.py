@@ -22,8 +22,6 @@ from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.kafka import metadata_apis, record_reader, server
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
-from tests.acceptance.transaction_support import restart
 from tests.kafka.support import (
     FETCH_VERSION,
     build_batch,
@@ -33,6 +31,8 @@ from tests.kafka.support import (
     produce_request,
     replace_payload,
 )
+from tests.support.env import TIMEOUT, unique_name
+from tests.support.transaction_support import restart
 
 READ_UNCOMMITTED, READ_COMMITTED = 0, 1
 GROUP_KEY, TRANSACTION_KEY = 0, 1

@@ -12,9 +12,9 @@ from confluent_kafka.admin import ConfigResource, NewTopic
 
 from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.acceptance import debezium
-from tests.acceptance.support import TIMEOUT, unique_name
 from tests.kafka.support import build_batch, parse_records
+from tests.support import debezium
+from tests.support.env import TIMEOUT, unique_name
 
 RIDES = pa.schema({"city": pa.string(), "km": pa.float64()})
 

@@ -23,8 +23,8 @@ import pytest
 
 from rayqueue import Empty, Full, Queue, ShareConsumer, aio
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT, unique_name
 from tests.kafka.support import KafkaEnv, build_batch, replace_payload
+from tests.support.env import TIMEOUT, unique_name
 
 ROUNDS = 5
 # A request with this value is converted and validated on another thread, and is sent through shared memory.

@@ -24,7 +24,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tests.local_ray import QUIET_RAY
+from tests.support.local_ray import QUIET_RAY
 
 T = TypeVar("T")
 

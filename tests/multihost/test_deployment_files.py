@@ -17,10 +17,10 @@ import yaml
 
 import rayqueue
 from rayqueue.testing import InProcessCluster
-from tests import manifests
-from tests.manifests import CLUSTER_YAML, DEPLOY
 from tests.multihost.hosts import DISK, RAY_PORT, TIMEOUT_S, Host, Network
 from tests.multihost.ray_cluster import BROKER_LABEL, addresses, broker_addresses
+from tests.support import manifests
+from tests.support.manifests import CLUSTER_YAML, DEPLOY
 
 pytestmark = [pytest.mark.multihost, pytest.mark.timeout(1200)]
 

@@ -12,8 +12,8 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.data.transaction import WriteTransaction
-from tests.acceptance.test_backup import back_up, read, write
-from tests.acceptance.test_backup_clients import GROUP, NEW, TOPIC, Generations
+from tests.backup.acceptance.test_backup import back_up, read, write
+from tests.backup.acceptance.test_backup_clients import GROUP, NEW, TOPIC, Generations
 
 pytestmark = pytest.mark.slow
 

@@ -31,13 +31,13 @@ from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES
 from rayqueue.server.network.http import MAX_BODY_BYTES
 from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import wait_until
-from tests.acceptance.ray_processes import RAY_TIMEOUT
 from tests.kafka.support import FETCH_VERSION, PRODUCE_VERSION, build_batch, fetch_request, request_frame
-from tests.local_ray import local_ray
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
-from tests.raw_connection import RawConnection, call
 from tests.registry.support import Rest
+from tests.support.local_ray import local_ray
+from tests.support.raw_connection import RawConnection, call
+from tests.support.ray_processes import RAY_TIMEOUT
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 

@@ -11,9 +11,9 @@ from rayqueue import aio, errors
 from rayqueue.schema_registry import subjects
 from rayqueue.schema_registry.schemas import parse_avro, parse_protobuf
 from rayqueue.server.controller import registry as controller
-from tests.acceptance.cli_support import FAILURE, Cli
 from tests.registry.support import record, reference
 from tests.security.support import TOKEN
+from tests.support.cli_support import FAILURE, Cli
 
 
 def test_schema_has_one_id_in_every_subject_and_spelling(rest, name, subject):

@@ -12,9 +12,9 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.server.schema_registry.rest import ROUTES
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import TIMEOUT
 from tests.registry.support import Rest, basic, exchange, record, reference
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.env import TIMEOUT
 from tests.wire.test_certificates import node_files, write_ca
 from tests.wire.test_tunnels import running_proxy
 

@@ -7,10 +7,10 @@ import pytest
 from rayqueue import errors
 from rayqueue.server.tiering import subjects
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import TIMEOUT, Env
-from tests.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
-from tests.acceptance.tiering_support import SETTINGS, TIERED
+from tests.backup.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
 from tests.registry.support import Rest, record, reference
+from tests.support.env import TIMEOUT, Env
+from tests.support.tiering_support import SETTINGS, TIERED
 
 
 def listing(rest: Rest) -> dict[tuple[str, int], int]:

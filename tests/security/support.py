@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import rayqueue
 from rayqueue import Acl
-from tests.acceptance.support import unique_name
+from tests.support.env import unique_name
 
 T = TypeVar("T")
 

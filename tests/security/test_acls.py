@@ -24,11 +24,11 @@ from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.network import server
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.kafka.support import RawKafkaConnection
-from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, take, unique_name
+from tests.support.raw_connection import RawConnection
 
 EARLIEST = {"auto_offset_reset": "earliest"}
 

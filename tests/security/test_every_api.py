@@ -28,8 +28,8 @@ from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.testing import InProcessCluster
 from tests.kafka.support import RawKafkaConnection, build_batch, produce_request
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Builder, Path, Target
-from tests.raw_connection import RawConnection, call
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.raw_connection import RawConnection, call
 from tests.wire.client import Batch, records
 
 MEMBER = ["read group"]

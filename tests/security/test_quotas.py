@@ -15,11 +15,11 @@ from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.network.quotas import BURST_S
 from rayqueue.testing import wait_until
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request, request_frame
-from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, take, unique_name
+from tests.support.raw_connection import RawConnection
 
 RATE = 100_000
 # The burst and the last request are not paid for when a client finishes, and a request has at most a second's worth.

@@ -7,8 +7,8 @@ import pytest
 import rayqueue
 from rayqueue import Acl, errors
 from rayqueue.testing import wait_until
-from tests.acceptance.support import unique_name
 from tests.security.support import SecureEnv
+from tests.support.env import unique_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
 

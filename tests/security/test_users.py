@@ -16,10 +16,10 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.cli_support import Cli
-from tests.acceptance.support import TIMEOUT, take, unique_name
 from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT, take, unique_name
 
 MECHANISMS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
 

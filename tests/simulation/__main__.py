@@ -18,22 +18,22 @@ from multiprocessing import get_context
 from typing import Any
 
 from rayqueue.actors.cpus import usable_cpus
-from tests.simulation import coordinators
-from tests.simulation.backups import mutants as backups_mutants
-from tests.simulation.backups import simulation as backups
+from tests.backup.simulation import mutants as backups_mutants
+from tests.backup.simulation import simulation as backups
+from tests.controller.simulation import simulation as coordinators
+from tests.groups.simulation import mutants as groups_mutants
+from tests.groups.simulation import simulation as groups
+from tests.queues.simulation import mutants as shares_mutants
+from tests.queues.simulation import simulation as shares
+from tests.raft.simulation import mutants as quorum_mutants
+from tests.raft.simulation import simulation as quorum
+from tests.replication.simulation import mutants as partitions_mutants
+from tests.replication.simulation import simulation as partitions
 from tests.simulation.framework import Mutants, Result, planted
-from tests.simulation.groups import mutants as groups_mutants
-from tests.simulation.groups import simulation as groups
-from tests.simulation.partitions import mutants as partitions_mutants
-from tests.simulation.partitions import simulation as partitions
-from tests.simulation.quorum import mutants as quorum_mutants
-from tests.simulation.quorum import simulation as quorum
-from tests.simulation.shares import mutants as shares_mutants
-from tests.simulation.shares import simulation as shares
-from tests.simulation.stages import mutants as stages_mutants
-from tests.simulation.stages import simulation as stages
-from tests.simulation.transactions import mutants as transactions_mutants
-from tests.simulation.transactions import simulation as transactions
+from tests.stage.simulation import mutants as stages_mutants
+from tests.stage.simulation import simulation as stages
+from tests.transactions.simulation import mutants as transactions_mutants
+from tests.transactions.simulation import simulation as transactions
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,

@@ -6,8 +6,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from tests.replication.simulation.file_system import SimulatedFiles
 from tests.simulation.framework import Clock, Disk, Injected, Nemesis, Network, Process, Scheduler, Trace, between
-from tests.simulation.partitions.file_system import SimulatedFiles
 
 
 def order_of_ties(seed: int) -> tuple[str, ...]:

@@ -12,9 +12,9 @@ from rayqueue.client.consumer import membership
 from rayqueue.errors import FencedInstance, UnknownMember
 from rayqueue.protocol.groups import LEAVE_EPOCH
 from rayqueue.server.raft import raft
-from tests.seeds import seeded_random
-from tests.simulation.quorum.simulation import Simulation as Quorum
-from tests.unit.client.scripted_group import ScriptedClient
+from tests.clients.unit.scripted_group import ScriptedClient
+from tests.raft.simulation.simulation import Simulation as Quorum
+from tests.support.seeds import seeded_random
 
 Transitions = set[tuple[str, str]]
 

@@ -30,7 +30,7 @@ from rayqueue.protocol.replica import (
     ProduceResult,
 )
 from rayqueue.testing import InProcessCluster
-from tests.raw_connection import RawConnection
+from tests.support.raw_connection import RawConnection
 
 TIME = time_ns() // 1_000_000  # Retention would delete records with old timestamps.
 TIMEOUT_S = 30.0

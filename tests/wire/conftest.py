@@ -9,7 +9,7 @@ import pytest
 
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.testing import InProcessCluster
-from tests.acceptance.support import unique_name
+from tests.support.env import unique_name
 from tests.wire.client import WireClient
 
 

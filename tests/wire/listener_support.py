@@ -11,7 +11,7 @@ from confluent_kafka.admin import AdminClient as KafkaAdminClient
 from confluent_kafka.admin import ConfigResource
 
 import rayqueue
-from tests.acceptance.support import TIMEOUT, take, unique_name
+from tests.support.env import TIMEOUT, take, unique_name
 
 # The distances from a listener's first port that a test cluster with up to three brokers uses.
 PORT_OFFSETS = (*range(3), *range(500, 503), *range(1000, 1064))

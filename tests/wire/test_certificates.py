@@ -17,8 +17,8 @@ from rayqueue import errors
 from rayqueue.actors import actor
 from rayqueue.net.addresses import parse_addresses
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import FAILURE, Cli
-from tests.acceptance.support import TIMEOUT
+from tests.support.cli_support import FAILURE, Cli
+from tests.support.env import TIMEOUT
 from tests.wire.listener_support import kafka_settings, use_kafka_clients, use_native_clients
 
 HOST = "127.0.0.1"

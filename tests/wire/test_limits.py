@@ -25,8 +25,8 @@ from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.support import unique_name
-from tests.raw_connection import call
+from tests.support.env import unique_name
+from tests.support.raw_connection import call
 from tests.wire.client import (
     TIMEOUT_S,
     Batch,

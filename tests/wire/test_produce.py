@@ -26,7 +26,7 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.raw_connection import RawConnection
+from tests.support.raw_connection import RawConnection
 from tests.wire.client import (
     TIME,
     TIMEOUT_S,

@@ -31,8 +31,8 @@ from rayqueue.format.schema.schema_changes import (
 from rayqueue.format.schema.schemas import serialize_schema, timestamp_array
 from rayqueue.protocol.controller import ALTER_SCHEMA, CREATE_TOPICS, AlterSchemaRequest, CreateTopicsRequest, TopicSpec
 from rayqueue.server.replication.log_validator import LogValidator
-from tests.acceptance.support import unique_name
-from tests.schemas import typed_definition
+from tests.support.env import unique_name
+from tests.support.schemas import typed_definition
 from tests.wire.client import TIME, Batch, WireClient, error_of
 
 PLACE = pa.struct({"x": pa.int8()})

@@ -21,9 +21,9 @@ from rayqueue.format.schema.schema_changes import MAX_SCHEMA_BYTES, SchemaDefini
 from rayqueue.format.schema.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
 from rayqueue.server.replication.log_validator import LogValidator
-from tests.acceptance.pickles import PickledParameters, malicious_pickle
-from tests.acceptance.support import unique_name
-from tests.seeds import seeded_random
+from tests.support.env import unique_name
+from tests.support.pickles import PickledParameters, malicious_pickle
+from tests.support.seeds import seeded_random
 from tests.wire.client import TIME, Batch, WireClient, error_of, produce
 
 

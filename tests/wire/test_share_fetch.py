@@ -13,7 +13,7 @@ from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
 from rayqueue.server.network.memory import Charges
 from rayqueue.testing import InProcessCluster
-from tests.raw_connection import RawConnection, call
+from tests.support.raw_connection import RawConnection, call
 
 pytestmark = pytest.mark.slow
 

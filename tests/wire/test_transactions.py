@@ -23,7 +23,7 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionState
 from rayqueue.testing import wait_until
-from tests.acceptance.support import unique_name
+from tests.support.env import unique_name
 from tests.wire.client import TIMEOUT_S, WireClient, batch_of, error_of, produce, receive_results, send
 
 

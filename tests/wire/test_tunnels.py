@@ -28,10 +28,10 @@ from rayqueue.security.delegation import Delegation
 from rayqueue.server import tunnels as tunnel_service
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.acceptance.cli_support import FAILURE, Cli
-from tests.acceptance.support import TIMEOUT, take, unique_name
-from tests.raw_connection import RawConnection
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.cli_support import FAILURE, Cli
+from tests.support.env import TIMEOUT, take, unique_name
+from tests.support.raw_connection import RawConnection
 from tests.wire.listener_support import (
     free_first_port,
     kafka_listeners,

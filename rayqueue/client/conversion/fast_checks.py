@@ -3,7 +3,7 @@
 The general conversion in `python_values` validates a value by building an Arrow array for it, which takes many times as
 long as the rest of `produce`. A fast check accepts only values that the general conversion is known to accept, and the
 batch then stores the same data. It never rejects a value. It leaves every other value to the general conversion, which
-alone defines the rules. `tests/unit/client/test_fast_checks.py` compares the two.
+alone defines the rules. `tests/clients/unit/test_fast_checks.py` compares the two.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from rayqueue.errors import RayQueueError, RequestTimeout
+from tests.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Clock, Injected, increase
-from tests.simulation.partitions.event_loop import EventLoop
 from tests.simulation.runtime.leaders import InternalPartition, Leaders
 from tests.simulation.runtime.process import CoordinatorProcess
 

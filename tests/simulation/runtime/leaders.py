@@ -36,8 +36,8 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import replica as rpc
 from rayqueue.server.coordinator_runtime.records import EncodedRecord
 from rayqueue.server.replication.producer_state import ProducerStateManager
+from tests.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Scheduler
-from tests.simulation.partitions.event_loop import EventLoop
 
 # A call fails after this time at the latest. With the runtime's own limit, each lost response would stall a run.
 CALL_TIMEOUT_S = 1.0

@@ -9,8 +9,8 @@ from typing import Any
 from rayqueue.errors import RayQueueError
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Machine, Sources
+from tests.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Clock
-from tests.simulation.partitions.event_loop import EventLoop
 from tests.simulation.runtime.leaders import LeaderConnection, Leaders
 
 

@@ -1,0 +1,496 @@
+"""Reads the dead letters of a share group or a queue, and writes them to their source again. It never deserializes.
+
+Resending takes the dead letters with a share consumer, and accepts them after their copies have been replicated. It is
+therefore at least once, and concurrent calls divide the work. A dead-letter queue deletes the accepted letters. An
+ordinary topic keeps them, and the share group `resend_group_name` remembers that they were resent.
+
+Any client that may write to the dead-letter topic can forge the headers of a letter. They therefore only choose among
+the topics that the cluster knows as the group's sources.
+
+The letters of a stage are not written anywhere. Resending stores the offset up to which the stage must process them.
+A source of files reads its failed rows again from the files, which `rayqueue.operations.ledgers` requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import islice
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.admin import queues, stages
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.admin.groups import delete_group
+from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult
+from rayqueue.client.admin.settings import alter_group_config
+from rayqueue.client.arguments import as_int64
+from rayqueue.client.consumer.message import Message, is_written_by_broker
+from rayqueue.client.conversion.decoding import with_declared_types
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.queue.core import Put, QueueCore, encode_items
+from rayqueue.config.clients import AdminConfig
+from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, SOURCES_SETTING
+from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
+from rayqueue.consumer import Consumer
+from rayqueue.errors import (
+    ConfigError,
+    GroupAuthorizationFailed,
+    GroupNotEmpty,
+    GroupNotFound,
+    InvalidRecordState,
+    OffsetOutOfRange,
+    RecordTooLarge,
+    RequestTimeout,
+)
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.health.stages import SourceFile, StageDescription
+from rayqueue.operations import ledgers
+from rayqueue.producer import Producer
+from rayqueue.protocol import share
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.dead_letters import original_headers, read_error
+from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.protocol.ledger import RetryRows
+from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.share_consumer import ShareConsumer
+from rayqueue.types import TopicPartition
+
+T = TypeVar("T")
+
+BATCH_RECORDS = 500
+# A fetch exceeds this size by at most one batch of the log, so its letters fit into one write to a queue.
+BATCH_BYTES = 8 << 20
+POLL_TIMEOUT_S = 1.0
+# A read that passes only the marker of a transaction returns after this time.
+READ_TIMEOUT_S = 0.05
+# A call fails if dead letters exist but none arrives for this time.
+STALL_TIMEOUT_S = 30.0
+
+_READER_SETTINGS = {
+    "share.auto.offset.reset": "earliest",
+    "share.delivery.count.limit": MAX_DELIVERY_COUNT,
+    "share.partition.max.record.locks": MAX_RECORD_LOCKS,
+}
+_LACKS_CONTENT = "The dead letter lacks the content of its record."
+_UNKNOWN_SOURCE = (
+    "The dead letter names a topic that is not known to be its source. If you trust the writers of the dead-letter "
+    f"topic, add that topic to the share group's {SOURCES_SETTING}, and resend again."
+)
+
+
+class DeadLetterClient:
+    """The connections for one call. One thread runs the call, and any thread can end it with `close`."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = dict(settings)
+        self._driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-dead-letters")
+        self._driver.manage(self)
+        self._admin = AdminCore(self._driver.metadata)
+
+    def close(self) -> None:
+        """Makes a call that is in progress raise `ClientClosed`."""
+        self._driver.close()
+
+    def read(self, group: str, limit: int | None) -> list[DeadLetter]:
+        """Implements `AdminClient.list_dead_letters`."""
+        limit = _checked_limit(limit)
+        backlog = self._driver.run(queues.locate_dead_letters(self._admin, group))
+        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
+            return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
+
+    def resend(
+        self, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool = False
+    ) -> ResendResult:
+        """Implements `AdminClient.resend_dead_letters`."""
+        run = self._driver.run
+        admin = self._admin
+        limit = _checked_limit(limit)
+        backlog = run(queues.locate_dead_letters(admin, group))
+        if backlog.stage is not None and backlog.stage.kind == "files":
+            raise ConfigError(
+                f"The stage {backlog.stage.label!r} reads its failed rows from their files again. Repair the files or "
+                "the target, and call retry_files or run 'rayqueue ingest retry'."
+            )
+        if backlog.stage is not None:
+            self._check_targets(backlog.stage)
+            rejects_keys = backlog.stage.is_sink and not force
+            return self._request_from_stage(backlog, limit, on_progress, rejects_keys)
+        if not backlog.waiting or limit == 0:
+            return ResendResult(0, {})
+        if not backlog.topic.is_queue:
+            run(alter_group_config(admin, backlog.reader_group, _READER_SETTINGS))
+        with ExitStack() as stack:
+            target: _QueueTarget | _TopicTarget
+            if backlog.queue is not None:
+                target = _QueueTarget(self._driver, backlog.queue)
+            else:
+                producer = Producer(self._settings, buffer_memory=2 * MAX_RECORD_BYTES)
+                stack.callback(producer.close, 0)
+                target = _TopicTarget(producer, lambda name: run(admin.find_topic(name)))
+            options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
+            consumer = stack.enter_context(ShareConsumer(self._settings, backlog.topic.name, **options))
+            result = self._move(backlog, consumer, target, limit, on_progress)
+        if backlog.topic.is_queue:
+            # This removes only the empty membership. A queue keeps its progress and its settings, so the
+            # membership can also remain.
+            with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
+                run(delete_group(admin, backlog.reader_group))
+        return result
+
+    def list_files(self, name: str, states: Iterable[str] | None) -> list[SourceFile]:
+        """Implements `AdminClient.list_files`."""
+        stage = self._driver.run(stages.describe_stage(self._admin, name))
+        return ledgers.list_files(self._settings, stage, states, self._driver.check_usable)
+
+    def retry_files(self, name: str, paths: Iterable[str] | None, rows: RetryRows) -> list[str]:
+        """Implements `AdminClient.retry_files`."""
+        stage = self._driver.run(stages.describe_stage(self._admin, name))
+        return ledgers.retry_files(self._settings, stage, paths, rows, self._driver.check_usable)
+
+    def _check_targets(self, stage: StageDescription) -> None:
+        """Raises `ConfigError` if a stage writes to a compacted topic."""
+        for name in stage.targets:
+            target = self._driver.run(self._admin.find_topic(name))
+            if target is not None and TopicConfig.parse(target.configs).compacted:
+                raise ConfigError(
+                    f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
+                    "one with its key. List the dead letters, and produce those that still matter to the source."
+                )
+
+    def _request_from_stage(
+        self,
+        backlog: DeadLetterBacklog,
+        limit: int | None,
+        on_progress: Callable[[int], object] | None,
+        rejects_keys: bool,
+    ) -> ResendResult:
+        """Counts the waiting letters of a stage, and stores the request to process them in one step."""
+        ends: dict[int, int] = {}
+        resent = 0
+        skipped = Counter[str]()
+        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
+            for letter in read_dead_letters(consumer, backlog, self._driver.check_usable):
+                if resent == limit:
+                    break
+                if rejects_keys and letter.key is not None:
+                    raise ConfigError(
+                        f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
+                        f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
+                        "was resent. Pass force=True if that does no harm. Otherwise stop the stage, move its offsets "
+                        "back with reset_group_offsets, and deploy it again."
+                    )
+                ends[letter.partition] = letter.offset + 1
+                if letter.omitted is None:
+                    resent += 1
+                else:
+                    skipped[_LACKS_CONTENT] += 1
+        ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
+        self._driver.run(stages.update_stage(self._admin, UpdateStageRequest(backlog.group, letters=ranges)))
+        if on_progress is not None:
+            on_progress(resent)
+        return ResendResult(resent, dict(skipped))
+
+    def _move(
+        self,
+        backlog: DeadLetterBacklog,
+        consumer: ShareConsumer,
+        target: _QueueTarget | _TopicTarget,
+        limit: int | None,
+        on_progress: Callable[[int], object] | None,
+    ) -> ResendResult:
+        """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
+        ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
+        unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
+        remaining = backlog.waiting
+        resent = 0
+        skipped = Counter[str]()
+        kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
+        sources = self._driver.run(queues.dead_letter_sources(self._admin, backlog))
+        while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
+            count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
+            if not (messages := self._take(backlog, consumer, count)):
+                break
+            letters: dict[int, DeadLetter] = {}
+            finished: list[Message] = []
+            # Accepting a letter that was not resent would delete it from a queue.
+            passed = kept if backlog.topic.is_queue else finished
+            for index, message in enumerate(messages):
+                if message.offset >= ends.get(message.partition, 0):
+                    unfinished.discard(message.partition)
+                    kept.append(message)
+                    continue
+                remaining -= 1
+                if not backlog.includes(letter := parse_dead_letter(message)):
+                    passed.append(message)
+                elif letter.omitted is not None:
+                    skipped[_LACKS_CONTENT] += 1
+                    passed.append(message)
+                elif _may_resend(letter, is_written_by_broker(message), sources, backlog):
+                    letters[index] = letter
+                elif letter.source_topic in sources.existing:
+                    skipped[_UNKNOWN_SOURCE] += 1
+                    kept.append(message)  # The next call resends it if the user has named its source.
+                else:
+                    skipped["The source topic no longer exists."] += 1
+                    passed.append(message)
+            obstacles = target.write(letters) if letters else {}
+            skipped.update(obstacles.values())
+            for index in letters:
+                (passed if index in obstacles else finished).append(messages[index])
+            if finished:
+                consumer.acknowledge(finished)
+            resent += len(letters) - len(obstacles)
+            if on_progress is not None:
+                on_progress(len(letters) - len(obstacles))
+        if kept:
+            with suppress(InvalidRecordState):  # The locks have ended, which has the same effect.
+                consumer.acknowledge(kept, "release")
+        return ResendResult(resent, dict(skipped))
+
+    def _take(self, backlog: DeadLetterBacklog, consumer: ShareConsumer, count: int) -> list[Message]:
+        """Locks dead letters. The result is empty if other clients have taken the remaining ones."""
+        deadline = time.monotonic() + STALL_TIMEOUT_S
+        self._driver.check_usable()
+        while not (messages := consumer.consume(count, POLL_TIMEOUT_S)):
+            if not self._driver.run(queues.locate_dead_letters(self._admin, backlog.group)).waiting:
+                break
+            if time.monotonic() > deadline:
+                raise _stalled_error(backlog.topic.name)
+        return messages
+
+
+class DeadLetterCalls:
+    """Runs each call with its own `DeadLetterClient`, and can end the calls that are in progress."""
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self._settings = settings
+        self._clients: set[DeadLetterClient] = set()
+
+    def run(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call on the calling thread."""
+        with self._client() as client:
+            return call(client)
+
+    async def run_async(self, call: Callable[[DeadLetterClient], T]) -> T:
+        """Runs a call without blocking the event loop. A cancellation ends the call."""
+        with self._client() as client:
+            return await asyncio.to_thread(call, client)
+
+    def close(self) -> None:
+        """Makes the calls that are in progress raise `ClientClosed`."""
+        for client in list(self._clients):
+            client.close()
+
+    @contextmanager
+    def _client(self) -> Iterator[DeadLetterClient]:
+        self._clients.add(client := DeadLetterClient(self._settings))
+        try:
+            yield client
+        finally:
+            self._clients.remove(client)
+            client.close()
+
+
+class _QueueTarget:
+    """Appends dead letters to a queue, and waits while the queue is full."""
+
+    def __init__(self, driver: BlockingDriver, queue: TopicInfo) -> None:
+        self._driver = driver
+        self._is_bounded = queue.configs["queue.max.size"] != "0"
+        with driver.lock:
+            self._core = QueueCore(driver.metadata, queue.name, queue.topic_id)
+
+    def batch_size(self) -> int:
+        """Returns the number of letters for the next write. A batch needs room for all of its items at once."""
+        size = self._driver.run(self._core.size()) if self._is_bounded else None
+        return max(1, min(BATCH_RECORDS, size.max_size - size.size)) if size and size.max_size else BATCH_RECORDS
+
+    def write(self, letters: Mapping[int, DeadLetter]) -> dict[int, str]:
+        """Works like `_TopicTarget.write`. A queue accepts every letter."""
+        values = [one.value for one in letters.values()]
+        keys = [one.key for one in letters.values()]
+        items = encode_items(values, keys, [one.headers for one in letters.values()])
+        self._driver.run(self._core.put(Put(items), block=True, timeout=None))
+        return {}
+
+
+class _TopicTarget:
+    """Appends dead letters to the partitions from which they came."""
+
+    def __init__(self, producer: Producer, find_topic: Callable[[str], TopicInfo | None]) -> None:
+        self._producer = producer
+        self._find_topic = find_topic
+
+    def batch_size(self) -> int:
+        return BATCH_RECORDS
+
+    def write(self, letters: Mapping[int, DeadLetter]) -> dict[int, str]:
+        """Returns when the letters are replicated. The result has the reason for each one that cannot be resent."""
+        sources: defaultdict[str, defaultdict[int | None, dict[int, DeadLetter]]] = defaultdict(
+            lambda: defaultdict(dict)
+        )
+        for index, letter in letters.items():
+            sources[letter.source_topic or ""][letter.source_partition][index] = letter
+        futures: list[Any] = []
+        single: dict[int, Any] = {}  # The future of each letter of an untyped topic.
+        obstacles: dict[int, str] = {}
+        for name, partitions in sources.items():
+            topic = self._find_topic(name)
+            for partition, batch in partitions.items():
+                if topic is None or partition is None or partition >= len(topic.partitions):
+                    obstacles |= dict.fromkeys(batch, "The source partition no longer exists.")
+                elif TopicConfig.parse(topic.configs).compacted:
+                    reason = f"Topic {name!r} is compacted, so the record could replace a newer one with its key."
+                    obstacles |= dict.fromkeys(batch, reason)
+                elif topic.typed:
+                    tables = _typed_tables(topic, batch, obstacles)
+                    futures += [self._producer.produce_batch(name, table, partition=partition) for table in tables]
+                else:
+                    for index, letter in batch.items():
+                        with _noting_size(index, letter, obstacles):
+                            headers = letter.headers or None
+                            single[index] = self._producer.produce(name, letter.value, letter.key, partition, headers)
+        for future in futures:
+            future.result()
+        for index, future in single.items():
+            with _noting_size(index, letters[index], obstacles):
+                future.result()
+        return obstacles
+
+
+@contextmanager
+def _noting_size(index: int, letter: DeadLetter, obstacles: dict[int, str]) -> Iterator[None]:
+    """Adds an obstacle for a letter that is too large. Its source may have accepted it in a compressed batch."""
+    try:
+        yield
+    except RecordTooLarge as error:
+        obstacles[index] = f"The record does not fit topic {letter.source_topic!r}. {error}"
+
+
+def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles: dict[int, str]) -> list[pa.Table]:
+    """Converts dead letters as if a Kafka client had produced them. Adds those that do not fit to `obstacles`."""
+    schema = LogSchema(topic.schema)
+    config = TopicConfig.parse(topic.configs)
+    codec = JsonCodec(schema)
+    now_ms = wall_ms()
+
+    def convert(indexes: list[int]) -> list[pa.Table]:
+        records = as_records([letters[index] for index in indexes], [now_ms] * len(indexes))
+        try:
+            table = pa.Table.from_batches([codec.to_batch(records, config)])
+        except (InvalidJsonRecord, RecordTooLarge) as error:
+            if len(indexes) > 1:
+                return convert(indexes[: len(indexes) // 2]) + convert(indexes[len(indexes) // 2 :])
+            obstacles[indexes[0]] = f"The record does not fit topic {topic.name!r}. {error}"
+            return []
+        return [with_declared_types(table, schema.declared)]
+
+    return convert(list(letters))
+
+
+def as_records(letters: Sequence[DeadLetter], timestamps_ms: Sequence[int]) -> pa.RecordBatch:
+    """Returns the content of dead letters with the columns of an untyped topic."""
+    columns = [
+        [letter.key for letter in letters],
+        [letter.value for letter in letters],
+        [letter.headers or None for letter in letters],
+        timestamps_ms,
+    ]
+    arrays = [pa.array(values, kind) for values, kind in zip(columns, DEFAULT_SCHEMA.types, strict=True)]
+    return pa.record_batch(arrays, schema=DEFAULT_SCHEMA)
+
+
+def read_dead_letters(
+    consumer: Consumer, backlog: DeadLetterBacklog, check_open: Callable[[], object] = lambda: None
+) -> Iterator[DeadLetter]:
+    """Yields the dead letters of a backlog by partition and offset, without locking them.
+
+    Args:
+        consumer: A consumer without a group.
+        backlog: The offsets to read.
+        check_open: Raises an error to end the call. It is called before every read.
+    """
+    for offset in backlog.offsets:
+        start = TopicPartition(offset.topic, offset.partition, max(offset.committed or 0, offset.start or 0))
+        yield from filter(backlog.includes, read_letters(consumer, start, offset.last_stable_offset or 0, check_open))
+
+
+def read_letters(
+    consumer: Consumer, start: TopicPartition, end: int, check_open: Callable[[], object]
+) -> Iterator[DeadLetter]:
+    """Yields the dead letters of all groups in a range of one partition. See `read_dead_letters`."""
+    position = start.offset or 0
+    if position < end:
+        consumer.assign([start])
+    deadline = time.monotonic() + STALL_TIMEOUT_S
+    while position < end:
+        check_open()
+        try:
+            messages = consumer.consume(BATCH_RECORDS, READ_TIMEOUT_S)
+        except OffsetOutOfRange:  # The letters were deleted in the meantime.
+            consumer.seek_to_beginning()
+            messages = []
+        yield from (parse_dead_letter(message) for message in messages if message.offset < end)
+        if messages:
+            deadline = time.monotonic() + STALL_TIMEOUT_S
+        elif time.monotonic() > deadline:
+            raise _stalled_error(start.topic)
+        position = consumer.position(start)
+
+
+def parse_dead_letter(message: Message) -> DeadLetter:
+    """Separates a record of a dead-letter topic from the headers that describe its source."""
+    headers = message.headers or []
+    source = {name: value for name, value in headers if name.startswith(share.DEAD_LETTER_PREFIX)}
+
+    def text(name: str) -> str | None:
+        value = source.get(name)
+        return None if value is None else value.decode(errors="replace")
+
+    def number(name: str) -> int | None:
+        value = source.get(name) or b""
+        return int(value) if value.isdigit() and len(value) < 20 else None
+
+    error, traceback = read_error(headers)
+    return DeadLetter(
+        partition=message.partition,
+        offset=message.offset,
+        timestamp=message.timestamp,
+        key=message.key,
+        value=message.value,
+        headers=original_headers(headers),
+        group=text(share.DEAD_LETTER_GROUP),
+        source_topic=text(share.DEAD_LETTER_TOPIC),
+        source_partition=number(share.DEAD_LETTER_PARTITION),
+        source_offset=number(share.DEAD_LETTER_OFFSET),
+        delivery_count=number(share.DEAD_LETTER_DELIVERY_COUNT),
+        error=error,
+        omitted=text(share.DEAD_LETTER_RECORD_OMITTED),
+        traceback=traceback,
+        source_timestamp=number(share.DEAD_LETTER_TIMESTAMP),
+    )
+
+
+def _may_resend(letter: DeadLetter, is_genuine: bool, sources: DeadLetterSources, backlog: DeadLetterBacklog) -> bool:
+    """Returns whether a letter may go to the topic that it names. An item that a client has put there names none."""
+    if letter.source_topic is None:
+        return backlog.queue is not None
+    return letter.source_topic in sources.named or (is_genuine and letter.source_topic in sources.read)
+
+
+def _checked_limit(limit: int | None) -> int | None:
+    number = None if limit is None else as_int64(limit)
+    if limit is not None and (number is None or number < 0):
+        raise ConfigError(f"limit must be a non-negative integer or None, not {limit!r}.")
+    return number
+
+
+def _stalled_error(topic: str) -> RequestTimeout:
+    return RequestTimeout(f"No dead letter arrived from {topic!r} within {STALL_TIMEOUT_S:g} s. Run `rayqueue status`.")

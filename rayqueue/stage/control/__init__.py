@@ -1,0 +1,1 @@
+"""The supervisor of a stage, which deploys, scales and replaces the workers."""

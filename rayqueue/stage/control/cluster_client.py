@@ -1,0 +1,156 @@
+"""The requests with which a stage's handle and its supervisor reach the rayqueue cluster."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from rayqueue.client.admin import stages
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.config.clients import AdminConfig
+from rayqueue.errors import GroupNotFound, RayQueueError, StageNotFound
+from rayqueue.health.stages import StageDescription
+from rayqueue.operations import ledgers
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.protocol.stages import (
+    MAX_TRACEBACK_CHARACTERS,
+    Deployment,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+    join_targets,
+)
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.status import StageStatus
+from rayqueue.stage.waiting import is_outage
+
+log = logging.getLogger("rayqueue.stage")
+
+POLL_TIMEOUT_S = 5.0
+
+
+class StageClient:
+    """Works like the stage methods of `AdminClient`, but identifies a stage only by its group.
+
+    Any thread may use it. Each `timeout` is in seconds, and `None` means `request.timeout.ms`.
+    """
+
+    def __init__(self, connection: Mapping[str, Any]) -> None:
+        self._driver = BlockingDriver(AdminConfig.parse(connection), "rayqueue-stage")
+        self._driver.manage(self)
+        self._admin = AdminCore(self._driver.metadata)
+
+    def close(self) -> None:
+        self._driver.close()
+
+    def find(self, group_id: str, timeout: float | None = None) -> StageDescription | None:
+        """Returns the stage of a group, or None."""
+        return self._driver.run(
+            self._driver.metadata.with_default_timeout(stages.stage_of(self._admin, group_id), timeout)
+        )
+
+    def partition_count(self, topic: str) -> int:
+        """Returns the number of partitions that a topic had in the last response, or 0."""
+        info = self._driver.metadata.topics.get(topic)
+        return 0 if info is None else len(info.partitions)
+
+    def committed_offsets(self, group_id: str, timeout: float) -> dict[int, int]:
+        """Returns the offsets of a source's group, by the partitions of its ledger."""
+        group = self._driver.run(self._driver.metadata.with_default_timeout(self._admin.group(group_id), timeout))
+        return {offset.partition: offset.offset for offset in group.offsets}
+
+    def describe(self, group_id: str) -> StageDescription:
+        """Returns the stage of a group, or raises `StageNotFound`."""
+        if (stage := self.find(group_id)) is None:
+            raise StageNotFound(f"The stage of group {group_id!r} has been deleted.")
+        return stage
+
+    def find_named(self, name: str) -> StageDescription | None:
+        """Returns the stage with a name, or None."""
+        try:
+            stage = self._driver.run(stages.describe_stage(self._admin, name))
+        except StageNotFound:
+            return None
+        return stage if stage.name == name else None
+
+    def update(self, request: UpdateStageRequest, timeout: float | None = None) -> StageEntry | None:
+        """Changes the entry of a stage, and returns it."""
+        return self._driver.run(
+            self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
+        )
+
+    def current_deployment_id(self, group_id: str) -> str:
+        """Returns the id of the deployment in the entry of a stage, or "" if the group has no entry."""
+        entry = self.update(UpdateStageRequest(group_id))
+        return "" if entry is None else entry.deployment.deployment_id
+
+    def scale(self, group_id: str, concurrency: Any) -> None:
+        self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
+
+    def stop(self, group_id: str, timeout_ms: int) -> StageDescription:
+        return self._driver.run(stages.stop_described_stage(self._admin, self.describe(group_id), timeout_ms))
+
+    def delete(self, group_id: str) -> None:
+        """Deletes the stage of a group, if there is one."""
+        if (stage := self.find(group_id)) is not None:
+            self._driver.run(stages.delete_described_stage(self._admin, stage))
+
+
+class SourcePoll:
+    """Makes a source look for new input, and finds out when it has committed all of that. It outlasts an outage."""
+
+    def __init__(self, connection: Mapping[str, Any]) -> None:
+        self._connection = connection
+        self._client: StageClient | None = None
+        self._group_id = ""
+        self._requests: dict[int, int] = {}  # The offset of the request in each partition of the ledger.
+
+    def close(self) -> None:
+        if self._client is not None:
+            self._client.close()
+
+    def request(self, source: StageStatus) -> None:
+        """Writes the requests, unless an earlier call has done so."""
+        if self._requests:
+            return
+        self._group_id = source.group_id
+        with _ignoring_outage():
+            self._client = self._client or StageClient(self._connection)
+            if self._client.find(source.group_id, POLL_TIMEOUT_S) is not None:
+                partitions = self._client.partition_count(source.ledger)
+                self._requests = ledgers.request_poll(self._connection, source.ledger, partitions, POLL_TIMEOUT_S)
+
+    def is_served(self) -> bool:
+        """Returns whether the source has committed all input that existed when the requests were written."""
+        if self._client is not None and self._requests:
+            with _ignoring_outage(), suppress(GroupNotFound):  # The status shows that the source has been deleted.
+                committed = self._client.committed_offsets(self._group_id, POLL_TIMEOUT_S)
+                return all(committed.get(partition, -1) > offset for partition, offset in self._requests.items())
+        return False
+
+
+@contextmanager
+def _ignoring_outage() -> Iterator[None]:
+    try:
+        yield
+    except RayQueueError as error:
+        if not is_outage(error):
+            raise
+        log.debug("The wait for a source continues after this error: %s", error)
+
+
+def deployment_of(spec: StageSpec) -> Deployment:
+    """Returns the part of a spec that the cluster stores."""
+    topics = spec.source, join_targets(spec.targets), spec.dead_letter_topic or ""
+    return Deployment(spec.deployment_id, spec.name, *topics, spec.min_workers, spec.max_workers)
+
+
+def stage_report(state: str, reason: str, error: str, pending_workers: int = 0, restarts: int = 0) -> StageReport:
+    """Returns a report whose texts fit into a request. A long error keeps its start and the end of its traceback."""
+    if len(error) > MAX_TRACEBACK_CHARACTERS:
+        kept = MAX_TRACEBACK_CHARACTERS // 2 - 8
+        error = f"{error[:kept]}\n...\n{error[-kept:]}"
+    return StageReport(state, reason[:MAX_NAME_CHARACTERS], error, pending_workers, restarts)

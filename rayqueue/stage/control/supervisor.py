@@ -1,0 +1,619 @@
+"""The supervisor of one deployment of a stage. It replaces the previous deployment, and then keeps its workers running.
+
+`Phase` lists the steps of the replacement. The supervisor takes them itself, so they continue without the process that
+has called `map_topic`. Several deployments can do that at once, and the group coordinator keeps the one that is stored
+last. A supervisor ends another one only if that one had stored its deployment, and the entry was its own afterwards.
+It therefore never ends a later deployment. A supervisor that is not ended in this way reads the entry, and ends itself.
+That includes a supervisor in another Ray cluster, of which this one sees only the entry and the group's members.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import ray
+
+from rayqueue._internal.error_text import summary, with_traceback
+from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
+from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnsupportedVersion
+from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState
+from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.stages import (
+    FINAL_STATES,
+    MAX_SCALED_WORKERS,
+    LetterRange,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+    join_targets,
+)
+from rayqueue.ray_api.named_actors import is_restarted
+from rayqueue.stage.control import resources, stored_spec
+from rayqueue.stage.control.cluster_client import StageClient, deployment_of, stage_report
+from rayqueue.stage.control.policies import (
+    Autoscaler,
+    Blockage,
+    Candidacy,
+    Decision,
+    Loan,
+    LoanState,
+    Successors,
+    explain_idle_workers,
+)
+from rayqueue.stage.control.pool import CHECK_INTERVAL_S, WorkerPool, start_task, wait_for_event
+from rayqueue.stage.control.supervisor_handle import (
+    UNREACHABLE,
+    LegacySupervisor,
+    SupervisorHandle,
+    SupervisorName,
+    find_others,
+)
+from rayqueue.stage.messages import (
+    Fields,
+    LoanResponse,
+    Phase,
+    StatusResponse,
+    SupervisorState,
+    fields_of,
+    spec_from_fields,
+)
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.status import StageStatus, status_from
+
+log = logging.getLogger("rayqueue.stage")
+
+CLUSTER_TIMEOUT_S = 5.0
+# A stage with a fixed number of workers checks this often whether its source has gained partitions.
+PARTITIONS_CHECK_INTERVAL_S = 10.0
+# After a failure of the stage, the other workers have this time to finish their batches.
+FAILURE_GRACE_S = 30.0
+# A deployment fails if this many workers die before one has constructed the class.
+MAX_FAILED_STARTS = 3
+
+
+def __getattr__(name: str) -> Any:
+    """Puts advice into the status of a stage of release 0.3, whose new processes look for their classes here."""
+    if name in ("StageSupervisor", "StageWorkerActor"):
+        raise UnsupportedVersion("Release 0.3 has deployed this stage. Call map_topic to deploy the stage again.")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+class _ClusterView:
+    """Sends the supervisor's requests to the cluster, and keeps the last responses.
+
+    Attributes:
+        entry: The stage's entry. It is None before the first response, and if the group has no stage.
+        problem: Why the cluster has not responded since the supervisor started, or "".
+        stage: The description of the stage, or None if there is none or the cluster did not respond.
+        partitions: The number of partitions in the source, or 0 if it is unknown.
+        described_s: The monotonic time of the last request for the description.
+    """
+
+    def __init__(self, spec: StageSpec) -> None:
+        self.entry: StageEntry | None = None
+        self.problem = ""
+        self.stage: StageDescription | None = None
+        self.partitions = 0
+        self.described_s = -math.inf
+        self._spec = spec
+        self._has_responded = False
+        self._client: StageClient | None = None
+        self._connecting = asyncio.Lock()
+
+    @property
+    def own_entry(self) -> StageEntry | None:
+        """The entry, unless it belongs to another deployment."""
+        if self.entry is None or self.entry.deployment.deployment_id != self._spec.deployment_id:
+            return None
+        return self.entry
+
+    @property
+    def has_active_workers(self) -> bool:
+        """Whether the last description shows workers of any deployment that can still commit."""
+        return self.stage is not None and self.stage.workers > 0 and self.stage.state not in INACTIVE_STATES
+
+    async def update(self, **changes: Any) -> None:
+        """Sends an `UpdateStageRequest` with some fields, and keeps the entry. Raises the request's error."""
+        request = UpdateStageRequest(self._spec.group_id, deployment_id=self._spec.deployment_id, **changes)
+        try:
+            client = await self._connect()
+            self.entry = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
+        except RayQueueError as error:
+            if not self._has_responded or request.deployment is not None:
+                self.problem = f"It cannot register with the cluster: {summary(error)}."
+            raise
+        self._has_responded = True
+        self.problem = ""
+
+    async def try_update(self, **changes: Any) -> bool:
+        """Calls `update`, and returns whether the cluster has responded."""
+        try:
+            await self.update(**changes)
+        except RayQueueError as error:
+            log.debug("Failed to update the stage %r: %s", self._spec.label, error)
+            return False
+        return True
+
+    async def describe(self) -> StageDescription | None:
+        """Updates `stage` and `partitions`, and returns the former."""
+        self.described_s = time.monotonic()
+        try:
+            client = await self._connect()
+            self.stage = await asyncio.to_thread(client.find, self._spec.group_id, CLUSTER_TIMEOUT_S)
+        except RayQueueError as error:
+            log.debug("Failed to describe the stage %r: %s", self._spec.label, error)
+            self.stage = None
+        else:
+            self.partitions = client.partition_count(self._spec.source)
+        return self.stage
+
+    async def _connect(self) -> StageClient:
+        async with self._connecting:
+            if self._client is None:
+                self._client = await asyncio.to_thread(StageClient, self._spec.connection)
+        return self._client
+
+
+class Supervisor:
+    """Runs one deployment. Ray restarts its actor, after which it starts new workers.
+
+    It ends its actor when the deployment has been stopped, replaced or deleted. After a failure, it stays to report it.
+
+    Args:
+        worker_class: The class of the workers' actors.
+        spec: The fields of the `StageSpec`.
+        predecessor_id: The deployment that was active when `map_topic` was called, or "".
+        old_letters: The fields of the `LetterRange`s with which a new stage skips the existing dead letters.
+        legacy_names: The names of the supervisors of release 0.3 that the deployment replaces.
+
+    Attributes:
+        handlers: The method for each kind of message.
+    """
+
+    def __init__(
+        self,
+        worker_class: type,
+        spec: Fields,
+        predecessor_id: str,
+        old_letters: list[tuple[bytes, int, int, int]],
+        legacy_names: list[str],
+    ) -> None:
+        self._spec = spec_from_fields(spec)
+        self._name = SupervisorName.of(self._spec)
+        self._old_letters = [LetterRange(*letters) for letters in old_letters]
+        self._is_restarted = is_restarted()
+        self._legacy_names = [] if self._is_restarted else legacy_names  # A name can have passed to another stage.
+        self._changed = asyncio.Event()
+        self._cluster = _ClusterView(self._spec)
+        self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
+        self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.batch_size)
+        self._phase = Phase.CANDIDATE
+        # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
+        self._candidacy = Candidacy(time.monotonic(), predecessor_id, self._is_restarted)
+        self._blockage = Blockage()
+        self._loan = Loan()
+        self._successors = Successors()
+        self._replacing: asyncio.Task[None] | None = None
+        self._failure = ""
+        self._has_failed_to_deploy = False
+        self._may_exit_s = -math.inf
+        self._running = start_task(self._run(), "The supervisor cannot continue", self._fail)
+        self.handlers: dict[str, Callable[..., Awaitable[Any]]] = {
+            "describe": self.describe,
+            "status": self.status,
+            "stop": self.stop,
+            "await_deployment": self.await_deployment,
+            "cancel_deployment": self.cancel_deployment,
+            "supersede": self.supersede,
+            "update_successor": self.update_successor,
+            "announce": self.announce,
+            "count_failure": self.count_failure,
+        }
+
+    # Messages of handles
+
+    async def describe(self) -> Fields:
+        """Returns a `SupervisorState`, without a request to the cluster."""
+        state, reason = self._judge()
+        description = SupervisorState(
+            phase=self._phase.value,
+            state=state,
+            reason=reason,
+            connection=dict(self._spec.connection),
+            is_deployed=self._is_deployed(),
+            is_blocked=self._blockage.has_lasted(time.monotonic()) and not self._loan.is_open,
+            failure=self._failure if self._has_failed_to_deploy else "",
+        )
+        return fields_of(description)
+
+    async def status(self) -> Fields:
+        """Returns a `StatusResponse`. The lag is unknown if the cluster does not respond."""
+        spec = self._spec
+        stage = await self._cluster.describe()
+        ready = self._pool.ready
+        report = self._report()
+        entry = self._cluster.own_entry
+        if entry is not None and entry.report.state != report.state:  # The caller may ask the cluster next.
+            await self._send(report)
+        state: Any = report.state
+        status = StageStatus(spec.name, spec.group_id, spec.source, "", state)
+        if spec.is_source:
+            status = replace(status, source=spec.source_options["origin"], ledger=spec.source)
+        if stage is not None and stage.subscription == spec.source:
+            status = status_from(stage)
+        activity = None if self._pool.is_stopping else self._pool.activity.summarize(time.monotonic())
+        status = replace(
+            status,
+            name=spec.name,
+            target=join_targets(spec.targets),
+            state=state,
+            reason=report.reason,
+            error=self._error(),
+            workers=ready,
+            pending_workers=report.pending_workers,
+            restarts=report.restarts,
+            busy_fraction=None if activity is None else activity.busy_fraction,
+            mean_batch_size=None if activity is None else activity.mean_batch_size or None,
+        )
+        successors = self._successors
+        is_current = self._cluster.own_entry is not None
+        return fields_of(StatusResponse(fields_of(status), is_current, successors.failed_id, successors.failure))
+
+    async def stop(self, timeout_s: float) -> Fields:
+        """Lets the workers commit, kills those that have not done so in time, and returns the final status."""
+        self._may_exit_s = time.monotonic() + timeout_s + 4 * CLUSTER_TIMEOUT_S  # The caller needs the response.
+        self._pool.stop(timeout_s)
+        await asyncio.shield(self._pool.supervising)
+        await self._send(self._report())
+        if self._phase is Phase.CANDIDATE:
+            await self._update_predecessor()  # The caller kills this actor next.
+        return await self.status()
+
+    # Messages of the process that deploys
+
+    async def await_deployment(self) -> Fields:
+        """Works like `describe`, and shows that the call of `map_topic` still waits for the outcome."""
+        description = await self.describe()
+        if description["is_blocked"]:
+            self._candidacy.end_wait()
+        else:
+            self._candidacy.renew_wait(time.monotonic())
+        return description
+
+    async def cancel_deployment(self) -> bool:
+        """Withdraws the deployment unless it has begun to replace its predecessor, and returns whether it does so."""
+        if self._phase is not Phase.CANDIDATE:
+            return False
+        self._candidacy.cancel()
+        self._changed.set()
+        return True
+
+    async def supersede(self, deployment_id: str) -> None:
+        """Notes that `map_topic` has been called again."""
+        self._candidacy.supersede(deployment_id)
+        self._changed.set()
+
+    # Messages of other actors
+
+    async def update_successor(self, deployment_id: str, note: str, needs: list[str], failure: str) -> str:
+        """Receives the state of a later deployment, and returns the value of a `LoanResponse`.
+
+        Args:
+            deployment_id: The later deployment.
+            note: What the status of the stage should say about it, or "".
+            needs: The names of the resources for which it wants to borrow a worker. It repeats the request.
+            failure: Its error, or "".
+        """
+        can_help = not resources.needed_by(self._spec.actor_options).keys().isdisjoint(needs)
+        self._successors.update(time.monotonic(), deployment_id, note, can_help, self._pool.scheduled, failure)
+        self._changed.set()
+        limit = self._successors.worker_limit(time.monotonic())
+        if not can_help or limit is None:
+            return LoanResponse.REFUSED.value
+        return (LoanResponse.GRANTED if self._pool.scheduled <= limit else LoanResponse.PENDING).value
+
+    async def announce(self, worker_id: str, record_ids: Sequence[int]) -> int:
+        return self._pool.announce(worker_id, record_ids)
+
+    async def count_failure(self, worker_id: str, successes: int, record_id: int) -> int:
+        return self._pool.count_failure(worker_id, successes, record_id)
+
+    # The state
+
+    def _is_deployed(self) -> bool:
+        return self._phase is Phase.ACTIVE and self._pool.has_constructed and not self._has_failed_to_deploy
+
+    def _fail(self, error: str) -> None:
+        if not self._failure:
+            log.error("A deployment of the stage %r has failed: %s", self._spec.label, error)
+            self._has_failed_to_deploy = not self._is_deployed()
+            self._failure = error
+            self._pool.stop(FAILURE_GRACE_S)
+            self._changed.set()
+
+    def _error(self) -> str:
+        return self._failure or self._successors.failure or self._pool.error
+
+    def _judge(self) -> tuple[StageState, str]:
+        """Returns the state of the deployment, and the reason for it."""
+        if self._failure:
+            return "failed", self._failure.partition("\n")[0]
+        if self._pool.is_stopping:
+            return "stopped" if self._pool.supervising.done() else "stopping", ""
+        if self._cluster.problem:
+            return "retrying", self._cluster.problem
+        if self._phase is Phase.CANDIDATE and self._loan.state is LoanState.RETURNING:
+            return self._blockage.state, self._blockage.reason
+        state, reason = self._pool.judge()
+        reasons = [reason, self._successors.note(time.monotonic())]
+        if self._phase is Phase.REPLACING and self._cluster.has_active_workers:
+            reasons.append(f"Its old workers have {STOP_TIMEOUT_S:g} s to finish their batches.")
+        if state == "running" and self._spec.ordered_calls:
+            reasons.append(explain_idle_workers(self._pool.ready, self._cluster.partitions, self._spec.is_source))
+        return state, " ".join(filter(None, reasons))
+
+    def _report(self) -> StageReport:
+        state, reason = self._judge()
+        return stage_report(state, reason, self._error(), self._pool.pending, self._pool.restarts)
+
+    async def _send(self, report: StageReport) -> bool:
+        """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""
+        busy_actors = self._pool.busy_actors()[:MAX_SHORT_LIST]
+        activity = self._pool.activity.summarize(time.monotonic())
+        return await self._cluster.try_update(report=report, busy_actors=busy_actors, activity=activity)
+
+    # The loop
+
+    async def _run(self) -> None:
+        # The first request imports further modules. Later, an upgrade may have replaced their files.
+        await self._cluster.describe()
+        while True:
+            self._changed.clear()
+            await self._pool.check_resources()
+            self._check_start()
+            report = self._report()
+            is_sent = await self._send(report)
+            if self._phase in (Phase.CANDIDATE, Phase.STORING) and self._cluster.own_entry is not None:
+                self._begin_replacing()  # Ray has restarted the supervisor, or a response was lost.
+            match self._phase:
+                case Phase.CANDIDATE:
+                    await self._prepare(is_entry_fresh=is_sent)
+                case Phase.STORING:
+                    await self._store()
+                case Phase.REPLACING | Phase.ACTIVE:
+                    self._follow_entry(has_reported_end=is_sent and report.state in FINAL_STATES)
+                    await self._scale()
+            await wait_for_event(self._changed, CHECK_INTERVAL_S)
+
+    def _check_start(self) -> None:
+        """Fails a deployment whose workers keep dying, and notes for how long it has been blocked otherwise."""
+        pool = self._pool
+        # After a restart, the class may have worked for months, so the supervisor keeps trying.
+        if not pool.has_constructed and not self._is_restarted and pool.keeps_dying:
+            self._blockage.clear()
+            if pool.restarts >= MAX_FAILED_STARTS:
+                self._fail(
+                    f"{pool.restarts} workers have died before one had constructed the class. Check their memory and "
+                    f"Ray's logs, and deploy the stage again.\n{pool.error}"
+                )
+        else:
+            self._blockage.observe(time.monotonic(), *self._judge())
+
+    def _exit(self) -> None:
+        """Ends the actor, unless a caller of `stop` waits for its response. Such a caller ends the actor itself."""
+        if self._pool.supervising.done() and time.monotonic() >= self._may_exit_s:
+            stored_spec.forget(self._spec.deployment_id)
+            ray.kill(ray.get_runtime_context().current_actor)
+
+    # Before the deployment is stored
+
+    async def _prepare(self, is_entry_fresh: bool) -> None:
+        """Lets one worker construct the class while the predecessor runs, and decides whether to replace that."""
+        if self._pool.is_stopping and not self._failure:
+            self._candidacy.cancel()
+        decision = Decision.WAIT
+        if is_entry_fresh:
+            await self._cluster.describe()
+            await self._notice_remote_successor()
+            decision = self._decide()
+        if decision is Decision.WITHDRAW or self._candidacy.is_cancelled:
+            self._candidacy.cancel()
+            self._pool.stop(0)
+            await self._update_predecessor()
+            self._exit()
+        elif decision is Decision.STORE:
+            await self._store()
+        elif self._failure:
+            if await self._update_predecessor() and not self._candidacy.is_awaited(time.monotonic()):
+                self._exit()  # The predecessor reports the failure from now on.
+        elif is_entry_fresh:
+            await self._find_resources()
+
+    async def _notice_remote_successor(self) -> None:
+        """Gives way to a later deployment in another Ray cluster, which cannot send the message `supersede`."""
+        name = self._current_supervisor()
+        if name is None or not self._candidacy.may_be_overtaken_by(time.monotonic(), name.deployment_id):
+            return
+        if await asyncio.to_thread(SupervisorHandle.find, name) is None:
+            self._candidacy.supersede(name.deployment_id)
+
+    def _current_supervisor(self) -> SupervisorName | None:
+        if self._cluster.entry is None:
+            return None
+        current = self._cluster.entry.deployment
+        return self._name._replace(name=current.name, deployment_id=current.deployment_id)
+
+    def _decide(self) -> Decision:
+        entry = self._cluster.entry
+        stage = self._cluster.stage
+        if entry is None:
+            current_id = ""
+            current_state = None
+        elif stage is None:
+            return Decision.WAIT  # The cluster did not respond.
+        else:
+            current_id = entry.deployment.deployment_id
+            current_state = stage.state
+        is_ready = self._pool.has_constructed
+        return self._candidacy.decide(time.monotonic(), current_id, current_state, is_ready, bool(self._failure))
+
+    async def _find_resources(self) -> None:
+        """Starts the candidate's worker, and borrows the resources of an old worker for it if Ray has no others."""
+        pool = self._pool
+        loan = self._loan
+        # A worker that Ray is starting already uses its resources, so their use proves nothing for some time.
+        is_first_check = not pool.pending and not pool.restarts
+        if loan.state is LoanState.AVAILABLE and (is_first_check or pool.missing_resources):
+            needs = await asyncio.to_thread(_find_needs, self._spec)
+            if self._candidacy.is_cancelled:
+                return
+            if needs and self._legacy_names:  # Release 0.3 lends no worker, so it is replaced as it would have been.
+                await self._store()
+                return
+            if needs:
+                loan.request(time.monotonic(), needs)
+        was_requested = loan.state is LoanState.REQUESTED
+        response = await self._update_predecessor()
+        if was_requested and response is not LoanResponse.REFUSED:
+            pool.restart_waits()
+            self._blockage.clear()
+        loan.advance(time.monotonic(), response, self._blockage.has_lasted(time.monotonic()))
+        pool.resize(0 if loan.state is LoanState.RETURNING else 1)
+
+    async def _update_predecessor(self) -> LoanResponse | None:
+        """Sends the candidate's state to the supervisor of the entry. Returns None if that does not respond."""
+        if (name := self._current_supervisor()) is None:
+            return None
+        update: dict[str, Any] = {"deployment_id": self._spec.deployment_id, "note": "", "needs": [], "failure": ""}
+        if self._failure:
+            # A call of `map_topic` that still waits raises the error, so the running stage need not show it.
+            if not self._candidacy.is_awaited(time.monotonic()) and not self._candidacy.is_cancelled:
+                update["failure"] = self._failure
+        elif not self._pool.is_stopping:
+            if self._loan.is_open:
+                update["needs"] = self._loan.needs
+            if self._blockage.has_lasted(time.monotonic()):
+                update["note"] = f"A new deployment is {self._blockage.state}. {self._blockage.reason}"
+        return await asyncio.to_thread(_send_update, name, update)
+
+    async def _store(self) -> None:
+        """Makes the deployment the stage's current one. A request that times out may still do so, and is repeated."""
+        self._phase = Phase.STORING
+        previous = self._cluster.entry
+        letters = self._old_letters if previous is None else []
+        try:
+            await self._cluster.update(deployment=deployment_of(self._spec), letters=letters)
+        except (ConfigError, AuthorizationError) as error:
+            self._phase = Phase.CANDIDATE
+            self._fail(f"The cluster rejects the deployment: {summary(error)}.\n{with_traceback(error)}")
+        except RayQueueError as error:
+            log.debug("Failed to store the stage %r: %s", self._spec.label, error)
+        else:
+            if previous is not None:
+                stored_spec.forget(previous.deployment.deployment_id)
+            self._begin_replacing()
+
+    # After the deployment has been stored
+
+    def _begin_replacing(self) -> None:
+        self._phase = Phase.REPLACING
+        self._loan = Loan()
+        self._pool.restart_waits()
+        self._blockage.clear()
+        self._replacing = start_task(self._replace_predecessors(), "Failed to end the old workers", self._fail)
+        self._changed.set()
+
+    async def _replace_predecessors(self) -> None:
+        """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
+        had_workers = self._cluster.has_active_workers and not self._is_restarted
+        stops = await asyncio.to_thread(_plan_stops, self._name, self._legacy_names, self._candidacy.successor_ids)
+        if had_workers and not stops:
+            await self._wait_for_empty_group()
+        while stops and not await self._cluster.try_update():
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        if self._cluster.own_entry is not None:
+            await asyncio.gather(*(asyncio.to_thread(stop) for stop in stops))
+            self._pool.restart_waits()
+            self._pool.activate()
+            self._phase = Phase.ACTIVE
+            self._changed.set()
+
+    async def _wait_for_empty_group(self) -> None:
+        """Waits for the workers in another Ray cluster. Their supervisor stops them when it has read the entry."""
+        deadline_s = time.monotonic() + CHECK_INTERVAL_S + STOP_TIMEOUT_S
+        while time.monotonic() < deadline_s and not self._pool.is_stopping:
+            stage = await self._cluster.describe()
+            if stage is not None and not stage.workers:
+                return
+            await asyncio.sleep(STAGE_POLL_INTERVAL_S)
+
+    def _follow_entry(self, has_reported_end: bool) -> None:
+        """Applies what users have stored in the entry, and ends the deployment if the entry is no longer its own."""
+        entry = self._cluster.own_entry
+        if entry is None:
+            self._pool.stop(STOP_TIMEOUT_S)
+            self._exit()
+            return
+        self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
+        if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
+            self._fail(entry.report.error)
+        if entry.stop_timeout_ms is not None or entry.report.state == "stopped":
+            self._pool.stop((entry.stop_timeout_ms or 0) / 1000)
+            if has_reported_end:
+                self._exit()
+
+    async def _scale(self) -> None:
+        """Chooses the number of workers."""
+        if self._pool.is_stopping:
+            return
+        autoscaler = self._autoscaler
+        cluster = self._cluster
+        interval_s = PARTITIONS_CHECK_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
+        if time.monotonic() - cluster.described_s >= interval_s:
+            await cluster.describe()
+        if not autoscaler.is_fixed and cluster.stage is not None and cluster.stage.lag is not None:
+            useful = cluster.partitions if self._spec.ordered_calls else MAX_SCALED_WORKERS
+            autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage.lag, useful)
+        limit = self._successors.worker_limit(time.monotonic())
+        if limit is not None:
+            self._pool.resize(min(autoscaler.target, limit), STOP_TIMEOUT_S)
+        elif self._phase is Phase.ACTIVE or self._pool.has_constructed:
+            # A worker that starts after the activation aborts the transaction of its predecessor first.
+            self._pool.resize(autoscaler.target)
+
+
+def _find_needs(spec: StageSpec) -> list[str]:
+    """Returns the resources in use that keep a worker from starting. There are none if it fits no node anyway."""
+    needed = resources.needed_by(spec.actor_options)
+    return resources.in_use(needed) if resources.fits_a_node(needed) else []
+
+
+def _send_update(name: SupervisorName, update: Fields) -> LoanResponse | None:
+    if (predecessor := SupervisorHandle.find(name)) is not None:
+        with suppress(*UNREACHABLE, UnsupportedVersion):  # The candidate then waits as it does without a loan.
+            return LoanResponse(predecessor.call("update_successor", CLUSTER_TIMEOUT_S, **update))
+    return None
+
+
+def _plan_stops(own: SupervisorName, legacy_names: list[str], later_ids: set[str]) -> list[Callable[[], object]]:
+    """Returns a function for each supervisor that a deployment must end, if the entry is still its own afterwards."""
+    stops: list[Callable[[], object]] = []
+    for other in find_others(own):
+        try:
+            if other.describe().has_stored:
+                stops.append(partial(other.stop, STOP_TIMEOUT_S))
+        except (*UNREACHABLE, UnsupportedVersion):
+            if other.name.deployment_id not in later_ids:  # Ray may still be starting a later supervisor.
+                stops.append(other.kill)
+    for name in legacy_names:
+        if (legacy := LegacySupervisor.find(name)) is not None:
+            stops.append(legacy.kill if legacy.status() is None else partial(legacy.stop, STOP_TIMEOUT_S))
+    return stops

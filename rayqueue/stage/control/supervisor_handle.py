@@ -1,0 +1,177 @@
+"""Finds the supervisors of stages in Ray, and sends messages to them.
+
+Each deployment has its own supervisor, so that the old one keeps running while the new one starts. The actor's name
+identifies the deployment, so even a supervisor that does not respond can be attributed to its stage.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import ray
+
+from rayqueue._internal.error_text import last_line
+from rayqueue.errors import RayQueueError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.ray_api import private
+from rayqueue.stage.control import stored_spec
+from rayqueue.stage.messages import StatusResponse, SupervisorState, from_fields, message
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.status import StageStatus
+
+NAMESPACE = "rayqueue-stages"
+# A supervisor that does not respond within this time is killed when its stage is stopped or replaced.
+RESPONSE_TIMEOUT_S = 30.0
+# A call raises these errors if the supervisor has ended, cannot start or does not respond.
+UNREACHABLE = (StageNotFound, StageFailed, RequestTimeout)
+
+
+class SupervisorName(NamedTuple):
+    """Identifies a deployment. The name of its supervisor in Ray is a JSON array of the fields."""
+
+    name: str
+    group_id: str
+    cluster_id: str
+    deployment_id: str
+
+    @staticmethod
+    def of(spec: StageSpec) -> SupervisorName:
+        return SupervisorName(spec.name, spec.group_id, spec.cluster_id, spec.deployment_id)
+
+    @staticmethod
+    def parse(actor_name: str) -> SupervisorName | None:
+        """Returns None for the name of a supervisor of release 0.3."""
+        try:
+            fields = json.loads(actor_name)
+        except ValueError:
+            return None
+        if not isinstance(fields, list) or len(fields) != len(SupervisorName._fields):
+            return None
+        return SupervisorName(*fields)
+
+    @property
+    def actor_name(self) -> str:
+        return json.dumps(self)
+
+    def is_same_stage(self, other: SupervisorName) -> bool:
+        """Returns whether two deployments store their progress in the same group."""
+        return self.group_id == other.group_id and self.cluster_id == other.cluster_id
+
+
+def actor_names() -> list[str]:
+    """Returns the names in Ray of all supervisors, including those of release 0.3."""
+    actors: Any = ray.util.list_named_actors(all_namespaces=True)
+    return [actor["name"] for actor in actors if actor["namespace"] == NAMESPACE]
+
+
+def find_supervisors(is_wanted: Callable[[SupervisorName], bool]) -> list[SupervisorHandle]:
+    """Returns the supervisors whose names meet a condition."""
+    found = []
+    for actor_name in actor_names():
+        name = SupervisorName.parse(actor_name)
+        if name is not None and is_wanted(name) and (supervisor := SupervisorHandle.find(name)) is not None:
+            found.append(supervisor)
+    return found
+
+
+def find_others(own: SupervisorName) -> list[SupervisorHandle]:
+    """Returns the supervisors of the other deployments of a stage."""
+    return find_supervisors(lambda name: name.is_same_stage(own) and name != own)
+
+
+class SupervisorHandle:
+    """Calls a supervisor, which can run another release. The calls raise the errors in `UNREACHABLE`."""
+
+    def __init__(self, name: SupervisorName, actor: Any) -> None:
+        self.name = name
+        self._actor = actor
+
+    @staticmethod
+    def find(name: SupervisorName) -> SupervisorHandle | None:
+        try:
+            return SupervisorHandle(name, ray.get_actor(name.actor_name, NAMESPACE))
+        except ValueError:
+            return None
+
+    def describe(self) -> SupervisorState:
+        return from_fields(SupervisorState, self.call("describe"))
+
+    def status(self) -> StatusResponse:
+        return from_fields(StatusResponse, self.call("status"))
+
+    def stop(self, timeout_s: float) -> StatusResponse | None:
+        """Lets the workers commit, and ends the supervisor. Returns None if it had ended or did not respond."""
+        response = None
+        with suppress(*UNREACHABLE):
+            fields = self.call("stop", timeout_s + RESPONSE_TIMEOUT_S, timeout_s=timeout_s)
+            response = from_fields(StatusResponse, fields)
+        self.kill()
+        return response
+
+    def kill(self) -> None:
+        """Ends the supervisor and its workers immediately."""
+        ray.kill(self._actor)
+        stored_spec.forget(self.name.deployment_id)
+
+    def call(self, kind: str, response_timeout_s: float = RESPONSE_TIMEOUT_S, /, **arguments: Any) -> Any:
+        """Sends a message, and returns the response."""
+        return _result(self._actor.handle.remote(message(kind, **arguments)), response_timeout_s)
+
+
+class LegacySupervisor:
+    """A supervisor of release 0.3, whose class this release cannot load. Ray can still call it and kill it.
+
+    Such a supervisor follows the stage's entry, so it also ends itself when its stage is stopped or replaced.
+    """
+
+    def __init__(self, actor: Any) -> None:
+        self._actor = actor
+
+    @staticmethod
+    def actor_name(name: str, group_id: str, cluster_id: str) -> str:
+        return name or f"group {group_id} of cluster {cluster_id}"
+
+    @staticmethod
+    def find(actor_name: str) -> LegacySupervisor | None:
+        try:
+            with private.ignoring_missing_actor_classes():
+                return LegacySupervisor(ray.get_actor(actor_name, NAMESPACE))
+        except ValueError:
+            return None
+
+    def status(self) -> StageStatus | None:
+        """Returns None if the supervisor does not respond."""
+        with suppress(RayQueueError):
+            status: StageStatus = _result(self._actor.status.remote(), RESPONSE_TIMEOUT_S)
+            return status
+        return None
+
+    def stop(self, timeout_s: float) -> None:
+        """Lets the workers commit, and ends the supervisor."""
+        with suppress(RayQueueError):  # It is killed in any case.
+            # Without the actor's class, Ray accepts only keyword arguments.
+            _result(self._actor.stop.remote(timeout_s=timeout_s), timeout_s + RESPONSE_TIMEOUT_S)
+        self.kill()
+
+    def kill(self) -> None:
+        ray.kill(self._actor)
+
+
+def _result(reference: Any, timeout_s: float) -> Any:
+    try:
+        # In an async actor, `ray.get` prints a warning, even on another thread than that of the event loop.
+        return reference.future().result(timeout_s)
+    except ray.exceptions.RayTaskError as error:
+        if isinstance(error.cause, RayQueueError):
+            raise type(error.cause)(str(error.cause)) from error
+        raise StageFailed(f"The supervisor of the stage has failed: {last_line(error)}\n{error}") from error
+    except TimeoutError:
+        raise RequestTimeout(f"The supervisor of the stage did not respond within {timeout_s:g} s.") from None
+    except ray.exceptions.RuntimeEnvSetupError as error:
+        raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from error
+    except ray.exceptions.RayActorError as error:
+        if error.actor_init_failed:
+            raise StageFailed(f"Failed to start the stage: {last_line(error)}\n{error}") from error
+        raise StageNotFound("The stage has been stopped, or the process that started it has exited.") from error

@@ -1,0 +1,1 @@
+"""A worker of a stage, which reads its input, calls the function and commits the results."""

@@ -1,0 +1,153 @@
+"""Writes the checkpoints of a stage's worker, each in one transaction."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from rayqueue._internal.error_text import summary, with_traceback
+from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
+from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
+from rayqueue.errors import (
+    CommitOutcomeUnknown,
+    PartitionNotOwned,
+    RayQueueError,
+    RecordTooLarge,
+    StaleMemberEpoch,
+    TransactionAbortable,
+    UnknownMember,
+    UnknownSchemaVersion,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.batch_header import HAS_TOMBSTONES
+from rayqueue.format.schema.schemas import MAX_COLUMNS
+from rayqueue.producer import InternalProducer
+from rayqueue.protocol.dead_letters import RecordContent
+from rayqueue.stage.calls import Result
+from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
+from rayqueue.stage.inputs.interface import StageInput
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.waiting import ClusterWait, Stopped
+
+log = logging.getLogger("rayqueue.stage")
+
+# The group rejects the offsets of a member that has lost their partitions with these errors.
+_OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
+
+
+class OutputProducer(InternalProducer):
+    """The transactional producer of a stage's worker."""
+
+    def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
+        super().__init__(config)
+        self._spec = spec
+        self._checked_names: set[tuple[str, str]] = set()
+
+    def find_target(self, name: str) -> ProducerTopic:
+        """Returns a topic, after looking it up if necessary."""
+        target: ProducerTopic = self.call_core(self.core.find_topic, name)[0]
+        return target
+
+    def find_target_columns(self, name: str, wanted: Collection[str]) -> Collection[str]:
+        """Returns a target's columns. The first time that a wanted one is missing, it fetches the schema again."""
+        target = self.find_target(name)
+        missing = {(name, column) for column in wanted if column not in target.schema.declared} - self._checked_names
+        if missing and target.typed:
+            self.refresh_topic(name)
+            if len(self._checked_names) > MAX_COLUMNS:  # The names in a failed result can come from its records.
+                self._checked_names = set()
+            self._checked_names |= missing
+        return target.schema.declared
+
+    def accepts_column(self, column: str) -> bool:
+        """Returns whether any target has a column."""
+        return any(column in self.find_target_columns(name, [column]) for name in self._spec.targets)
+
+    def check_letter(self, letter: RecordContent) -> None:
+        """Raises `RecordTooLarge` if the dead-letter topic would reject a letter."""
+        assert self._spec.dead_letter_topic is not None
+        topic = self.find_target(self._spec.dead_letter_topic)
+        check = partial(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
+        try:
+            check()
+        except RecordTooLarge:
+            self.refresh_topic(topic.name)
+            check()
+
+    def write(self, checkpoint: Checkpoint) -> None:
+        """Begins a transaction, and adds the results and the letters. The call can be repeated after an abort."""
+        self.begin_transaction()
+        self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
+        for result in checkpoint.results:
+            self.append_table(result.topic, self._route(result, checkpoint.home_partition))
+        for letter in checkpoint.letters:
+            assert self._spec.dead_letter_topic is not None
+            self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
+
+    def _route(self, result: Result, home_partition: int) -> list[TopicBatch]:
+        """Rows without keys go to a partition that depends only on their source, so that they keep their order."""
+        target = self.find_target(result.topic)
+        rows = result.rows
+        if result.partition is not None:
+            return self.core.split_table(target, rows, result.partition)
+        try:
+            keys = target.keys_of(rows)
+        except UnknownSchemaVersion:  # Another worker has converted the rows.
+            self.refresh_topic(target.name)
+            keys = target.keys_of(rows)
+        if not target.partitioner.uses_keys:
+            keys = None
+        if target.partition_function is not None or (keys is not None and not keys.null_count):
+            return self.core.route_table(target, rows, None)
+        if target.typed and target.layout_of(rows).attributes & HAS_TOMBSTONES:
+            target.check_tombstone_is_routable()
+        sources = result.source_partitions
+        partitions = np.where(sources < 0, home_partition, sources) % target.partition_count
+        if keys is not None:
+            by_key = partitions_of_keys(keys, target.partition_count)
+            partitions = np.where(by_key == UNASSIGNED, partitions, by_key)
+        if (partitions == partitions[0]).all():
+            return self.core.split_table(target, rows, int(partitions[0]))
+        return self.core.split_table(target, rows, partitions)
+
+
+def commit(
+    checkpoint: Checkpoint, producer: OutputProducer, stage_input: StageInput, wait: ClusterWait
+) -> CommitOutcome:
+    """Makes one attempt to commit a checkpoint with the progress of its input.
+
+    Raises:
+        RayQueueError: No further attempt can succeed.
+    """
+    try:
+        try:
+            producer.write(checkpoint)
+            stage_input.add_progress(checkpoint, producer)
+            wait.retry(producer.commit_transaction)
+        except RayQueueError as error:
+            if not _is_transient(error):
+                raise
+            wait.retry(producer.abort_transaction)
+            if isinstance(error.__cause__, _OWNERSHIP_ERRORS):
+                log.warning("A worker of a stage continues from its last commit after this error: %s", error)
+                wait.clear()
+                return CommitOutcome.REJECTED
+            wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", with_traceback(error))
+            return CommitOutcome.ABORTED
+    except (CommitOutcomeUnknown, Stopped):
+        return CommitOutcome.UNKNOWN
+    wait.clear()
+    stage_input.on_committed(checkpoint)
+    return CommitOutcome.COMMITTED
+
+
+def _is_transient(error: RayQueueError) -> bool:
+    """Returns whether another transaction can succeed."""
+    if isinstance(error, TransactionAbortable):
+        # The leader has rejected a record, or the target was deleted. The same would happen again.
+        return not isinstance(error.__cause__, ValueError | UnknownTopicOrPartition)
+    return error.retriable

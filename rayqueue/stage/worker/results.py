@@ -1,0 +1,229 @@
+"""Validates what a stage's function returns, and converts it to the columns of the targets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sized
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide
+from rayqueue.client.conversion.tables import CONVERSION_ERRORS
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.errors import SchemaMismatch
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.stage.calls import UNKNOWN_PARTITION, Result
+from rayqueue.stage.inputs import tombstones
+from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Batch
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.worker.output import OutputProducer
+
+
+class InvalidResult(Exception):
+    """The function has returned something that no record can be blamed for, so the deployment must change."""
+
+
+class ResultBuilder:
+    """Collects the results of one call, on the thread of the call.
+
+    Attributes:
+        table: The records that the function receives.
+
+    Raises:
+        RayQueueError: A target cannot be looked up.
+    """
+
+    def __init__(self, spec: StageSpec, producer: OutputProducer, batch: Batch, forwards_tombstones: bool) -> None:
+        self.table, self._metadata = batch.without_tombstones()
+        self._spec = spec
+        self._producer = producer
+        self._batch = batch
+        self._forwards_tombstones = forwards_tombstones
+        self._targets = {name: producer.find_target(name) for name in spec.targets}
+        self._results: dict[str, list[Result]] = {name: [] for name in spec.targets}
+        self._row_counts = dict.fromkeys(spec.targets, 0)
+
+    def add(self, part: Any) -> None:
+        """Adds None, a table, or a dict with one of those for each of several targets.
+
+        Raises:
+            InvalidResult: The value has none of these forms, or has the wrong columns.
+            RayQueueError: A value does not fit its column, or a row is too large.
+        """
+        if _is_empty(part):
+            return
+        if not self._targets:
+            raise InvalidResult(
+                f"The stage has no target, but the function has returned a {type(part).__name__}. Return None."
+            )
+        if not self._spec.returns_by_topic:
+            if isinstance(part, Mapping) and any(isinstance(value, pa.Table) for value in part.values()):
+                raise InvalidResult("The function has returned a dict of tables. Pass a list of topics as the target.")
+            self._add_table(self._spec.targets[0], part)
+            return
+        if not isinstance(part, Mapping):
+            raise InvalidResult(
+                f"The stage has a list of targets, so the function must return a dict from topic to batch, not a "
+                f"{type(part).__name__}."
+            )
+        for name, table in part.items():
+            if name not in self._targets:
+                raise InvalidResult(f"{name!r} is not one of the stage's targets ({', '.join(self._targets)}).")
+            if not _is_empty(table):
+                self._add_table(name, table)
+
+    def _add_table(self, name: str, table: Any) -> None:
+        target = self._targets[name]
+        if isinstance(table, Mapping):
+            table = {column: _as_array(values) for column, values in table.items()}
+        names = _column_names(table)
+        # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
+        declared = self._producer.find_target_columns(name, names)
+        partition_column = self._batch.partition_column
+        # Measuring a small table exactly would take as long as converting it.
+        is_small = isinstance(table, pa.Table | pa.RecordBatch) and table.get_total_buffer_size() <= MAX_PART_BYTES
+        for piece in [table] if is_small else divide(table):
+            start = self._row_counts[name]
+            partitions = _passed_partitions(piece, partition_column) if partition_column in names else None
+            # The producer would warn that it ignores the column `partition`, unless `offset` goes with it.
+            if partitions is not None and partition_column not in declared and "offset" not in names and len(names) > 1:
+                piece = _without_column(piece, partition_column)
+            inherited = None
+            if self._spec.keep_key_and_headers:
+                inherited = self._metadata.select([KEY, HEADERS]).slice(start)
+            rows = self._convert(target, piece, inherited)
+            if rows.num_rows:
+                if partitions is None:
+                    partitions = self._implied_partitions(start, rows.num_rows)
+                # Arrow may share the memory of a NumPy array that the function fills again in its next call.
+                self._results[name].append(Result(name, pa.concat_batches([rows]), partitions))
+                self._row_counts[name] += rows.num_rows
+
+    def _convert(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch:
+        producer = self._producer
+        try:
+            return producer.call_core(producer.core.convert_table, target, table, None, inherited)
+        except SchemaMismatch as error:
+            if error.has_wrong_columns:
+                raise InvalidResult(str(error)) from error
+            raise
+
+    def _implied_partitions(self, start: int, count: int) -> npt.NDArray[np.int64]:
+        """Returns the source partitions of results that lack the column `partition`."""
+        sources = self._metadata[PARTITION]
+        if self._spec.batch_by_partition:
+            return np.full(count, sources[0].as_py(), np.int64)
+        if self._spec.keep_key_and_headers:
+            return np.array(sources.slice(start, count), np.int64)
+        return np.full(count, UNKNOWN_PARTITION, np.int64)
+
+    def finish(self) -> tuple[Result, ...]:
+        """Returns the results with the forwarded tombstones.
+
+        Raises:
+            InvalidResult: The results cannot inherit the keys and the headers, or a tombstone does not fit a target.
+        """
+        results: list[Result] = []
+        for name, target in self._targets.items():
+            count = self._row_counts[name]
+            if self._spec.keep_key_and_headers and count not in (0, self.table.num_rows):
+                raise InvalidResult(
+                    f"keep_key_and_headers needs one row for each record, but the function has returned {count} rows "
+                    f"for {self.table.num_rows} records. Omit that option, and return the key and the headers as "
+                    "columns."
+                )
+            if self._forwards_tombstones and self._batch.has_tombstones:
+                results += self._with_tombstones(target, self._results[name])
+            else:
+                results += self._results[name]
+        return tuple(results)
+
+    def _with_tombstones(self, target: ProducerTopic, results: list[Result]) -> list[Result]:
+        metadata = self._batch.metadata
+        deleted = metadata.filter(metadata[TOMBSTONE])
+        inherited = deleted.select([KEY, HEADERS]) if self._spec.keep_key_and_headers else None
+        try:
+            target.check_tombstone_is_routable()
+            rows = self._convert(target, tombstones.tombstone_rows(target.schema, deleted[KEY].to_pylist()), inherited)
+        except (ValueError, OverflowError, SchemaMismatch) as error:
+            raise InvalidResult(
+                f"A tombstone cannot be forwarded to {target.name!r}: {str(error).rstrip('.')}. Handle tombstones in "
+                "the function, or pass on_tombstone='skip'."
+            ) from error
+        parts = [*results, Result(target.name, rows, np.array(deleted[PARTITION], np.int64))]
+        schema = target.schemas.version_of(rows)
+        if any(target.schemas.version_of(result.rows).version != schema.version for result in results):
+            return parts  # The schema has changed during the call. This order is also right for each key.
+        result_keys = [key for result in results for key in schema.record_keys(result.rows).to_pylist()]
+        order = tombstones.merged_order(metadata[KEY].to_pylist(), metadata[TOMBSTONE].to_pylist(), result_keys)
+        partitions = np.concatenate([part.source_partitions for part in parts])[order]
+        return [Result(target.name, _take(schema, [part.rows for part in parts], order), partitions)]
+
+
+def _take(schema: LogSchema, batches: list[pa.RecordBatch], order: npt.NDArray[np.int64]) -> pa.RecordBatch:
+    """Returns rows from several stored batches as one. The batches can differ in their optional columns."""
+    tables = [pa.Table.from_batches([batch]) for batch in batches]
+    (rows,) = pa.concat_tables(tables, promote_options="default").take(order).combine_chunks().to_batches()
+    if not schema.typed:
+        return rows
+    columns = dict(zip(rows.schema.names, rows.columns, strict=True))
+    names = schema.names
+    rescued = None
+    if names.rescued_error in columns:
+        rescued = columns[names.rescued_value], columns[names.rescued_error]
+    return schema.build_batch(
+        [columns[name] for name in schema.declared],
+        columns[names.timestamp],
+        keys=columns.get(names.key),
+        headers=columns.get(names.headers),
+        tombstones=columns[names.tombstone].fill_null(False),
+        rescued=rescued,
+    )
+
+
+def _is_empty(part: Any) -> bool:
+    """Returns whether a result has no rows. A table that was built from no rows often lacks its columns too."""
+    if isinstance(part, np.ndarray | str | bytes):
+        return False
+    return part is None or (isinstance(part, Sized) and len(part) == 0)
+
+
+def _column_names(table: Any) -> set[str]:
+    """Returns the names in a table, a DataFrame, a dict of columns or a list of dicts. Any other value has none."""
+    if isinstance(table, Mapping):
+        return set(table)
+    if isinstance(table, list | tuple):
+        return {name for row in table if isinstance(row, Mapping) for name in row}
+    if isinstance(table, pa.Table | pa.RecordBatch):
+        return set(table.column_names)
+    columns = getattr(table, "columns", None)
+    return {name for name in columns if isinstance(name, str)} if isinstance(columns, Iterable) else set()
+
+
+def _passed_partitions(table: Any, name: str) -> npt.NDArray[np.int64] | None:
+    """Returns the column `partition` of a result, or None if the function uses that name for something else."""
+    try:
+        values = [row.get(name) for row in table] if isinstance(table, list | tuple) else table[name]
+        column = values if isinstance(values, pa.Array | pa.ChunkedArray) else pa.array(values)
+        if column.null_count or not pa.types.is_integer(column.type):
+            column = column.cast(pa.int64()).fill_null(UNKNOWN_PARTITION)
+        return np.array(column.to_numpy(), np.int64)
+    except (*CONVERSION_ERRORS, AttributeError):
+        return None
+
+
+def _without_column(table: Any, column: str) -> Any:
+    if isinstance(table, Mapping):
+        return {name: values for name, values in table.items() if name != column}
+    if isinstance(table, list | tuple):
+        return [{name: value for name, value in row.items() if name != column} for row in table]
+    if isinstance(table, pa.Table | pa.RecordBatch):
+        return table.drop_columns([column])
+    return table.drop(columns=column) if hasattr(table, "iloc") else table
+
+
+def _as_array(column: Any) -> Any:
+    """Converts a list to an array of its objects. As in Ray Data, a function may return either kind of column."""
+    return np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column

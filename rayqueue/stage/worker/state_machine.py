@@ -1,0 +1,576 @@
+"""All decisions of a stage's worker, as a deterministic state machine without I/O, threads or clocks.
+
+The caller passes each event to one of the `on_` methods. It then performs the result of `actions`, and calls that
+again after the next event or at `deadline_s`. Reading, calling and committing are separate actions, so they overlap.
+
+These rules make the results exact:
+
+* A checkpoint has the results of all records before its positions, and no others.
+* One checkpoint is in flight at a time. An aborted one is repeated unchanged, so that no call is repeated.
+* A revoked lane is released only after the last commit that contains it has ended.
+* After the loss of a lane, all work that is not committed is discarded, and the input is rewound.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections import deque
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.health.stages import replay_advice
+from rayqueue.protocol.dead_letters import RecordContent
+from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
+from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
+from rayqueue.stage.control.policies import SUSPICION_S, FailureStreak
+from rayqueue.stage.inputs.interface import ReadResult
+from rayqueue.stage.records import Batch, Lane, record_id
+from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S, Call, CallSchedule, Candidate, Run
+
+# A read takes up to this many batches of a backlog, and at least this many records even for small batches.
+READ_BATCHES = 8
+MIN_READ_RECORDS = 256
+# While the function is busy, records collect for this time between two reads. Each read competes with it for the GIL.
+READ_PAUSE_S = 0.01
+# A worker that wants no records still takes part in rebalances this often.
+REBALANCE_CHECK_INTERVAL_S = 0.25
+# A worker that holds this much output commits before `commit_interval` has passed, and starts no call until then.
+MAX_CHECKPOINT_BYTES = 16 << 20
+MIN_RECOVERY_DELAY_S = 0.05
+# A worker that has found a peer busy waits for this time before it asks the next one.
+PEER_PAUSE_S = 0.02
+
+
+# Actions. The docstring of each names the event that must follow it.
+
+
+@dataclass(frozen=True)
+class Read:
+    """Calls `StageInput.read`, and then `on_read` or `on_input_failed`."""
+
+    max_records: int
+    paused: frozenset[Lane]
+
+
+@dataclass(frozen=True)
+class ReleaseLanes:
+    """Lets the input continue after `on_revoked` or `on_lost`."""
+
+
+@dataclass(frozen=True)
+class Rewind:
+    """Calls `StageInput.rewind`, and then `on_rewound`."""
+
+
+@dataclass(frozen=True)
+class StartCall:
+    """Calls the function in a peer, or in this worker if `peer` is None, and then `on_call_ended`."""
+
+    call: Call
+    request: CallRequest
+    peer: str | None
+
+
+@dataclass(frozen=True)
+class AskPeer:
+    """Asks another worker for its `free_slots`, and then calls `on_peer_responded`."""
+
+    peer: str
+
+
+@dataclass(frozen=True)
+class PrepareLetter:
+    """Builds the dead letter of a run's only record, and then calls `on_letter_prepared`.
+
+    Attributes:
+        successes: The argument for the stage's `FailureStreak`, or None if the failure does not count.
+    """
+
+    run: Run
+    error: CallFailed
+    successes: int | None
+
+
+@dataclass(frozen=True)
+class Commit:
+    """Writes a checkpoint in one transaction, and then calls `on_commit_ended`."""
+
+    checkpoint: Checkpoint
+
+
+@dataclass(frozen=True)
+class End:
+    """Ends the worker. No action follows it.
+
+    Attributes:
+        failure: Why the stage must stop, or None.
+        is_outcome_unknown: Whether another worker must continue, because a commit has an unknown outcome.
+    """
+
+    failure: CallFailed | None = None
+    is_outcome_unknown: bool = False
+
+
+Action = Read | ReleaseLanes | Rewind | StartCall | AskPeer | PrepareLetter | Commit | End
+
+
+class Phase(enum.Enum):
+    PROCESSING = enum.auto()
+    STOPPING = enum.auto()  # The worker waits for its calls, so that none of them is repeated, and commits.
+    FAILING = enum.auto()  # It commits the work before the failed record, without waiting for calls.
+    ABANDONING = enum.auto()  # It can commit nothing more.
+    ENDED = enum.auto()
+
+
+class InputState(enum.Enum):
+    IDLE = enum.auto()
+    READING = enum.auto()
+    REVOKING = enum.auto()  # A read waits for `ReleaseLanes`.
+    REWINDING = enum.auto()
+
+
+@dataclass
+class _Transaction:
+    """A checkpoint that is complete and is not committed yet.
+
+    Attributes:
+        due_s: The time of its next attempt, or None while one is in flight.
+    """
+
+    checkpoint: Checkpoint
+    due_s: float | None
+    failures: int = 0
+
+
+class PeerSlots:
+    """Finds free slots in the other workers. It asks one at a time, so the cost does not grow with their number."""
+
+    def __init__(self) -> None:
+        self.next_question_s = -math.inf
+        self._peers: deque[str] = deque()
+        self._free: deque[str] = deque()  # A peer for each slot that was free when it last responded.
+
+    @property
+    def has_peers(self) -> bool:
+        return bool(self._peers)
+
+    def set_peers(self, peers: Sequence[str]) -> None:
+        if set(peers) != set(self._peers):
+            self._peers = deque(peers)
+            self._free = deque(peer for peer in self._free if peer in peers)
+
+    def take(self) -> str | None:
+        """Returns a peer that probably has a free slot, or None."""
+        return self._free.popleft() if self._free else None
+
+    def give_back(self, peer: str) -> None:
+        if peer in self._peers:
+            self._free.append(peer)
+
+    def ask(self, now_s: float) -> str | None:
+        """Returns the peer to ask now, or None."""
+        if not self._peers or now_s < self.next_question_s:
+            return None
+        # A call that holds the GIL delays the response of its worker, which must not hide the other ones.
+        self.next_question_s = now_s + REBALANCE_CHECK_INTERVAL_S
+        self._peers.rotate(-1)
+        return self._peers[-1]
+
+    def on_response(self, peer: str, slots: int, now_s: float) -> None:
+        self.next_question_s = now_s if slots else now_s + PEER_PAUSE_S
+        for _ in range(slots - self._free.count(peer)):
+            self.give_back(peer)
+
+
+class WorkerStateMachine:
+    """Processes the lanes that an input owns. All times are monotonic and in seconds.
+
+    Args:
+        spec: The stage.
+        forwards_tombstones: See `StageInput`.
+
+    Attributes:
+        successes: The number of calls whose results have been added to a checkpoint.
+        last_error: The traceback of the last error of a call or a record, or "".
+    """
+
+    def __init__(self, spec: StageSpec, forwards_tombstones: bool = False) -> None:
+        self.successes = 0
+        self.last_error = ""
+        self._spec = spec
+        self._schedule = CallSchedule(spec, forwards_tombstones)
+        self._phase = Phase.PROCESSING
+        self._end = End()
+        # The input.
+        self._input_state = InputState.IDLE
+        self._revoked: Collection[Lane] = ()
+        self._must_rewind = False
+        self._read_positions: dict[Lane, int] = {}
+        self._last_read_s = -math.inf
+        self._has_backlog = False
+        # The calls.
+        self._running: dict[Call, str | None] = {}  # With the peer that runs each.
+        self._guests = 0  # The number of calls that run here for peers.
+        self._peers = PeerSlots()
+        self._commits_before_calls_until_s = -math.inf
+        # The output.
+        self._letter: PrepareLetter | None = None
+        self._streak = FailureStreak()
+        self._checkpoint = Checkpoint()
+        self._commit_at_s = math.inf
+        self._transaction: _Transaction | None = None
+        self._committed: dict[Lane, int] = {}  # It includes the positions of `_transaction`.
+
+    # Events of the input
+
+    def on_read(self, result: ReadResult, now_s: float) -> None:
+        self._input_state = InputState.IDLE
+        self._last_read_s = now_s
+        if self._must_rewind:
+            return
+        self._has_backlog = sum(len(part.records) for part in result.parts) >= self._spec.batch_size
+        for records, error in result.parts:
+            self._schedule.add(records, now_s, error)
+        if result.work is not None:
+            self._checkpoint.extend(result.work)
+            self._commit_by(now_s + self._spec.commit_interval)
+            self.successes += bool(result.work.results)
+        self._read_positions.update(result.positions)
+        for lane in self._read_positions.keys() - result.positions.keys():
+            if self._read_positions[lane] == self._committed.get(lane):
+                del self._read_positions[lane]
+                del self._committed[lane]
+        # The start of a new lane is stored at once, because it can depend on the time. Skipped markers can wait.
+        if self._read_positions.keys() - self._committed.keys():
+            self._commit_at_s = now_s
+        elif self._commit_at_s == math.inf and self._positions() != self._committed:
+            self._commit_at_s = now_s + self._spec.commit_interval
+
+    def on_input_failed(self, error: CallFailed) -> None:
+        self._input_state = InputState.IDLE
+        self._end = replace(self._end, failure=self._end.failure or error)
+        self.on_stop()
+
+    def on_revoked(self, lanes: Collection[Lane]) -> None:
+        self._input_state = InputState.REVOKING
+        self._revoked = lanes
+
+    def on_lost(self) -> None:
+        self.on_revoked(())
+        self._discard_work()
+
+    def on_rewound(self) -> None:
+        self._input_state = InputState.IDLE
+        self._must_rewind = False
+
+    def _discard_work(self) -> None:
+        self._must_rewind = True
+        self._schedule.drop(list(self._schedule.positions()))
+        self._read_positions = {}
+        self._committed = {}
+        self._checkpoint = Checkpoint()
+        self._commit_at_s = math.inf
+        if self._transaction is not None and self._transaction.due_s is not None:
+            self._transaction = None
+
+    # Events of calls
+
+    def on_call_ended(self, call: Call, outcome: Outcome | None, now_s: float) -> None:
+        """Handles the outcome of `StartCall`. None means that the peer has died, so the call is repeated."""
+        peer = self._running.pop(call)
+        if peer is not None and outcome is not None and not isinstance(outcome, CallDeclined):
+            self._peers.give_back(peer)
+        if isinstance(outcome, CallFailed):
+            self.last_error = outcome.traceback
+        self._schedule.end(call, outcome, now_s)
+
+    def on_gil_held(self, now_s: float) -> None:
+        """Records that a call has blocked all threads. Such a call must not keep a transaction open."""
+        self._commits_before_calls_until_s = now_s + SUSPICION_S
+
+    def on_peers_changed(self, peers: Sequence[str]) -> None:
+        if not self._spec.ordered_calls:
+            self._peers.set_peers(peers)
+
+    def on_peer_responded(self, peer: str, slots: int, now_s: float) -> None:
+        self._peers.on_response(peer, slots, now_s)
+
+    def free_slots(self, now_s: float) -> int:
+        """Returns the number of calls that the worker would run for its peers now. Its own records come first."""
+        if not self._may_start_calls() or not self._has_local_slot(now_s) or self._schedule.plan(now_s):
+            return 0
+        return self._spec.max_batches_in_flight - self._local_calls()
+
+    def admit_guest(self, now_s: float) -> bool:
+        """Returns whether to run a call for a peer. If so, `on_guest_ended` must follow."""
+        if not self.free_slots(now_s):
+            return False
+        self._guests += 1
+        return True
+
+    def on_guest_ended(self) -> None:
+        self._guests -= 1
+
+    # Events of the output
+
+    def on_letter_prepared(self, letter: RecordContent | CallFailed, streak: int, now_s: float) -> None:
+        """Handles the result of `PrepareLetter`.
+
+        Args:
+            letter: The dead letter, or why there cannot be one.
+            streak: The number of records that have failed in a row in all workers.
+            now_s: The time.
+        """
+        request = self._letter
+        assert request is not None
+        self._letter = None
+        record = request.run.records
+        if not self._schedule.is_first(request.run) or self._phase not in (Phase.PROCESSING, Phase.STOPPING):
+            return
+        if isinstance(letter, CallFailed):
+            self._fail_at(record.lane, letter)
+            return
+        remaining = math.inf
+        limit = self._spec.max_consecutive_failures
+        if request.successes is not None and limit is not None:
+            # A worker whose node is broken fails alone, and a faulty function fails in all workers.
+            own_streak = self._streak.add("", request.successes, record_id(record.lane, record.start))
+            remaining = limit - max(own_streak, streak)
+        if remaining >= 0:
+            self._schedule.remove(request.run)
+            self._checkpoint.add_letter(record, letter)
+            self._commit_by(now_s + self._spec.commit_interval)
+        if remaining <= 0:
+            reason = (
+                f"{limit} records have failed in a row (max_consecutive_failures), the last one at {record.place}: "
+                f"{request.error.reason}"
+            )
+            advice = "Fix the function, deploy the stage again, and resend its dead letters."
+            if self._spec.keeps_key_order:
+                advice = f"Fix the function. {replay_advice(self._spec.group_id)}"
+            self._fail_at(record.lane, replace(request.error, reason=reason, advice=advice))
+
+    def on_commit_ended(self, outcome: CommitOutcome, now_s: float) -> None:
+        transaction = self._transaction
+        assert transaction is not None and transaction.due_s is None
+        self._transaction = None
+        if outcome is CommitOutcome.COMMITTED:
+            return
+        if self._phase is not Phase.PROCESSING:
+            self._phase = Phase.ABANDONING
+        elif outcome is CommitOutcome.UNKNOWN:
+            self._phase = Phase.ABANDONING
+            self._end = End(is_outcome_unknown=True)
+        elif outcome is CommitOutcome.REJECTED:
+            self._discard_work()
+        elif not self._must_rewind:
+            delay_s = doubled(MIN_RECOVERY_DELAY_S, transaction.failures, MAX_RETRY_DELAY_S)
+            self._transaction = _Transaction(transaction.checkpoint, now_s + delay_s, transaction.failures + 1)
+
+    def on_stop(self) -> None:
+        if self._phase is Phase.PROCESSING:
+            self._phase = Phase.STOPPING
+
+    def _fail_at(self, lane: Lane, failure: CallFailed) -> None:
+        """Stops the stage, so that the next deployment begins with the first record of a lane."""
+        self._phase = Phase.FAILING
+        self._end = End(failure)
+        self._checkpoint.errors[lane] = failure.reason
+        self._commit_at_s = -math.inf
+
+    # Actions
+
+    def actions(self, now_s: float) -> list[Action]:
+        """Returns what the caller must start now."""
+        if self._phase is Phase.ENDED:
+            return []
+        actions: list[Action] = []
+        if self._phase in (Phase.PROCESSING, Phase.STOPPING):
+            self._release_results()
+            actions += self._give_up()
+        if self._phase is not Phase.ABANDONING:
+            actions += self._commit(now_s)
+        if self._phase is Phase.PROCESSING and self._input_state is InputState.REVOKING and self._is_quiet():
+            actions += self._release_lanes()
+        actions += self._start_calls(now_s)
+        if self._can_end():
+            self._phase = Phase.ENDED
+            return [self._end]
+        if self._phase is Phase.PROCESSING:
+            actions += self._use_input(now_s)
+        return actions
+
+    def deadline_s(self, now_s: float) -> float:
+        """Returns the latest time for the next call of `actions`, after one at `now_s`."""
+        times = [
+            self._commit_at_s,
+            self._schedule.next_due_s(now_s),
+            self._peers.next_question_s,
+            self._last_read_s + READ_PAUSE_S,
+            self._last_read_s + REBALANCE_CHECK_INTERVAL_S,
+        ]
+        if self._transaction is not None and self._transaction.due_s is not None:
+            times.append(self._transaction.due_s)
+        return min((time_s for time_s in times if time_s > now_s), default=math.inf)
+
+    def _release_results(self) -> None:
+        while (call := self._schedule.release_next()) is not None:
+            self._checkpoint.add_results([run.records for run in call.runs], list(call.results))
+            self._commit_by(call.started_s + self._spec.commit_interval)
+            if call.outcome is not None and call.outcome.was_called:
+                self.successes += 1
+
+    def _commit_by(self, due_s: float) -> None:
+        is_full = self._checkpoint.size >= MAX_CHECKPOINT_BYTES
+        self._commit_at_s = -math.inf if is_full else min(self._commit_at_s, due_s)
+
+    def _give_up(self) -> list[Action]:
+        """Handles a record that has failed, when all earlier ones of its lane have been released."""
+        run = self._schedule.next_given_up()
+        if run is None or self._letter is not None:
+            return []
+        error = run.error
+        assert error is not None
+        record = run.records
+        self.last_error = error.traceback or self.last_error
+        if error.cause is Cause.DEPLOYMENT:
+            self._fail_at(record.lane, error)
+        elif self._spec.dead_letter_topic is None:
+            reason = f"The record at {record.place} has failed: {error.reason}"
+            advice = "Fix the function and deploy the stage again, or pass dead_letter_topic to skip such records."
+            self._fail_at(record.lane, replace(error, reason=reason, advice=advice))
+        else:
+            is_counted = self._spec.max_consecutive_failures is not None and not record.is_resent
+            self._letter = PrepareLetter(run, error, self.successes if is_counted else None)
+            return [self._letter]
+        return []
+
+    def _positions(self) -> dict[Lane, int]:
+        """Returns the position after the released records of each lane."""
+        return self._read_positions | self._schedule.positions()
+
+    def _commit(self, now_s: float) -> list[Action]:
+        if self._transaction is None and self._is_commit_due(now_s):
+            self._transaction = _Transaction(self._complete_checkpoint(), now_s)
+        transaction = self._transaction
+        if transaction is None or transaction.due_s is None:
+            return []
+        if now_s < transaction.due_s and self._phase is Phase.PROCESSING:
+            return []
+        transaction.due_s = None
+        return [Commit(transaction.checkpoint)]
+
+    def _is_commit_due(self, now_s: float) -> bool:
+        if self._commit_at_s == math.inf:
+            return False
+        if now_s >= self._commit_at_s or now_s < self._commits_before_calls_until_s:
+            return True
+        if self._phase is Phase.PROCESSING and self._input_state is not InputState.REVOKING:
+            return not self._running and _has_deaths(self._schedule.plan(now_s))
+        return not self._running and self._letter is None
+
+    def _complete_checkpoint(self) -> Checkpoint:
+        checkpoint = self._checkpoint
+        positions = self._positions()
+        for lane, position in positions.items():
+            if position != self._committed.get(lane) or lane in checkpoint.counts or lane in checkpoint.errors:
+                checkpoint.positions[lane] = position
+        checkpoint.home_partition = min((lane for lane in positions if lane >= 0), default=0)
+        self._committed = positions
+        self._checkpoint = Checkpoint()
+        self._commit_at_s = math.inf
+        return checkpoint
+
+    def _is_committed(self) -> bool:
+        return self._transaction is None and self._commit_at_s == math.inf
+
+    def _is_quiet(self) -> bool:
+        """Returns whether no action for the worker's own records is in progress or is still needed."""
+        return not self._running and self._letter is None and self._is_committed()
+
+    def _can_end(self) -> bool:
+        if self._phase is Phase.STOPPING:
+            return self._is_quiet() and not self._guests
+        return self._phase is Phase.ABANDONING or (self._phase is Phase.FAILING and self._is_committed())
+
+    def _may_start_calls(self) -> bool:
+        if self._phase is not Phase.PROCESSING or self._input_state is InputState.REVOKING:
+            return False
+        return self._checkpoint.size < MAX_CHECKPOINT_BYTES
+
+    def _local_calls(self) -> int:
+        return self._guests + sum(peer is None for peer in self._running.values())
+
+    def _has_local_slot(self, now_s: float) -> bool:
+        if self._local_calls() >= self._spec.max_batches_in_flight or any(call.deaths for call in self._running):
+            return False
+        return now_s >= self._commits_before_calls_until_s or self._is_committed()
+
+    def _start_calls(self, now_s: float) -> list[Action]:
+        actions: list[Action] = []
+        while self._may_start_calls() and (self._peers.has_peers or self._has_local_slot(now_s)):
+            plan = self._schedule.plan(now_s)
+            # Records on which a worker has died run alone, so that another death blames them and loses no other work.
+            if not plan or (_has_deaths(plan) and (self._guests or not self._is_quiet())):
+                break
+            peer = None
+            if not self._has_local_slot(now_s) and (peer := self._peers.take()) is None:
+                if (asked := self._peers.ask(now_s)) is not None:
+                    actions.append(AskPeer(asked))
+                break
+            call = self._schedule.start(plan, now_s)
+            self._running[call] = peer
+            request = CallRequest(Batch.of([run.records for run in call.runs]), call.deaths)
+            actions.append(StartCall(call, request, peer))
+        return actions
+
+    def _use_input(self, now_s: float) -> list[Action]:
+        if self._input_state is not InputState.IDLE:
+            return []
+        if not self._must_rewind:
+            return self._read(now_s)
+        # A call with records that are read again must end first, or a sink could receive them out of order.
+        if not self._is_quiet():
+            return []
+        self._input_state = InputState.REWINDING
+        return [Rewind()]
+
+    def _release_lanes(self) -> list[Action]:
+        self._schedule.drop(self._revoked)
+        for lane in self._revoked:
+            self._read_positions.pop(lane, None)
+            self._committed.pop(lane, None)
+        self._input_state = InputState.READING
+        return [ReleaseLanes()]
+
+    def _read(self, now_s: float) -> list[Action]:
+        is_busy = self._local_calls() >= self._spec.max_batches_in_flight
+        if is_busy and not self._has_backlog and now_s < self._last_read_s + READ_PAUSE_S:
+            return []
+        wants_records, paused = self._schedule.demand()
+        if self._spec.is_source and self._checkpoint.size >= MAX_CHECKPOINT_BYTES:
+            wants_records = False
+        # With all lanes paused, a read waits in vain unless a new lane appears, such as that of resent letters.
+        has_only_paused = bool(paused) and self._read_positions.keys() <= paused
+        if (has_only_paused or not wants_records) and now_s < self._last_read_s + REBALANCE_CHECK_INTERVAL_S:
+            return []
+        self._input_state = InputState.READING
+        return [Read(max(READ_BATCHES * self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]
+
+    # Reporting
+
+    @property
+    def lane_count(self) -> int:
+        """The number of lanes that the worker owns, without those for resent letters."""
+        return sum(lane >= 0 for lane in self._read_positions)
+
+    def problem(self) -> str:
+        """Returns why the environment keeps records from being processed, or ""."""
+        return self._schedule.problem()
+
+
+def _has_deaths(plan: list[Candidate]) -> bool:
+    return any(candidate.run.deaths for candidate in plan)

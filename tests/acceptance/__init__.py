@@ -1,1 +1,0 @@
-"""Tests that use only the public API. See conftest.py."""

@@ -1,0 +1,296 @@
+"""Tiered topics and their Iceberg tables in the backup of a cluster."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rayqueue import errors
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.backup.acceptance.test_backup import Site
+from tests.support.env import TIMEOUT, Env, numbers, take
+from tests.support.iceberg_support import WITH_TABLE, IncrementalReader, scan, wait_for_table
+from tests.support.tiering_support import (
+    SETTINGS,
+    TIERED,
+    contents,
+    directory_of,
+    newest_object,
+    problems,
+    wait_until_only_remote,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+
+TOPIC = "events"
+
+
+class TieredSite(Site):
+    """A site with a second store for the tiered topics."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.history = root / "history"
+        self.history.mkdir()
+
+    @contextlib.contextmanager
+    def run(self, is_lost: bool = False, config: Any = None, **options: Any) -> Iterator[Env]:
+        """Runs a cluster. If it `is_lost`, it ends without its last uploads and its last backup."""
+        settings = {**SETTINGS, "remote.storage.uri": str(self.history), **(config or {})}
+        with self.cluster(config=settings, **options) as cluster:
+            with contextlib.closing(Env(cluster)) as env:
+                yield env
+            if is_lost:
+                cluster.stop(timeout_s=0)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> TieredSite:
+    return TieredSite(tmp_path)
+
+
+def upload(env: Env, *values: int, partition: int = 0) -> None:
+    for value in values:
+        env.fill(TOPIC, 1, start=value, partition=partition)
+    wait_until_only_remote(env, TOPIC)
+
+
+def create(env: Env, config: dict[str, Any], *values: int) -> None:
+    env.admin.create_topic(TOPIC, partitions=1, config=config)
+    upload(env, *values)
+
+
+def in_table(env: Env, rows: int) -> list[int]:
+    return [int(value) for value in scan(wait_for_table(env, TOPIC, rows))["value"].to_pylist()]
+
+
+# Retention
+
+
+def test_stalled_backup_keeps_its_files_and_lets_the_uploads_continue(site: TieredSite) -> None:
+    with site.run(is_lost=True) as old:
+        create(old, TIERED, 0, 1)
+        old.admin.create_backup()
+        with site.unmounted():
+            old.admin.delete_records({(TOPIC, 0): 2})
+            for value in range(9):  # Without a backup, only eight older manifests stay.
+                upload(old, 100 + value)
+    with site.run(restore="force") as new:
+        upload(new, 2)
+        assert new.read_numbers(TOPIC) == [0, 1, 2]
+
+
+def test_previous_backup_keeps_its_files_too(site: TieredSite) -> None:
+    with site.run(is_lost=True) as old:
+        create(old, TIERED, 0)
+        old.admin.create_backup()
+        old.admin.delete_records({(TOPIC, 0): 1})
+        upload(old, 1)
+        old.admin.create_backup()
+        upload(old, 2)
+        upload(old, 3)
+    with site.run(restore="previous") as new:
+        assert new.read_numbers(TOPIC) == [0]
+
+
+def test_deleted_topic_frees_its_names_at_once_and_returns_with_a_restore(site: TieredSite) -> None:
+    with site.run(is_lost=True) as old:
+        create(old, WITH_TABLE, 0, 1)
+        assert in_table(old, 2) == [0, 1]
+        old.admin.create_backup()
+        old.admin.delete_topic(TOPIC)
+        create(old, WITH_TABLE, 100)
+        assert in_table(old, 1) == [100]
+    with site.run(restore="force") as new:
+        assert new.read_numbers(TOPIC) == in_table(new, 2) == [0, 1]
+
+
+def test_files_outlive_the_tiering_until_the_backup_is_turned_off(site: TieredSite) -> None:
+    without_tiering = {"remote.storage.enable": False, "remote.log.delete.on.disable": True}
+    with site.run(is_lost=True) as old:
+        create(old, TIERED, 0)
+        directory = directory_of(old, TOPIC)
+        old.admin.create_backup()
+        old.admin.alter_topic_config(TOPIC, without_tiering)
+        wait_until(lambda: not old.admin.list_stored_topics(), TIMEOUT)
+    with site.run(restore="force") as new:
+        assert new.read_numbers(TOPIC) == [0]
+        new.admin.alter_topic_config(TOPIC, without_tiering)
+        wait_until(lambda: not new.admin.list_stored_topics(), TIMEOUT)
+        new.admin.alter_cluster_config({"backup.uri": None})
+        wait_until(lambda: not directory.exists(), TIMEOUT)
+
+
+# Owning restores
+
+
+def test_table_continues_after_a_clean_end(site: TieredSite) -> None:
+    with site.run(brokers=3) as old:
+        create(old, WITH_TABLE, 0)
+        reader = IncrementalReader(wait_for_table(old, TOPIC, 1))
+        old.fill(TOPIC, 1, start=1)
+    with site.run(brokers=2) as new:
+        upload(new, 2)
+        assert new.read_numbers(TOPIC) == in_table(new, 3) == [0, 1, 2]
+        assert reader.read(2) == [1, 2]
+
+
+def test_rollback_returns_the_topic_its_table_and_its_groups_to_the_cut(site: TieredSite) -> None:
+    def consume(env: Env, count: int) -> list[int]:
+        with env.consumer(TOPIC, group_id="readers") as consumer:
+            messages = take(consumer, count)
+            consumer.commit()
+        return numbers(messages)
+
+    with site.run(is_lost=True) as old:
+        create(old, WITH_TABLE, 0, 1)
+        descriptors = directory_of(old, TOPIC) / "topic"
+        assert consume(old, 1) == [0]
+        old.admin.alter_topic_config(TOPIC, {"remote.log.copy.disable": True})
+        old.fill(TOPIC, 1, start=2)
+        old.admin.create_backup()
+        old.admin.alter_topic_config(TOPIC, {"remote.log.copy.disable": False})
+        upload(old, 100, 101)
+        assert consume(old, 4) == [1, 2, 100, 101]
+        wait_until(lambda: '"offsets":{"0":5}' in newest_object(descriptors).read_text(), TIMEOUT)
+        before = wait_for_table(old, TOPIC, 5)
+        with site.run(restore="force") as new:
+            reader = IncrementalReader(wait_for_table(new, TOPIC, 2))
+            old.fill(TOPIC, 1, start=102)
+            wait_until(lambda: "Another cluster has restored" in problems(old), TIMEOUT)
+            new.admin.alter_topic_config(TOPIC, {"remote.log.copy.disable": False})
+            upload(new, 3)
+            assert new.read_numbers(TOPIC) == in_table(new, 4) == [0, 1, 2, 3]
+            assert reader.read(2, "value") == [b"2", b"3"]
+            assert consume(new, 3) == [1, 2, 3]
+            assert scan(before).num_rows == 5
+
+
+def test_partitions_that_were_added_after_the_cut_can_be_added_again(site: TieredSite) -> None:
+    with site.run(is_lost=True) as old:
+        create(old, WITH_TABLE, 0)
+        old.admin.create_backup()
+        old.admin.create_partitions(TOPIC, 3)
+        upload(old, 100, partition=1)
+        upload(old, 101, partition=2)
+        before = wait_for_table(old, TOPIC, 3)
+    with site.run(restore="force") as new:
+        assert in_table(new, 1) == [0]
+        assert [stored.partitions for stored in new.admin.list_stored_topics()] == [1]
+        new.admin.create_partitions(TOPIC, 2)
+        upload(new, 1, partition=1)
+        assert sorted(new.read_numbers(TOPIC)) == in_table(new, 2) == [0, 1]
+        assert scan(before).num_rows == 3
+
+
+def test_topic_that_was_created_after_the_cut_frees_its_name_and_keeps_its_files(
+    site: TieredSite, caplog: pytest.LogCaptureFixture
+) -> None:
+    with site.run(is_lost=True) as old:
+        old.admin.create_backup()
+        create(old, WITH_TABLE, 100, 101)
+        wait_for_table(old, TOPIC, 2)
+        uri = str(directory_of(old, TOPIC))
+    with site.run(restore="force") as new:
+        assert any(uri in record.getMessage() for record in caplog.records if record.levelname == "WARNING")
+        create(new, WITH_TABLE, 0)
+        assert in_table(new, 1) == [0]
+        new.admin.restore_topic("later", uri, force=True)
+        assert new.read_numbers("later") == [100, 101]
+
+
+def test_topic_that_another_cluster_has_taken_stays_with_that_cluster(site: TieredSite) -> None:
+    with site.run() as old:
+        create(old, TIERED, 0)
+    with InProcessCluster(site.root / "other", config=SETTINGS) as cluster, contextlib.closing(Env(cluster)) as other:
+        other.admin.restore_topic(TOPIC, str(site.history))
+        for value in (1, 2):  # The second backup has a read-only topic.
+            with site.run() as new:
+                upload(other, value)
+                wait_until(lambda last=value: new.read_numbers(TOPIC) == list(range(last + 1)), TIMEOUT)
+
+
+def test_one_backup_can_be_restored_twice(site: TieredSite) -> None:
+    with site.run() as old:
+        create(old, WITH_TABLE, 0)
+    with site.run(is_lost=True) as first:
+        first.admin.create_backup()
+        upload(first, 100, 101)
+        wait_for_table(first, TOPIC, 3)
+    with site.run(restore="previous") as second:
+        upload(second, 1)
+        assert second.read_numbers(TOPIC) == in_table(second, 2) == [0, 1]
+
+
+def test_topic_that_was_created_and_deleted_after_the_cut_leaves_no_files(site: TieredSite) -> None:
+    with site.run(is_lost=True) as old:
+        old.admin.create_backup()
+        create(old, TIERED, 100)
+        directory = directory_of(old, TOPIC)
+        old.admin.delete_topic(TOPIC)
+        wait_until(lambda: not old.admin.list_stored_topics(), TIMEOUT)
+    assert directory.exists()
+    with site.run(restore="force"):
+        wait_until(lambda: not directory.exists(), TIMEOUT)
+
+
+def test_fenced_cluster_does_not_upload(site: TieredSite) -> None:
+    """The restore does not know the topic, so only the state of the backup stops its jobs."""
+    with site.run() as old:
+        old.admin.create_backup()
+        create(old, TIERED | {"remote.upload.interval.ms": 3_600_000})
+        wait_until(old.admin.list_stored_topics, TIMEOUT)
+        old.fill(TOPIC, 1)
+        with site.run(restore="force"), pytest.raises(errors.RemoteLogFenced):
+            old.admin.create_backup()
+        before = contents(site.history)
+    assert contents(site.history) == before
+
+
+# Copies
+
+
+def test_copy_follows_the_original(site: TieredSite) -> None:
+    with site.run() as original:
+        create(original, WITH_TABLE, 0)
+        original.admin.create_backup()
+        with site.run(restore="copy") as copy:
+            upload(original, 1)
+            wait_until(lambda: copy.read_numbers(TOPIC) == [0, 1], TIMEOUT)
+            with pytest.raises(errors.InvalidTopic):
+                copy.fill(TOPIC, 1)
+
+
+def test_copy_changes_neither_the_objects_nor_the_tables_of_the_original(site: TieredSite) -> None:
+    config = {"remote.storage.uri": str(site.history), "iceberg.catalog.uri": f"sqlite:///{site.history}/catalog.db"}
+    with site.run(config=config) as original:
+        deleted = original.topic(config=TIERED)
+        original.fill(deleted, 1)
+        create(original, WITH_TABLE, 0)
+        wait_for_table(original, TOPIC, 1)
+        original.admin.create_backup()
+        original.admin.delete_topic(deleted)
+    before = contents(site.history)
+    options: dict[str, Any] = {"config": config, "restore": "copy", "data_dir": site.root / "copy"}
+    with site.run(**options) as copy:
+        assert copy.read_numbers(TOPIC) == [0]
+        with pytest.raises(errors.TopicAlreadyExists):
+            create(copy, WITH_TABLE)
+        with pytest.raises(errors.ConfigError, match="is a copy"):
+            copy.topic(config=TIERED)
+    with site.run(**options) as copy:
+        copy.admin.alter_cluster_config(config)  # A start on Ray makes the same checks.
+        copy.admin.delete_topic(TOPIC)
+        with pytest.raises(errors.ConfigError, match="is a copy"):
+            copy.admin.restore_topic(TOPIC)
+        copy.admin.alter_cluster_config({"remote.storage.uri": str(site.root / "own")})
+        with pytest.raises(errors.ConfigError, match="is a copy"):
+            copy.topic(config=WITH_TABLE)
+        copy.admin.alter_cluster_config({"iceberg.catalog.uri": None})
+        create(copy, WITH_TABLE, 100)
+        assert in_table(copy, 1) == [100]
+    assert contents(site.history) == before

@@ -1,0 +1,651 @@
+"""The accumulator, the sender and idempotence on a simulated cluster, under random faults and in single scenarios."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from rayqueue.client.producer import accumulator
+from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
+from rayqueue.errors import (
+    BufferFull,
+    ClientClosed,
+    DeliveryTimeout,
+    NotEnoughReplicas,
+    NotEnoughReplicasAfterAppend,
+    ProducerFenced,
+    RayQueueError,
+    RecordTooLarge,
+    UnknownTopicOrPartition,
+)
+from rayqueue.format.codec import partition_of
+from rayqueue.format.ipc import split_message
+from tests.clients.simulation.producer import LEADERS, VALUE_AS_KEY, Cluster, SimulatedProducer
+from tests.support.seeds import seeded_random
+
+
+def raising(error: type[RayQueueError], condition: Callable[[list[bytes]], bool] = bool) -> Callable[..., None]:
+    def hook(values: list[bytes]) -> None:
+        if condition(values):
+            raise error("injected")
+
+    return hook
+
+
+def add_random_errors(cluster: Cluster, random: Random) -> None:
+    cluster.before_append = raising(NotEnoughReplicas, lambda _: random.random() < 0.05)
+    cluster.after_append = raising(NotEnoughReplicasAfterAppend, lambda _: random.random() < 0.05)
+
+
+def heal(cluster: Cluster) -> None:
+    cluster.dead.clear()
+    cluster.before_append = cluster.after_append = lambda values: None
+    for partition in cluster.partitions:
+        partition.elect(partition.leader or LEADERS[0])
+
+
+@contextlib.contextmanager
+def signal_at(moment: int, handler: Callable[[], object]) -> Iterator[None]:
+    """Runs a handler at the n-th point where Python checks for signals, which is on entering or leaving a function."""
+
+    def count(frame: Any, event: str, argument: Any) -> None:
+        nonlocal moment
+        if event in ("call", "c_return") and "rayqueue" in frame.f_globals.get("__name__", ""):
+            moment -= 1
+            if moment == 0:
+                handler()
+
+    gc.disable()  # The signal must not hit the finalizers of earlier simulations.
+    sys.setprofile(count)
+    try:
+        yield
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
+class History:
+    """Produces consecutive numbers, and checks the guarantees of an idempotent producer against the logs."""
+
+    def __init__(self, producer: SimulatedProducer) -> None:
+        self.producer = producer
+        self.count = 0
+        self.futures: dict[int, Any] = {}
+        self.tables: list[tuple[range, Any]] = []
+        self.callbacks: Counter[int] = Counter()
+
+    def produce(self, key: bytes | None = None, partition: int | None = None) -> None:
+        number, self.count = self.count, self.count + 1
+        callback = lambda error, metadata: self.callbacks.update([number])  # noqa: E731
+        self.futures[number] = self.producer.produce(b"%d" % number, key, partition, callback)
+
+    def produce_table(self, rows: int, key: bytes | None = None) -> None:
+        numbers = range(self.count, self.count + rows)
+        self.count += rows
+        self.tables.append((numbers, self.producer.produce_table([b"%d" % number for number in numbers], key)))
+
+    def check(self) -> Counter[str]:
+        """Returns the number of records with each outcome."""
+        logs = [[int(value) for value in partition.values] for partition in self.producer.cluster.partitions]
+        stored = Counter(number for log in logs for number in log)
+        assert max(stored.values(), default=1) == 1, "A record was written twice."
+        assert max(self.callbacks.values(), default=1) == 1
+        assert self.callbacks.keys() >= self.futures.keys()
+        outcomes: Counter[str] = Counter()
+        acknowledged = set()
+        for number, future in self.futures.items():
+            error = future.exception(0)
+            outcomes[type(error).__name__] += 1
+            if error is None:
+                metadata = future.result(0)
+                assert logs[metadata.partition][metadata.offset] == number
+                acknowledged.add(number)
+            elif isinstance(error, RecordTooLarge):
+                assert number not in stored
+            else:
+                assert isinstance(error, DeliveryTimeout)
+        for numbers, future in self.tables:
+            if future.exception(0) is None:
+                runs = [logs[partition][offset : offset + count] for partition, offset, count in future.result(0)]
+                assert sorted(number for run in runs for number in run) == list(numbers)
+                acknowledged.update(numbers)
+        for log in logs:
+            in_order = [number for number in log if number in acknowledged]
+            assert in_order == sorted(in_order)
+        return outcomes
+
+
+def run_random_schedule(seed: int) -> Counter[str]:
+    random = seeded_random(seed)
+    cluster = Cluster(random.choice([3, 3, 16]))
+    cluster.first_epoch = random.choice([0, MAX_EPOCH - 1])
+    producer = SimulatedProducer(
+        cluster,
+        seed,
+        max_in_flight=random.choice([1, 2, 5]),
+        linger_ms=random.choice([0, 0, 5]),
+        batch_size=random.choice([70, 10_000]),
+        compression_type=random.choice(["none", "none", "none", "lz4"]),
+        retry_backoff_ms=2,
+        request_timeout_ms=80,
+        delivery_timeout_ms=random.choice([150, 1000]),
+    )
+    history = History(producer)
+    add_random_errors(cluster, random)
+    unavailable, too_large = cluster.before_append, raising(RecordTooLarge, lambda values: int(values[0]) % 23 == 22)
+    cluster.before_append = lambda values: (too_large(values), unavailable(values))[1]
+    for _ in range(400):
+        action, key = random.random(), random.choice([None, None, b"a", b"b"])
+        if action < 0.03:
+            with contextlib.suppress(KeyboardInterrupt), signal_at(random.randint(1, 90), interrupt):
+                history.produce(key)
+        elif action < 0.2:
+            history.produce(key, random.choice([None, None, 0]))
+        elif action < 0.23:
+            history.produce_table(random.randint(1, 4), key)
+        elif action < 0.25:
+            for _ in range(random.randint(1, 4)):
+                with contextlib.suppress(KeyboardInterrupt), signal_at(random.randint(1, 4000), interrupt):
+                    history.produce_table(random.randint(2, 30), VALUE_AS_KEY)
+        else:
+            producer.random_event(random)
+    heal(cluster)
+    cluster.before_append = too_large
+    producer.flush()
+    heal(cluster)
+    producer.advance(1)
+    for number in range(3):
+        history.produce(partition=number)
+    producer.flush()
+    assert all(history.futures[history.count - number].exception(0) is None for number in (1, 2, 3))
+    return history.check()
+
+
+@pytest.mark.slow
+def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accumulator, "MIN_ROUND_BYTES", 0)  # The schedules have only tiny records.
+    outcomes: Counter[str] = Counter()
+    for seed in range(60 * soak):
+        try:
+            outcomes += run_random_schedule(seed)
+        except Exception as error:
+            raise AssertionError(f"Seed {seed} failed.") from error
+    assert min(outcomes[name] for name in ("NoneType", "DeliveryTimeout", "RecordTooLarge")) > 50
+
+
+def run_competing_writers(seed: int) -> int:
+    """Two writers send the same rows under one identity, and restart after errors. Returns the number of attempts."""
+    random, cluster, producer_id, rows = seeded_random(seed), Cluster(2), 1 << 61, 40
+    attempts: list[SimulatedProducer] = []
+
+    def start() -> tuple[SimulatedProducer, list[Any]]:
+        written = {number: p.producers.position(producer_id)[0] for number, p in enumerate(cluster.partitions)}
+        settings = {"max_in_flight": random.choice([1, 5]), "request_timeout_ms": 80, "delivery_timeout_ms": 400}
+        writer = SimulatedProducer(cluster, seed, FixedIdentity(producer_id, written), **settings)
+        attempts.append(writer)
+        futures = []
+        for number, position in written.items():
+            while position < rows:
+                end = min(rows, position + random.randint(1, 9))
+                futures.append(writer.produce_table([b"%d" % row for row in range(position, end)], partition=number))
+                position = end
+                if random.random() < 0.5:
+                    writer.random_event(random)
+                if writer.core.sender.error is not None:
+                    return writer, futures
+        return writer, futures
+
+    add_random_errors(cluster, random)
+    writers = [start(), start()]
+    for _ in range(200):
+        random.choice(attempts).random_event(random)
+        writers = [start() if writer.core.sender.error else (writer, futures) for writer, futures in writers]
+    for writer, futures in writers:
+        while True:
+            heal(cluster)
+            writer.flush()
+            if writer.core.sender.error is None:
+                break
+            writer, futures = start()
+        assert all(future.exception(0) is None for future in futures)
+    for partition in cluster.partitions:
+        assert partition.values == [b"%d" % row for row in range(rows)]
+    return len(attempts)
+
+
+@pytest.mark.slow
+def test_writers_with_one_identity_write_each_row_once(soak: int) -> None:
+    assert sum(run_competing_writers(seed) for seed in range(20 * soak)) > 40 * soak
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["interrupt", "produce"])
+@pytest.mark.parametrize("linger_ms", [0, 10])
+@pytest.mark.parametrize("partitions", [pytest.param(1, marks=pytest.mark.soak), 2])
+def test_signal_at_any_point_of_produce(action: str, linger_ms: int, partitions: int) -> None:
+    signalled, moment = True, 0
+    while signalled:
+        moment, signalled = moment + 1, False
+        producer = SimulatedProducer(Cluster(partitions), linger_ms=linger_ms, batch_size=70)
+        history = History(producer)
+        history.produce_table(1, b"key")
+        producer.flush()
+
+        def handler(producer: SimulatedProducer = producer) -> None:
+            nonlocal signalled
+            signalled = True
+            if action == "interrupt":
+                raise KeyboardInterrupt
+            producer.produce(b"-1", b"key")
+
+        with signal_at(moment, handler):
+            for _ in range(4):
+                with contextlib.suppress(KeyboardInterrupt):
+                    history.produce(b"key")
+        history.produce(b"key")
+        producer.advance(1)  # No flush is needed to wake the sender.
+        assert set(history.check()) == {"NoneType"}
+        log = producer.cluster.partitions[partition_of(b"key", partitions)].values
+        assert (b"-1" in log) == (signalled and action == "produce")
+        producer.flush()
+    assert moment > 50
+
+
+@pytest.mark.parametrize("action", ["produce", "flush"])
+def test_another_thread_can_run_at_any_point_of_an_append(action: str) -> None:
+    for moment in range(1, 10):
+        producer = SimulatedProducer(Cluster(), linger_ms=1000)
+        history = History(producer)
+        history.produce()
+        other: list[Any] = []
+        calls = {"produce": lambda p=producer, o=other: o.append(p.produce(b"-1")), "flush": producer.flush}
+        with signal_at(moment, calls[action]):
+            history.produce()
+        producer.flush()
+        assert history.check() == {"NoneType": 2}
+        assert all(producer.cluster.partitions[0].values[future.result(0).offset] == b"-1" for future in other)
+
+
+def test_late_requests_of_a_closed_connection_do_not_duplicate_the_batch_after_an_expired_one() -> None:
+    cluster = Cluster()
+    producer = SimulatedProducer(cluster, request_timeout_ms=600, delivery_timeout_ms=1000)
+    history = History(producer)
+    history.produce()
+    producer.flush()
+    old_transport = producer.transports[-1]
+    cluster.frozen.add(LEADERS[0])
+    history.produce()
+    producer.advance(0.5)
+    history.produce()
+    producer.process()
+    late_requests = list(old_transport.requests)
+    old_transport.requests.clear()
+    producer.advance(0.55)  # The first request times out, and then its record expires.
+
+    for _ in ("handshake", "second record"):
+        producer.process(producer.transports[-1].serve)
+    old_transport.requests.extend(late_requests)
+    for _ in late_requests:
+        producer.process(old_transport.serve)
+    cluster.frozen.clear()
+    producer.flush()
+
+    assert cluster.partitions[0].values == [b"0", b"1", b"2"]
+    history.check()
+
+
+# Many partitions
+
+MANY_PARTITIONS = 32
+
+
+def after_one_unacknowledged_table(**settings: Any) -> tuple[Cluster, History]:
+    """Returns a connected producer that has just sent a table to all partitions. The cluster's requests are cleared."""
+    cluster = Cluster(MANY_PARTITIONS)
+    history = History(SimulatedProducer(cluster, **settings))
+    history.produce_table(500, VALUE_AS_KEY)
+    history.producer.flush()
+    cluster.requests.clear()
+    history.produce_table(3000, VALUE_AS_KEY)
+    history.producer.process()
+    assert sent_batches(cluster) == MANY_PARTITIONS, "Without a backlog, a table must be sent immediately."
+    cluster.requests.clear()
+    return cluster, history
+
+
+def sent_batches(cluster: Cluster) -> int:
+    return sum(len(request.batches) for request, _ in cluster.requests)
+
+
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+def test_backlog_of_tables_becomes_one_batch_for_each_partition(compression: str) -> None:
+    cluster, history = after_one_unacknowledged_table(compression_type=compression)
+
+    for rows in (500, 1, 40, 500, 2, 500):
+        history.produce_table(rows, VALUE_AS_KEY)
+        history.producer.process()
+    history.producer.advance()
+
+    assert sent_batches(cluster) == MANY_PARTITIONS
+    history.check()
+    for number, partition in enumerate(cluster.partitions):
+        assert {partition_of(value, MANY_PARTITIONS) for value in partition.values} == {number}
+
+
+def test_light_load_does_not_wait_for_earlier_tables() -> None:
+    cluster, history = after_one_unacknowledged_table()
+    history.producer.flush()
+    cluster.frozen.update(LEADERS)
+
+    for _ in range(2):
+        cluster.requests.clear()
+        history.produce_table(30, VALUE_AS_KEY)
+        assert cluster.requests
+
+
+@pytest.mark.parametrize("event", ["time", "flush", "full batches"])
+def test_frozen_leader_does_not_stop_the_other_partitions(event: str) -> None:
+    cluster, history = after_one_unacknowledged_table(batch_size=2000)
+    producer = history.producer
+    cluster.frozen.add(LEADERS[1])
+    future = producer.produce(b"-1", partition=0)
+
+    if event == "flush":
+        producer.scheduler.start(producer.core.flush(None))
+    elif event == "full batches":
+        history.produce_table(3000, VALUE_AS_KEY)
+    producer.advance(0.05 if event == "time" else 0)
+
+    assert future.result(0).partition == 0
+
+
+def test_stalled_partition_does_not_keep_the_memory_of_whole_tables() -> None:
+    cluster = Cluster(MANY_PARTITIONS)
+    cluster.partitions[0].elect(None)
+    producer = SimulatedProducer(cluster)
+    values = [b"%1000d" % number for number in range(500)]
+    gc.collect()
+    before = pa.total_allocated_bytes()
+
+    for _ in range(10):
+        producer.produce_table(values, VALUE_AS_KEY)
+    producer.advance(1)
+    cluster.requests.clear()
+
+    assert pa.total_allocated_bytes() - before < 2_000_000  # The tables had 10 MB.
+
+
+def test_waiting_tables_are_partitioned_again_for_a_topic_that_was_created_again() -> None:
+    cluster, history = after_one_unacknowledged_table()
+    history.producer.flush()
+    history = History(history.producer)
+    cluster.create_topic(9)
+    cluster.now += 0.01
+
+    for _ in range(4):
+        history.produce_table(100, VALUE_AS_KEY)
+    history.producer.flush()
+
+    history.check()
+    assert sum(len(partition.values) for partition in cluster.partitions) == 400
+
+
+# Settings
+
+
+def connected(partitions: int = 1, **settings: Any) -> tuple[Cluster, SimulatedProducer]:
+    """Returns a producer that has written one record to each partition. The list of requests is empty."""
+    cluster = Cluster(partitions)
+    producer = SimulatedProducer(cluster, **settings)
+    for number in range(partitions):
+        producer.produce(b"first", partition=number)
+    producer.flush()
+    producer.advance(2)
+    cluster.requests.clear()
+    return cluster, producer
+
+
+def record_counts(cluster: Cluster) -> list[int]:
+    return [batch.record_count for request, _ in cluster.requests for batch in request.batches]
+
+
+def test_caller_sends_a_single_record_itself() -> None:
+    cluster, producer = connected()
+    producer.produce()
+    assert record_counts(cluster) == [1]
+
+
+def test_records_behind_requests_in_flight_are_sent_together() -> None:
+    cluster, producer = connected()
+    futures = [producer.produce() for _ in range(100)]
+    producer.advance()
+    assert all(future.done() for future in futures)
+    assert max(record_counts(cluster)) > 90
+
+
+def test_waiting_tables_are_joined() -> None:
+    cluster, producer = connected(max_in_flight=1)
+    futures = [producer.produce_table([b"v"] * 10) for _ in range(5)]
+    producer.flush()
+    assert record_counts(cluster) == [10, 40]
+    assert [future.result(0) for future in futures] == [[(0, offset, 10)] for offset in range(1, 51, 10)]
+
+
+def test_linger_ms() -> None:
+    cluster, producer = connected(linger_ms=500)
+    for _ in range(20):
+        producer.produce()
+    producer.advance(0.49)
+    assert record_counts(cluster) == []
+    producer.advance(0.02)
+    assert record_counts(cluster) == [20]
+
+
+def test_full_batch_does_not_linger() -> None:
+    cluster, producer = connected(linger_ms=60_000, batch_size=1000)
+    for _ in range(25):
+        producer.produce(b"x" * 68)
+    producer.advance(1)
+    assert record_counts(cluster) == [10, 10]
+
+
+def test_max_request_size() -> None:
+    cluster, producer = connected(12, linger_ms=60_000, max_request_size=4000)
+    for _ in range(12):
+        producer.produce(b"x" * 900)
+    producer.produce_table([b"x" * 100] * 200)
+    producer.flush()
+    assert max(len(messages) for _, messages in cluster.requests) > 1
+    assert all(sum(map(len, messages)) <= (4000 if len(messages) > 1 else 5000) for _, messages in cluster.requests)
+
+
+@pytest.mark.parametrize("record_count", [8, 300], ids=["small batch", "large batch"])
+def test_max_request_size_limits_a_larger_batch_size(record_count: int) -> None:
+    cluster, producer = connected(linger_ms=60_000, batch_size=1 << 20, max_request_size=4000)
+    for _ in range(record_count):
+        producer.produce(b"x" * 900)
+    producer.flush()
+    assert sum(record_counts(cluster)) == record_count
+    assert max(record_counts(cluster)) in (4, 5)  # A table is split into slices of about the limit.
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+def test_max_in_flight(limit: int) -> None:
+    cluster, producer = connected(max_in_flight=limit, batch_size=200)
+    cluster.frozen.add("a")
+    for _ in range(20):
+        producer.produce(b"x" * 200)
+    producer.advance(1)
+    assert len(cluster.requests) == limit
+
+
+@pytest.mark.parametrize(("acks", "offset", "idempotent"), [(-1, 1, True), (1, 1, False), (0, -1, False)])
+def test_acks(acks: int, offset: int, idempotent: bool) -> None:
+    cluster, producer = connected(acks=acks)
+    future = producer.produce()
+    producer.advance()
+    ((request, _),) = cluster.requests
+    assert (request.acks, future.result(0).offset) == (acks, offset)
+    assert (request.batches[0].producer_id >= 0, request.batches[0].base_sequence >= 0) == (idempotent, idempotent)
+
+
+def test_record_with_acks_0_is_incomplete_until_the_socket_accepts_it() -> None:
+    _, producer = connected(acks=0)
+    producer.transports[1].unsent_bytes = 1
+    future = producer.produce()
+    producer.advance(0.1)
+    assert not future.done()
+    producer.transports[1].unsent_bytes = 0
+    producer.advance(0.1)
+    assert future.done()
+
+
+@pytest.mark.parametrize("retries", [0, 3])
+def test_retries(retries: int) -> None:
+    cluster, producer = connected(retries=retries)
+    cluster.before_append = raising(NotEnoughReplicas)
+    future = producer.produce()
+    producer.flush()
+    assert isinstance(future.exception(0), NotEnoughReplicas)
+    assert len(cluster.requests) == retries + 1
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen", "leaderless"])
+def test_delivery_timeout_ms(fault: str) -> None:
+    cluster, producer = connected(delivery_timeout_ms=3000, request_timeout_ms=1000)
+    cluster.partitions[0].elect(None) if fault == "leaderless" else getattr(cluster, fault).add("a")
+    futures = [producer.produce(), producer.produce_table([b"v"])]
+    producer.advance(2.9)
+    assert not any(future.done() for future in futures)
+    producer.advance(0.2)
+    assert all(isinstance(future.exception(0), DeliveryTimeout) for future in futures)
+    producer.flush()
+
+
+def test_buffer_memory_and_max_block_ms() -> None:
+    cluster, producer = connected(buffer_memory=2000, max_block_ms=500, linger_ms=60_000)
+    cluster.frozen.add("a")
+    for _ in range(2000 // 132):
+        producer.produce(b"x" * 100)
+    started = cluster.now
+    with pytest.raises(BufferFull):
+        producer.produce(b"x" * 100)
+    assert cluster.now - started == pytest.approx(0.5)
+    with pytest.raises(RecordTooLarge):
+        producer.produce(b"x" * 2000)
+    cluster.frozen.clear()
+    table = producer.produce_table([b"x" * 100] * 100)
+    producer.flush()
+    assert table.result(0) == [(0, 16, 100)]
+
+
+@pytest.mark.parametrize(("topic_codec", "expected"), [("producer", "lz4"), ("zstd", "zstd")])
+def test_compression_type(topic_codec: str, expected: str) -> None:
+    cluster = Cluster()
+    cluster.topic_config = {"compression.type": topic_codec}
+    producer = SimulatedProducer(cluster, compression_type="lz4")
+    producer.produce()
+    producer.produce_table([b"x" * 1000] * 500)
+    producer.flush()
+    assert {split_message(pa.py_buffer(messages[0])).codec for _, messages in cluster.requests} == {expected}
+
+
+def test_new_partitions_are_used_after_metadata_max_age_ms() -> None:
+    cluster, producer = connected(metadata_max_age_ms=5000)
+    cluster.partitions += Cluster(2).partitions
+    producer.advance(5)
+    futures = [producer.produce() for _ in range(3)]
+    producer.flush()
+    assert {future.result(0).partition for future in futures} == {0, 1, 2}
+
+
+# Faults
+
+
+def test_frozen_leader_does_not_delay_other_partitions() -> None:
+    cluster, producer = connected(2)
+    cluster.frozen.add("a")
+    for _ in range(50):
+        stalled = producer.produce(partition=0)
+        producer.advance(0.03)
+        healthy = producer.produce(partition=1)
+        producer.advance()
+        assert healthy.done()
+        assert not stalled.done()
+
+
+def test_frozen_leader_is_left_long_before_the_request_timeout() -> None:
+    cluster, producer = connected(request_timeout_ms=60_000)
+    cluster.frozen.add("a")
+    future = producer.produce()
+    cluster.partitions[0].elect("b")
+    producer.advance(1)
+    assert future.result(0).offset == 1
+
+
+def test_fenced_producer_continues_under_a_new_id() -> None:
+    cluster, producer = connected()
+    cluster.before_append = raising(ProducerFenced, lambda values: values == [b"fenced"])
+    fenced = producer.produce(b"fenced")
+    producer.advance()
+    later = producer.produce()
+    producer.flush()
+    assert isinstance(fenced.exception(0), ProducerFenced)
+    assert later.result(0).offset == 1
+    assert len({request.batches[0].producer_id for request, _ in cluster.requests}) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitions", [2, 3, 5])
+def test_records_produced_after_recreation_go_to_the_new_topic(partitions: int) -> None:
+    cluster, producer = connected(3)
+    cluster.create_topic(partitions)
+    history = History(producer)
+    for number in range(20):
+        history.produce(b"%d" % number)
+        history.produce_table(2)
+    producer.flush()
+    assert history.check() == {"NoneType": 20}
+    assert all(future.exception(0) is None for _, future in history.tables)
+    expected = [partition_of(b"%d" % number, partitions) for number in range(20)]
+    assert [future.result(0).partition for future in history.futures.values()] == expected
+
+
+@pytest.mark.parametrize("partitions", [0, 1])
+def test_records_that_waited_for_the_old_topic_fail(partitions: int) -> None:
+    cluster, producer = connected()
+    cluster.dead.add("a")
+    futures = [producer.produce(), producer.produce_table([b"v"])]
+    producer.advance(1)
+    cluster.create_topic(partitions)
+    producer.advance(1)
+    assert all(isinstance(future.exception(0), UnknownTopicOrPartition) for future in futures)
+    producer.flush()
+
+
+def test_record_for_a_partition_that_the_new_topic_lacks_fails() -> None:
+    cluster, producer = connected(3)
+    cluster.create_topic(2)
+    future = producer.produce(partition=2)
+    producer.flush()
+    assert isinstance(future.exception(0), UnknownTopicOrPartition)
+
+
+def test_close_fails_records_in_every_stage() -> None:
+    cluster, producer = connected(linger_ms=60_000, max_in_flight=1)
+    cluster.frozen.add("a")
+    futures = [producer.produce_table([b"v"] * 10), producer.produce_table([b"v"] * 10), producer.produce()]
+    assert producer.run(producer.core.close(0)) == 21
+    assert all(isinstance(future.exception(0), ClientClosed) for future in futures)

@@ -1,0 +1,389 @@
+"""The consumer's fetcher against scripted replicas, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, Deserializers
+from rayqueue.client.consumer.core import ConsumerCore
+from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S
+from rayqueue.client.conversion.tables import TopicLayout
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
+from rayqueue.format.batch_header import pack_entry
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.net.addresses import nonce_path
+from rayqueue.protocol import replica
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import Endpoint, MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchResponse, OffsetResult
+from rayqueue.types import TopicPartition
+from tests.clients.unit.fake_network import FakeNetwork, FakeTransport
+from tests.storage.unit import harness
+from tests.support.seeds import seeded_random
+
+BATCH_RECORDS = 3
+REMOTE_HOST = "192.0.2.1"
+NONCE = "0" * 32
+
+
+def stored(base_offsets: range, corrupt_at: int = -1, size: int = 20, **options: Any) -> tuple[bytes, bytes]:
+    """Returns the data and the index entries of consecutive batches."""
+    data = entries = b""
+    for base in base_offsets:
+        batch = harness.batch(base, BATCH_RECORDS, size, **options)
+        message = bytearray(b"".join((batch.metadata, batch.body)))
+        message[-1] ^= base == corrupt_at
+        entries += pack_entry(batch.header, len(data), len(message), len(batch.metadata))
+        data += message
+    return data, entries
+
+
+BATCH_BYTES = len(stored(range(1))[0])  # Batches at higher offsets are a few bytes larger.
+
+
+@dataclass
+class Session:
+    """The server's side of a fetch session."""
+
+    stream: int
+    credit: int = 0
+    subscriptions: dict[int, FetchPartition] = field(default_factory=dict)
+
+
+class Cluster:
+    """A broker on port 1, replicas on ports 10 and 11, and a consumer that is assigned all partitions at offset 0.
+
+    Attributes:
+        leader: The port of the leader. The other replica is an in-sync follower.
+        epoch: The leader epoch in the metadata.
+        replica_epochs: The leader epoch that a replica reports, if it differs.
+        end: The high watermark of every partition.
+        corrupt_at: The offset of a batch that is sent corrupt.
+        directories: The data directory of each replica that runs on the consumer's host.
+        intercept: Returns a part to send instead of the next batch of a subscription.
+    """
+
+    def __init__(self, partitions: int = 1, end: int = 0, seed: int = 0, **settings: Any) -> None:
+        self.partitions, self.end, self.log_start = partitions, end, 0
+        self.leader, self.epoch, self.corrupt_at = 10, 1, -1
+        self.replica_epochs: dict[int, int] = {}
+        self.directories: dict[int, Path] = {}
+        self.intercept: Callable[[int, FetchPartition], FetchPart | None] = lambda *_: None
+        self.verification: Any = Empty()
+        self.sessions: dict[FakeTransport, Session] = {}
+        self.sent_batches = 0
+        config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", "auto_offset_reset": "earliest", **settings})
+        self.network = FakeNetwork(config, seed)
+        self.network.servers = {1: self._describe, 10: self._serve, 11: self._serve}
+        self.core = ConsumerCore(self.network.metadata, config, lambda: None)
+        self.fetcher = self.core.fetcher
+
+    def start(self) -> Cluster:
+        partitions = [TopicPartition("t", number, 0) for number in range(self.partitions)]
+        self.network.run(self.core.check_assignable(partitions))
+        self.network.run(self.core.assign(partitions))
+        self.network.advance()
+        return self
+
+    def _endpoint(self, port: int) -> Endpoint:
+        return Endpoint(port, "127.0.0.1" if port in self.directories else REMOTE_HOST, port, "")
+
+    def _describe(self, transport: FakeTransport, correlation_id: int, _: Any) -> None:
+        leader, follower = self._endpoint(self.leader), self._endpoint(21 - self.leader)
+        infos = [
+            PartitionInfo(number, leader.port, self.epoch, [], [], leader.host, leader.port, "", [follower])
+            for number in range(self.partitions)
+        ]
+        topic = TopicInfo("t", b"id", UNTYPED, {}, infos)
+        transport.respond(correlation_id, MetadataResponse("cluster", self.epoch, [], "", 0, 0, [topic]))
+
+    def _serve(self, transport: FakeTransport, correlation_id: int, request: Any) -> None:
+        if isinstance(request, Empty):
+            directory = str(self.directories.get(transport.port, "/missing"))
+            transport.respond(correlation_id, replica.DataDirectory(directory, NONCE))
+        elif isinstance(request, replica.VerifyBatchRequest):
+            transport.respond(correlation_id, self.verification)
+        elif isinstance(request, replica.ListOffsetsRequest):
+            offsets = {replica.EARLIEST_TIMESTAMP: self.log_start, replica.LATEST_TIMESTAMP: self.end}
+            results = [OffsetResult(offsets[query.timestamp]) for query in request.queries]
+            transport.respond(correlation_id, replica.ListOffsetsResponse(results))
+        else:
+            session = self.sessions.setdefault(transport, Session(correlation_id))
+            if not (request.add or request.remove or request.credit):
+                transport.respond(correlation_id, FetchResponse([FetchPart(replica.PING, -1, -1, -1)]))
+            for number in request.remove:
+                session.subscriptions.pop(number, None)
+            session.subscriptions.update({wanted.subscription: wanted for wanted in request.add})
+            session.credit += request.credit
+            self.push()
+
+    def push(self) -> None:
+        """Sends batches on all sessions, as far as their credit allows."""
+        for transport, session in self.sessions.items():
+            if not transport.closed and transport.port not in self.network.frozen:
+                for wanted in list(session.subscriptions.values()):
+                    self._push(transport, session, wanted)
+
+    def _push(self, transport: FakeTransport, session: Session, wanted: FetchPartition) -> None:
+        epoch = self.replica_epochs.get(transport.port, self.epoch)
+        part = FetchPart(wanted.subscription, self.end, self.log_start, epoch)
+        if not self.log_start <= wanted.offset <= self.end:
+            part.error = OffsetOutOfRange.code
+        if transport.port != self.leader and not wanted.mapped and transport.port not in self.replica_epochs:
+            part.error = NotLeaderOrFollower.code
+        if (other := self.intercept(transport.port, wanted)) or part.error:
+            del session.subscriptions[wanted.subscription]
+            transport.respond(session.stream, FetchResponse([other or part]))
+            return
+        while wanted.offset < self.end and session.credit > 0:
+            base = wanted.offset - wanted.offset % BATCH_RECORDS
+            data, part.entries = stored(range(base, base + 1), self.corrupt_at)
+            part.cost, wanted.offset = len(data), base + BATCH_RECORDS
+            session.credit -= part.cost
+            self.sent_batches += 1
+            transport.respond(session.stream, FetchResponse([part]), [data])
+
+    def append(self, records: int) -> None:
+        self.end += records
+        self.push()
+        self.network.advance()
+
+    def subscribed_ports(self) -> list[int]:
+        return [one.port for one, session in self.sessions.items() if session.subscriptions and not one.closed]
+
+    def poll(self, count: int = 10**6, wait: float = 0.0) -> list[int]:
+        """Returns up to `count` offsets of the records that arrive within a virtual duration."""
+        offsets: list[int] = []
+        deadline = self.network.now + wait
+        while len(offsets) < count:
+            self.network.advance()
+            if not offsets:
+                self.network.run(self.core.next_rebalance())
+            messages = self.fetcher.take_messages(count - len(offsets))
+            offsets += [message.offset for message in messages or ()]
+            if not messages and not self.network.scheduler.ready:
+                if self.network.now >= deadline:
+                    break
+                self.network.advance(0.05)
+        return offsets
+
+
+@pytest.fixture
+def new_cluster() -> Iterator[Callable[..., Cluster]]:
+    clusters: list[Cluster] = []
+    yield lambda *args, **kwargs: clusters.append(Cluster(*args, **kwargs)) or clusters[-1]
+    for cluster in clusters:
+        cluster.network.scheduler.cancel_all()
+
+
+def local_directory(path: Path) -> Path:
+    Path(nonce_path(str(path), NONCE)).touch()
+    return path
+
+
+@pytest.mark.slow
+def test_credit_bounds_the_prefetched_bytes(new_cluster):
+    cluster = new_cluster(partitions=4, end=300, fetch_max_bytes=10 * BATCH_BYTES).start()
+    cluster.network.advance(5)
+    assert cluster.sent_batches == 10
+    assert len(cluster.poll()) == 4 * 300 and cluster.sent_batches == 400
+
+
+def test_paused_partition_keeps_its_buffer_and_leaves_the_credit_to_the_others(new_cluster):
+    cluster = new_cluster(partitions=2, end=30, fetch_max_bytes=4 * BATCH_BYTES).start()
+    cluster.network.run(cluster.core.set_paused([TopicPartition("t", 0)], True))
+    assert cluster.poll() == list(range(30))
+    cluster.network.run(cluster.core.set_paused(None, False))
+    assert cluster.poll() == list(range(30)) and cluster.sent_batches == 20
+
+
+def test_frozen_leader_is_left_for_its_successor(new_cluster):
+    cluster = new_cluster(end=6).start()
+    assert cluster.poll(wait=100) == list(range(6))
+    cluster.network.frozen.add(10)
+    cluster.leader, cluster.epoch = 11, 2
+    cluster.append(3)
+    assert cluster.poll(3, wait=3.1) == [6, 7, 8]
+
+
+@pytest.mark.slow
+def test_replica_of_an_older_epoch_neither_delivers_records_nor_resets_the_position(new_cluster):
+    cluster = new_cluster(end=6)
+    cluster.epoch, cluster.replica_epochs = 5, {10: 4}
+    assert cluster.start().poll(wait=2) == []
+    cluster.log_start = 3
+    assert cluster.poll(wait=2) == []
+    cluster.log_start, cluster.replica_epochs = 0, {}
+    assert cluster.poll(wait=2) == list(range(6))
+
+
+def test_buffered_records_are_returned_before_an_offset_error(new_cluster):
+    cluster = new_cluster(end=30, auto_offset_reset="none", fetch_max_bytes=2 * BATCH_BYTES).start()
+    cluster.log_start = 15
+    cluster.append(0)
+    assert cluster.poll() == list(range(6))
+    for _ in range(2):
+        with pytest.raises(OffsetOutOfRange):
+            cluster.poll()
+    cluster.network.run(cluster.core.seek(None, "earliest"))
+    assert cluster.poll() == list(range(15, 30))
+
+
+def test_storage_error_is_raised_once_and_the_fetch_is_retried(new_cluster):
+    cluster, errors = new_cluster(end=3), [StorageError.code]
+    cluster.intercept = lambda _, wanted: errors and FetchPart(wanted.subscription, 3, 0, 1, error=errors.pop())
+    with pytest.raises(StorageError):
+        cluster.start().poll()
+    assert cluster.poll(wait=1) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("verification", [Empty(), CorruptRecord("only copy")], ids=["valid", "corrupt"])
+def test_batch_that_stays_corrupt_raises_until_a_seek(new_cluster, verification):
+    cluster = new_cluster(end=9)
+    cluster.corrupt_at, cluster.verification = 3, verification
+    assert cluster.start().poll() == [0, 1, 2]
+    for _ in range(2):
+        with pytest.raises(CorruptRecord) as raised:
+            cluster.poll(wait=1)
+        assert raised.value.offset == 3
+    cluster.network.run(cluster.core.seek(None, 6))
+    assert cluster.poll() == [6, 7, 8]
+
+
+def test_batch_that_was_corrupted_in_transit_is_fetched_again(new_cluster):
+    cluster = new_cluster(end=9)
+    cluster.corrupt_at = 3
+    cluster.start().corrupt_at = -1
+    assert cluster.poll(wait=1) == list(range(9))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["frozen", "disconnected", "rejects", "unreadable"])
+def test_local_follower_is_used_until_it_fails_and_is_tried_again_later(new_cluster, tmp_path: Path, fault: str):
+    cluster = new_cluster(end=3)
+    cluster.directories[11] = local_directory(tmp_path)
+    assert cluster.start().poll() == [0, 1, 2] and cluster.subscribed_ports() == [11]
+
+    def fail(port: int, wanted: FetchPartition) -> FetchPart | None:
+        if port == 11 and fault == "rejects":
+            return FetchPart(wanted.subscription, 6, 5, 1, error=OffsetOutOfRange.code)
+        if port == 11 and fault == "unreadable":
+            return FetchPart(wanted.subscription, 6, 0, 1, path=str(tmp_path / "partitions" / "missing"))
+        return None
+
+    cluster.intercept = fail
+    if fault == "frozen":
+        cluster.network.frozen.add(11)
+    elif fault == "disconnected":
+        cluster.network.open_transports(11)[0].disconnect()
+    cluster.append(3)
+    assert cluster.poll(3, wait=3.1) == [3, 4, 5] and cluster.subscribed_ports() == [10]
+
+    cluster.intercept, cluster.network.frozen = lambda *_: None, set()
+    cluster.poll(wait=3 * FOLLOWER_RETRY_S)
+    assert cluster.subscribed_ports() == [11]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["/etc", "{root}/partitions/..", "{root}/partitions/../../other"])
+def test_server_cannot_name_a_directory_outside_its_own(new_cluster, tmp_path: Path, path: str, monkeypatch):
+    monkeypatch.setattr(
+        "rayqueue.client.consumer.fetcher.MappedLog", lambda *_: pytest.fail("The directory was opened.")
+    )
+    cluster = new_cluster(end=3)
+    cluster.directories[10] = local_directory(tmp_path)
+    cluster.intercept = lambda _, wanted: FetchPart(wanted.subscription, 3, 0, 1, path=path.format(root=tmp_path))
+    assert cluster.start().poll(wait=1) == [] and cluster.sessions
+
+
+def test_session_without_partitions_is_closed(new_cluster):
+    cluster = new_cluster().start()
+    cluster.network.run(cluster.core.unsubscribe())
+    cluster.network.advance(3)
+    assert not cluster.network.open_transports(10)
+
+
+@pytest.mark.slow
+def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, soak: int):
+    for seed in range(25 * soak):
+        rng = seeded_random(seed)
+        window = rng.choice([1024, 3 * BATCH_BYTES, 1 << 20])
+        cluster = new_cluster(3, 30, seed, fetch_max_bytes=window, max_partition_fetch_bytes=window).start()
+        network, core, positions, paused = cluster.network, cluster.core, [0, 0, 0], set()
+
+        def check(messages: list[Any] | None, positions: list[int] = positions, paused: set[int] = paused) -> None:
+            for message in messages or ():
+                assert message.offset == positions[message.partition] and message.partition not in paused
+                positions[message.partition] += 1
+
+        for _ in range(120):
+            number = rng.randrange(3)
+            match rng.randrange(12):
+                case 0:
+                    cluster.end += BATCH_RECORDS * rng.randint(1, 3)
+                    cluster.push()
+                case 1:
+                    cluster.leader, cluster.epoch = rng.choice([10, 11]), cluster.epoch + 1
+                    cluster.push()
+                case 2:
+                    for transport in network.open_transports(rng.choice([1, 10, 11])):
+                        transport.disconnect()
+                case 3:
+                    positions[number] = rng.randrange(cluster.end)
+                    network.run(core.seek([TopicPartition("t", number)], positions[number]))
+                case 4:
+                    paused ^= {number}
+                    network.run(core.set_paused([TopicPartition("t", number)], number in paused))
+                case 5:
+                    network.scheduler.recover()
+                case 6:
+                    network.frozen = set(rng.sample([10, 11], rng.randrange(2)))
+                case 7 | 8:
+                    network.advance(rng.choice([0, 0.1, 2]))
+                case 9:
+                    message = cluster.fetcher.take_message()
+                    check(message and [message])
+                case 10:
+                    check(cluster.fetcher.take_messages(rng.randint(1, 10)))
+                case 11:
+                    table = cluster.fetcher.take_table(rng.randint(1, 10), None)
+                    rows = [] if table is None else table.select(["topic", "partition", "offset"]).to_pylist()
+                    check([TopicPartition(**row) for row in rows])
+
+        # A server that was frozen has lost requests, which only a broken connection can do on a real network.
+        for transport in [*network.open_transports(10), *network.open_transports(11)]:
+            transport.disconnect()
+        network.frozen = set()
+        paused.clear()
+        network.run(core.set_paused(None, False))
+        for _ in range(300):
+            if positions != [cluster.end] * 3:
+                network.advance(0.1)
+                check(cluster.fetcher.take_messages(1000))
+        assert positions == [cluster.end] * 3, f"seed {seed}"
+
+
+@pytest.mark.parametrize("size", [20, 100_000], ids=["small batches", "Arrow"])
+def test_decoding_stops_before_a_corrupt_batch_and_at_a_new_leader_epoch(size: int):
+    layout = TopicLayout(TopicInfo("t", b"id", UNTYPED, {}, []))
+
+    def offsets(fetch: CompletedFetch, offset: int) -> list[int]:
+        decoded = fetch.decode(offset, layout, 0, 1 << 30, None, Deserializers(None, None))
+        return [message.offset for message in decoded.messages(0, len(decoded.offsets))]
+
+    fetch = CompletedFetch(*stored(range(0, 12, 3), corrupt_at=6, size=size), 0, True)
+    assert offsets(fetch, 4) == [3, 4, 5] and offsets(fetch, 9) == [9, 10, 11]
+    with pytest.raises(CorruptRecord):
+        offsets(fetch, 6)
+
+    old, new = harness.batch(0, 3, size, epoch=1), harness.batch(3, 3, size, epoch=2)
+    first, second = (b"".join((batch.metadata, batch.body)) for batch in (old, new))
+    entries = pack_entry(old.header, 0, len(first), len(old.metadata))
+    entries += pack_entry(new.header, len(first), len(second), len(new.metadata))
+    assert offsets(CompletedFetch(first + second, entries, 0, True), 0) == [0, 1, 2]

@@ -1,0 +1,273 @@
+"""Feeding a topic range to training workers."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import json
+import pickle
+import signal
+import threading
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+import rayqueue
+from rayqueue import TopicPartition, TopicRange
+from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.testing import wait_until
+from tests.support.env import TIMEOUT, Env, logged_warnings
+
+Place = tuple[int, int]
+
+
+def workers(env: Env, source: Any, count: int, size: int = 32, **options: Any) -> list[Any]:
+    return [
+        rayqueue.train_iterator(source, size, rank=rank, world_size=count, bootstrap_servers=env.servers, **options)
+        for rank in range(count)
+    ]
+
+
+def places(batch: pa.Table) -> list[Place]:
+    return list(zip(batch["partition"].to_pylist(), batch["offset"].to_pylist(), strict=True))
+
+
+def filled(env: Env, *counts: int) -> tuple[str, TopicRange]:
+    topic = env.topic(partitions=len(counts))
+    for partition, count in enumerate(counts):
+        env.fill(topic, count, partition)
+    return topic, rayqueue.topic_range(topic, bootstrap_servers=env.servers)
+
+
+@pytest.mark.slow
+def test_resume_with_a_different_number_of_workers(env: Env) -> None:
+    _, whole = filled(env, 500, 0, 301)
+    seen: list[Place] = []
+    state = None
+    for count, steps in ((2, 5), (3, 4), (1, None)):
+        states = []
+        for one in workers(env, whole, count):
+            with one:
+                if state is not None:
+                    one.load_state_dict(json.loads(state))
+                for _, batch in zip(range(steps or len(one)), one, strict=False):
+                    seen += places(batch)
+                states.append(json.dumps(one.state_dict()))
+        assert len(set(states)) == 1
+        state = states[0]
+    assert sorted(seen) == [(0, n) for n in range(500)] + [(2, n) for n in range(301)]
+
+
+@pytest.mark.slow
+def test_shuffle_differs_by_epoch_and_is_resumable(env: Env) -> None:
+    _, whole = filled(env, 9000, 9000)
+    options = {"shuffle": True, "seed": 3}
+    (batches,) = workers(env, whole, 1, 64, **options)
+    with batches:
+        first, second = ([places(batch) for batch in batches] for _ in range(2))
+    for one in (first, second):
+        assert sorted(place for batch in one for place in batch) == list(itertools.product((0, 1), range(9000)))
+        partitions = [{partition for partition, _ in batch} for batch in one]
+        assert {0, 1} in partitions
+    assert first != second
+    (batches,) = workers(env, whole, 1, 64, **options)
+    with batches:
+        assert [places(batch) for batch in itertools.islice(batches, 100)] == first[:100]
+        state = batches.state_dict()
+    (batches,) = workers(env, whole, 1, 64, **options)
+    with batches:
+        batches.load_state_dict(state)
+        assert [places(batch) for batch in batches] == first[100:]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shuffle", [False, True])
+@pytest.mark.parametrize(("count", "world_size"), [(5, 1), (39, 1), (70, 2), (65, 2), (2, 3)])
+def test_epoch_omits_fewer_records_than_there_are_workers_and_warns(
+    env: Env, caplog: pytest.LogCaptureFixture, shuffle: bool, count: int, world_size: int
+) -> None:
+    _, whole = filled(env, count)
+    batches = [list(map(places, worker)) for worker in workers(env, whole, world_size, shuffle=shuffle)]
+    assert len(set(map(len, batches))) == 1
+    assert all(0 < len(batch) <= 32 for worker in batches for batch in worker)
+    seen = [place for worker in batches for batch in worker for place in batch]
+    assert count - world_size < len(set(seen)) == len(seen)
+    assert bool(logged_warnings(caplog)) == (len(seen) < count)
+
+
+@pytest.mark.slow
+def test_range_without_a_topic_id_does_not_continue_in_a_recreated_topic(env: Env) -> None:
+    topic, _ = filled(env, 10)
+    (batches,) = workers(env, TopicRange(topic, {0: [(0, 10)]}), 1, 5)
+    next(iter(batches))
+    batches.close()
+    env.admin.delete_topic(topic)
+    env.admin.create_topic(topic)
+    env.fill(topic, 10)
+    with batches, pytest.raises(UnknownTopicOrPartition):
+        list(batches)
+
+
+def test_epochs_and_early_exit(env: Env) -> None:
+    _, whole = filled(env, 100)
+    (batches,) = workers(env, whole, 1, 30)
+    with batches:
+        first = [places(batch) for batch in batches]
+        assert [len(batch) for batch in first] == [30, 30, 30, 10] and batches.epoch == 1
+        for batch in batches:
+            assert places(batch) == first[0]
+            break
+        assert len(batches) == 3
+        state = batches.state_dict()
+        assert [places(batch) for batch in batches] == first[1:] and batches.epoch == 2
+        batches.load_state_dict(state)
+        assert (batches.epoch, len(batches)) == (1, 3)
+        assert [places(batch) for batch in batches] == first[1:]
+
+
+@pytest.mark.slow
+def test_prefetched_batches_are_not_in_the_state(env: Env) -> None:
+    _, whole = filled(env, 100)
+    made = threading.Semaphore(0)
+
+    def collate(batch: pa.Table) -> pa.Table:
+        made.release()
+        return batch
+
+    (batches,) = workers(env, whole, 1, 10, collate=collate, prefetch=4)
+    with batches:
+        next(iter(batches))
+        for _ in range(5):
+            assert made.acquire(timeout=TIMEOUT)
+        assert TopicRange.from_dict(batches.state_dict()["left"]).offsets == 90
+
+
+@pytest.mark.slow
+def test_formats(env: Env) -> None:
+    columns = {"x": pa.array([1.5, None, 3.5]), "n": pa.array([1, 2, 3]), "at": pa.array([1, 2, 3], pa.timestamp("us"))}
+    columns["v"] = pa.array([[1, 2], [3, 4], [5, 6]], pa.list_(pa.float32(), 2))
+    columns["s"] = pa.array(["a", None, "c"])
+    table = pa.table(columns)
+    topic = env.topic(schema=table.schema)
+    env.write_table(topic, table)
+    env.write_table(topic, table.slice(0, 1))
+
+    def all_of(**options: Any) -> Any:
+        with rayqueue.train_iterator(topic, 4, bootstrap_servers=env.servers, **options) as batches:
+            return next(iter(batches))
+
+    expected = pa.concat_tables([table, table.slice(0, 1)])
+    assert all_of(columns=["s", "x"]).equals(expected.select(["s", "x"]))
+    assert all_of(batch_format="pandas", columns=["n"])["n"].tolist() == [1, 2, 3, 1]
+    arrays = all_of(batch_format="numpy", columns=table.column_names)
+    assert arrays["v"].shape == (4, 2) and arrays["v"].dtype == np.float32 and arrays["at"].dtype == "datetime64[us]"
+    assert np.isnan(arrays["x"][1]) and arrays["s"].tolist() == ["a", None, "c", "a"]
+    assert all_of(batch_format="numpy", columns=["n"], collate=lambda batch: int(batch["n"].sum())) == 7
+
+
+def test_tensors(env: Env) -> None:
+    torch = pytest.importorskip("torch")
+    schema = pa.schema([("x", pa.float32()), ("v", pa.list_(pa.int16(), 3)), ("b", pa.bool_()), ("s", pa.string())])
+    topic = env.topic(schema=schema)
+    env.write_table(topic, pa.table([[1, 2], [[1, 2, 3], [4, 5, 6]], [True, False], ["a", "b"]], schema=schema))
+    options = {"batch_format": "torch", "bootstrap_servers": env.servers}
+    with rayqueue.train_iterator(topic, 2, columns=["x", "v", "b", "timestamp"], **options) as batches:
+        batch = next(iter(batches))
+    assert batch["x"].dtype == torch.float32 and batch["v"].shape == (2, 3) and batch["b"].tolist() == [True, False]
+    assert batch["timestamp"].dtype == torch.int64
+    batch["x"] += 1
+    assert batch["x"].tolist() == [2, 3]
+    with (
+        rayqueue.train_iterator(topic, 2, columns=["s"], **options) as batches,
+        pytest.raises(SchemaMismatch),
+    ):
+        next(iter(batches))
+
+
+@pytest.mark.slow
+def test_iteration_continues_after_an_error(env: Env, caplog: pytest.LogCaptureFixture) -> None:
+    topic, whole = filled(env, 100)
+    broken = {"now": True}
+
+    def collate(batch: pa.Table) -> list[Place]:
+        if broken["now"] and batch["offset"][0].as_py() >= 20:
+            raise ZeroDivisionError("in collate")
+        return places(batch)
+
+    (batches,) = workers(env, whole, 1, 10, collate=collate)
+    with batches:
+        seen: list[Place] = []
+        with pytest.raises(ZeroDivisionError):
+            for batch in batches:
+                seen += batch
+        broken["now"] = False
+        for batch in batches:
+            seen += batch
+        assert seen == [(0, n) for n in range(100)]
+    env.admin.delete_records({TopicPartition(topic, 0): 15})
+    (batches,) = workers(env, whole, 1, 10)
+    with batches, pytest.raises(OffsetOutOfRange):
+        next(iter(batches))
+    (batches,) = workers(env, whole, 1, 10, on_missing="earliest")
+    with batches:
+        assert [len(batch) for batch in batches] == [0, 5, *[10] * 8]
+    assert len(logged_warnings(caplog)) == 1
+
+
+@pytest.mark.slow
+def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:
+    def readers() -> set[threading.Thread]:
+        return {thread for thread in threading.enumerate() if thread.name == "rayqueue-prefetch"} - others
+
+    others: set[threading.Thread] = set()
+    others = readers()
+    _, whole = filled(env, 100)
+    (batches,) = workers(env, whole, 1, 10)
+    next(iter(batches))
+    assert len(readers()) == 1
+    del batches
+    gc.collect()
+    assert readers() == set()
+    beyond = TopicRange(whole.topic, {0: [(0, 200)]}, whole.topic_id)
+    (batches,) = workers(env, beyond, 1, 200)
+
+    def interrupt() -> None:
+        wait_until(readers, TIMEOUT)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+
+    with pytest.raises(KeyboardInterrupt):
+        threading.Thread(target=interrupt).start()
+        next(iter(batches))
+    assert readers() == set()
+
+
+@pytest.mark.slow
+def test_invalid_arguments_are_rejected(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic, whole = filled(env, 10)
+    with pytest.raises(ConfigError):
+        workers(env, topic, 2)
+    with pytest.raises(ConfigError):
+        rayqueue.train_iterator(whole, rank=2, world_size=2, bootstrap_servers=env.servers)
+    with pytest.raises(ConfigError):
+        rayqueue.train_iterator(whole, rank=0, bootstrap_servers=env.servers)
+    with pytest.raises(ConfigError):
+        workers(env, whole, 1, batch_format="json")
+    with pytest.raises(SchemaMismatch):
+        workers(env, whole, 1, columns=["valeu"])
+    other, _ = filled(env, 10)
+    (batches,) = workers(env, whole, 1)
+    with pytest.raises(TypeError):
+        pickle.dumps(batches)
+    for state in ({}, {"format": 2}, workers(env, other, 1)[0].state_dict()):
+        with pytest.raises(ConfigError):
+            batches.load_state_dict(state)
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    found = rayqueue.train_iterator(whole, 5, bootstrap_servers=env.servers)
+    assert [places(batch) for batch in found] == [[(0, n) for n in range(5, 10)]]
+    env.admin.delete_topic(topic)
+    env.admin.create_topic(topic)
+    with pytest.raises(UnknownTopicOrPartition):
+        workers(env, whole, 1)

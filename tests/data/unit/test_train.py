@@ -1,0 +1,293 @@
+"""The plan, the prefetcher and the batch formats of `train_iterator`."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable
+from datetime import datetime, timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rayqueue.data.topic_range import Slice, TopicRange
+from rayqueue.data.train import (
+    Prefetcher,
+    TrainingPlan,
+    TrainIterator,
+    batch_converter,
+    find_rank,
+    shards_per_rank,
+    shuffle_blocks,
+)
+from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
+from tests.data.acceptance.test_train_iterator import Place, filled, places, workers
+from tests.support.column_samples import TENSORS
+from tests.support.env import Env
+from tests.support.interrupting import Interrupter, codes_of
+
+# Planning
+
+Record = tuple[int, int]
+
+intervals = st.lists(st.tuples(st.integers(0, 300), st.integers(0, 60)).map(lambda one: (one[0], sum(one))), max_size=4)
+ranges = st.dictionaries(st.integers(0, 5), intervals, max_size=4).map(lambda result: TopicRange("t", result))
+runs = st.lists(st.tuples(st.integers(1, 9), st.integers(1, 40), st.integers(0, 12), st.booleans()), max_size=6)
+seeds = st.none() | st.integers(0, 3)
+
+
+def records(result: Iterable[Slice]) -> list[Record]:
+    return [(partition, offset) for partition, start, end in result for offset in range(start, end)]
+
+
+def ordered(remaining: TopicRange, whole: TopicRange, seed: int | None) -> list[Slice]:
+    return list(remaining) if seed is None else shuffle_blocks(remaining, whole, seed, 0)
+
+
+def shard_batches(plan: TrainingPlan, shard: int) -> list[list[Record]]:
+    result = [records(plan.batch(shard, step)) for step in range(plan.steps)]
+    assert [record for batch in result for record in batch] == records(plan.shard(shard))
+    return result
+
+
+@pytest.mark.slow
+@given(ranges, runs, seeds)
+def test_each_record_is_yielded_once_across_resumes(
+    whole: TopicRange, runs: list[tuple[int, int, int, bool]], seed: int | None
+) -> None:
+    seen: Counter[Record] = Counter()
+    remaining = whole
+    for shards, batch_size, stop, drop_last in [*runs, (1, 7, 10**9, False)]:
+        plan = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
+        steps = min(stop, plan.steps)
+        for shard in range(shards):
+            taken = shard_batches(plan, shard)
+            assert len(taken) == plan.steps and all(0 < len(batch) <= batch_size for batch in taken)
+            assert not drop_last or all(len(batch) == batch_size for batch in taken)
+            seen.update(record for batch in taken[:steps] for record in batch)
+        remaining = whole.part(plan.remaining_after(steps))
+        assert set(records(remaining)) == set(records(whole)) - set(seen)
+        if stop >= plan.steps:
+            assert remaining.offsets < shards * (batch_size if drop_last else 1)
+    assert seen == Counter(records(whole))
+
+
+@pytest.mark.slow
+@given(ranges, st.integers(1, 9), st.integers(1, 40), st.integers(0, 12), st.booleans(), seeds)
+def test_resumed_run_has_the_same_batches(
+    whole: TopicRange, shards: int, batch_size: int, stop: int, drop_last: bool, seed: int | None
+) -> None:
+    plan = TrainingPlan(ordered(whole, whole, seed), shards, 1, batch_size, drop_last)
+    steps = min(stop, plan.steps)
+    remaining = whole.part(plan.remaining_after(steps))
+    resumed = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
+    for shard in range(shards):
+        assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
+
+
+@pytest.mark.slow
+@given(ranges, st.integers(1, 5), st.integers(1, 16), st.integers(1, 4), st.integers(0, 12))
+def test_ranks_with_several_shards_omit_fewer_records_than_there_are_ranks(
+    whole: TopicRange, ranks: int, shards: int, batch_size: int, stop: int
+) -> None:
+    plan = TrainingPlan(whole, ranks, shards, batch_size)
+    for rank, step in itertools.product(range(ranks), range(plan.steps)):
+        assert any(plan.batch(shard, step) for shard in plan.shards_of(rank))
+    assert whole.part(plan.remaining_after(plan.steps)).offsets < ranks
+    steps = min(stop, plan.steps)
+    resumed = TrainingPlan(plan.remaining_after(steps), ranks, shards, batch_size)
+    for shard in range(ranks * shards):
+        assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
+
+
+def test_order_depends_on_seed_and_epoch() -> None:
+    whole = TopicRange("t", {0: [(5, 500)], 3: [(0, 300)]})
+    orders = [shuffle_blocks(whole, whole, seed, epoch) for seed, epoch in ((0, 0), (0, 1), (1, 0))]
+    assert len({tuple(order) for order in orders}) == 3
+    for order in orders:
+        assert order == shuffle_blocks(whole, whole, 0, 0) or order != sorted(order)
+        assert sorted(records(order)) == records(whole)
+
+
+def test_small_range_is_shuffled() -> None:
+    whole = TopicRange("t", {0: [(0, 16)]})
+    assert len({tuple(records(shuffle_blocks(whole, whole, 0, epoch))) for epoch in range(3)}) == 3
+
+
+def test_unshuffled_state_can_be_shuffled() -> None:
+    whole = TopicRange("t", {0: [(0, 500)]})
+    remaining = whole.part(TrainingPlan(whole, 16, 1, 2).remaining_after(5))
+    assert sorted(records(shuffle_blocks(remaining, whole, 0, 0))) == records(remaining)
+
+
+def test_shards_divide_the_batch_size() -> None:
+    assert [shards_per_rank(size) for size in (1, 7, 12, 256, 100, 17, 34)] == [1, 7, 12, 16, 10, 1, 2]
+
+
+@pytest.mark.slow
+def test_plan_for_a_huge_range() -> None:
+    whole = TopicRange("t", {n: [(0, 10**12)] for n in range(100)})
+    plan = TrainingPlan(whole, 1024, 1, 256)
+    assert plan.steps == -(-(10**14 // 1024) // 256)
+    assert whole.part(plan.remaining_after(10**6)).offsets == 10**14 - 1024 * 256 * 10**6
+    assert 2**16 <= len(shuffle_blocks(whole, whole, 0, 0)) <= 2**16 + 200
+
+
+# Ranks
+
+
+@pytest.fixture(autouse=True)
+def no_training_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("RANK", "WORLD_SIZE"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.delitem(sys.modules, "ray.train", raising=False)
+
+
+def test_rank_comes_from_arguments_or_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert find_rank(None, None) == (0, 1)
+    monkeypatch.setenv("RANK", "2")
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    assert find_rank(None, None) == (2, 4)
+    assert find_rank(0, 3) == (0, 3)
+
+
+def test_ray_train_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    context = SimpleNamespace(get_world_rank=lambda: 5, get_world_size=lambda: 6)
+    monkeypatch.setitem(sys.modules, "ray.train", SimpleNamespace(get_context=lambda: context))
+    assert find_rank(None, None) == (5, 6)
+
+    def outside_of_a_worker() -> Any:
+        raise RuntimeError("only in a training function")
+
+    monkeypatch.setitem(sys.modules, "ray.train", SimpleNamespace(get_context=outside_of_a_worker))
+    assert find_rank(None, None) == (0, 1)
+
+
+@pytest.mark.parametrize("arguments", [(1, 1), (-1, 2), (0, None), (None, 2), ("0", 2)])
+def test_invalid_rank_is_rejected(arguments: tuple[Any, Any]) -> None:
+    with pytest.raises(ConfigError):
+        find_rank(*arguments)
+
+
+def test_world_size_without_rank_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    with pytest.raises(ConfigError):
+        find_rank(None, None)
+
+
+# Prefetching
+
+
+@pytest.mark.timeout(20)
+def test_closed_prefetcher_raises_instead_of_blocking() -> None:
+    prefetcher = Prefetcher(itertools.count(), 2, lambda: None, lambda: None)
+    assert prefetcher.take() == 0
+    prefetcher.close()
+    with pytest.raises(RayQueueError):
+        for _ in range(4):  # The items that were ready come before the error.
+            prefetcher.take()
+
+
+@pytest.mark.slow
+def test_ctrl_c_loses_no_batch(env: Env) -> None:
+    _, whole = filled(env, 60)
+    codes = codes_of(TrainIterator, Prefetcher)
+    interrupted_at = set()
+    for moment in itertools.count(1):
+        (batches,) = workers(env, whole, 1, 20)
+        interrupter = Interrupter(codes, moment)
+        seen: list[Place] = []
+        with batches:
+            try:
+                with interrupter.armed():
+                    for batch in batches:
+                        seen += places(batch)
+            except KeyboardInterrupt:
+                interrupted_at.add(interrupter.place)
+            if batches.epoch == 0:
+                for batch in batches:
+                    seen += places(batch)
+        assert seen == [(0, n) for n in range(60)], interrupter.place
+        if not interrupter.place:
+            break
+    assert len(interrupted_at) > 10
+
+
+# Tensors
+
+Convert = Callable[[pa.Table], dict[str, Any]]
+
+
+@pytest.fixture
+def tensors(monkeypatch: pytest.MonkeyPatch) -> Convert:
+    """Converts tables to "tensors" without PyTorch. Each tensor is the array that `torch.from_numpy` received."""
+    monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(from_numpy=lambda array: array))
+    return batch_converter("torch")
+
+
+def test_tensors_have_the_type_and_shape_of_the_column(tensors: Convert) -> None:
+    schema = pa.schema([("x", pa.float32()), ("v", pa.list_(pa.int16(), 3)), ("b", pa.bool_())])
+    batch = tensors(pa.table([[1, None], [[1, 2, 3], [4, 5, 6]], [True, False]], schema=schema))
+    assert {name: (array.dtype, array.shape) for name, array in batch.items()} == {
+        "x": (np.float32, (2,)),
+        "v": (np.int16, (2, 3)),
+        "b": (np.bool_, (2,)),
+    }
+    assert batch["x"][0] == 1 and np.isnan(batch["x"][1])
+    assert batch["v"].tolist() == [[1, 2, 3], [4, 5, 6]] and batch["b"].tolist() == [True, False]
+
+
+def test_times_become_integers_in_the_unit_of_the_column(tensors: Convert) -> None:
+    schema = pa.schema([("at", pa.timestamp("ms", "UTC")), ("took", pa.duration("us"))])
+    batch = tensors(pa.table([[datetime(1970, 1, 2)], [timedelta(seconds=3)]], schema=schema))
+    assert {name: (array.dtype, array.tolist()) for name, array in batch.items()} == {
+        "at": (np.int64, [86_400_000]),
+        "took": (np.int64, [3_000_000]),
+    }
+
+
+def test_tensors_are_writable_copies(tensors: Convert) -> None:
+    table = pa.table({"n": [1, 2], "v": pa.array([[1.0], [2.0]], pa.list_(pa.float64(), 1))})
+    for array in tensors(table).values():
+        array += 1
+        assert array.ravel().tolist() == [2, 3]
+    assert table["n"].to_pylist() == [1, 2] and table["v"].to_pylist() == [[1.0], [2.0]]
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        pa.array([1, None]),
+        pa.array([True, None]),
+        pa.array([0, None], pa.timestamp("us")),
+        pa.array([[1], None], pa.list_(pa.int8(), 1)),
+        pa.array(["a", "b"]),
+    ],
+    ids=lambda value: str(value.type) if isinstance(value, pa.Array) else "",
+)
+def test_unsupported_columns_are_rejected(tensors: Convert, column: pa.Array) -> None:
+    with pytest.raises(SchemaMismatch):
+        tensors(pa.table({"c": column}))
+
+
+def test_torch_format_requires_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)  # This makes the import fail.
+    with pytest.raises(ConfigError):
+        batch_converter("torch")
+
+
+def test_tensor_columns_are_stacked_or_listed(tensors: Convert) -> None:
+    batch = tensors(pa.table({"fixed": TENSORS["Ray tensor"], "ragged": TENSORS["Ray ragged tensor"]}).drop_null())
+    assert batch["fixed"].shape == (2, 4, 2, 3) and batch["fixed"].flags.writeable
+    assert [image.shape for image in batch["ragged"]] == [(4, 2, 3), (3, 2, 3)]
+    for name in ("Ray tensor", "Ray ragged tensor"):
+        with pytest.raises(SchemaMismatch):
+            tensors(pa.table({"with_null": TENSORS[name]}))

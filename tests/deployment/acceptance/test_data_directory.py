@@ -1,0 +1,101 @@
+"""A data directory that is too old or too new is rejected and left unchanged."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import rayqueue
+from rayqueue import errors
+from rayqueue.testing import InProcessCluster
+from tests.support.cli_support import FAILURE, Cli
+from tests.support.env import Env
+
+
+def set_format_version(data_dir: Path, version: int) -> None:
+    for path in data_dir.rglob("*.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"version": version}))
+
+
+def set_feature_level(data_dir: Path, level: int) -> None:
+    for identity in data_dir.glob("*/identity.json"):
+        version = json.loads(identity.read_text())["version"]
+        identity.with_name("feature-level.json").write_text(json.dumps({"version": version, "level": level}))
+
+
+def contents(directory: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
+
+
+CHANGES = {
+    "older format": lambda data_dir: set_format_version(data_dir, 1),
+    "newer format": lambda data_dir: set_format_version(data_dir, 99),
+    "higher level": lambda data_dir: set_feature_level(data_dir, 99),
+}
+
+
+@pytest.fixture(params=CHANGES)
+def unsupported(request, tmp_path):
+    """Yields a directory that this release must not use, and checks afterwards that it is unchanged."""
+    with InProcessCluster(tmp_path) as cluster:
+        env = Env(cluster)
+        env.fill(env.topic(), 3)
+        env.close()
+    CHANGES[request.param](tmp_path)
+    before = contents(tmp_path)
+    yield tmp_path
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.slow
+def test_in_process_cluster_and_log_tools_reject_the_directory(unsupported):
+    with pytest.raises(errors.UnsupportedVersion) as raised:
+        InProcessCluster(unsupported).start()
+    (log,) = unsupported.glob("0/partitions/t-*")
+    for arguments in (("dump", unsupported), ("verify", log), ("salvage", log, "--yes")):
+        assert str(raised.value).rpartition(". ")[2] in Cli("")("log", *arguments, status=FAILURE).stderr
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_connection")
+def test_start_rejects_the_directory(unsupported):
+    with pytest.raises(errors.UnsupportedVersion):
+        rayqueue.start("unsupported", data_dir=unsupported)
+    with pytest.raises(errors.ClusterNotRunning):
+        rayqueue.status("unsupported")
+
+
+@pytest.fixture
+def at_level_1(tmp_path):
+    """Yields a directory that release 0.2 has written, and checks afterwards that it is unchanged."""
+    data_dir = shutil.copytree(Path(__file__).parents[2] / "formats" / "data-0.2" / "cluster", tmp_path / "data")
+    before = contents(data_dir)
+    yield data_dir
+    assert contents(data_dir) == before
+
+
+def test_directory_at_level_1_is_rejected_with_the_steps_to_upgrade_it(at_level_1):
+    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
+        InProcessCluster(at_level_1).start()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ray_connection")
+def test_directory_at_level_1_is_rejected_on_ray(at_level_1):
+    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
+        rayqueue.start("level-1", data_dir=at_level_1)
+    with pytest.raises(errors.ClusterNotRunning):
+        rayqueue.status("level-1")
+
+
+@pytest.mark.slow
+def test_status_shows_the_release_and_the_level(env: Env):
+    status = env.admin.describe_health()
+    assert {process.release for process in status.processes} == {rayqueue.__version__}
+    assert (status.feature_level, status.upgrade_advice) == (status.coordinator.max_feature_level, "")
+    cli = Cli(env.servers)
+    assert status.release_summary in cli("status").stdout
+    assert rayqueue.__version__ in cli("status").stdout.split("broker 0")[1].splitlines()[0]

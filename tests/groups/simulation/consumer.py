@@ -1,0 +1,229 @@
+"""A simulated consumer: the client's real membership and commit manager, and an application that polls and commits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import count
+from typing import Any
+
+from rayqueue.client.network.scheduler import Future
+from rayqueue.errors import RayQueueError
+from rayqueue.protocol.groups import (
+    CommittedOffset,
+    FindGroupCoordinatorRequest,
+    GroupPartition,
+    OffsetCommitResponse,
+    OffsetFetchRequest,
+    OffsetFetchResponse,
+)
+from tests.groups.simulation.client import GroupClient, HeartbeatConnection
+from tests.groups.simulation.cluster import Cluster, Stream
+from tests.simulation.framework import Clock, Process
+
+
+class SimulatedConsumer:
+    """A consumer that can be restarted. Each start has a new member id and the same instance id.
+
+    Attributes:
+        positions: The position in each owned partition, or None until the committed offset has been fetched.
+        stream: The open connection to a coordinator.
+        is_leaving: Whether the consumer has left the group and waits for its restart.
+    """
+
+    def __init__(self, cluster: Cluster, name: str, group_id: str, topics: Sequence[str], instance_id: str) -> None:
+        random = self._random = cluster.random
+        self.name, self.group_id, self.topics, self.instance_id = name, group_id, topics, instance_id
+        self.assignor = "range" if name[-1] in "258" else "uniform"
+        self.session_timeout_ms = random.choice((2_000, 3_000, 6_000))
+        self._cluster, self._scheduler = cluster, cluster.scheduler
+        self._clock = Clock(cluster.scheduler, random.uniform(0.98, 1.02), random.randrange(10_000))
+        self._processing_s = random.choice((0.02, 0.1, 0.4))
+        self._incarnations = count(1)
+        self._settings = {
+            "group.id": group_id,
+            "partition.assignment": self.assignor,
+            "session.timeout.ms": self.session_timeout_ms,
+            "max.poll.interval.ms": 4_000,
+            "max.poll.interval.action": random.choice(("warn", "warn", "leave")),
+            "request.timeout.ms": 2_500,
+            "retry.backoff.ms": 50,
+            "retry.backoff.max.ms": 500,
+            **({"group.instance.id": instance_id} if instance_id else {}),
+        }
+        cluster.checker.consumers.append(self)
+        self.start()
+
+    @property
+    def owned(self) -> Collection[GroupPartition]:
+        return self.membership.owned.keys()
+
+    def start(self) -> None:
+        self._client = GroupClient(
+            self._settings,
+            lambda: self._clock.now_ms() / 1000,
+            self._send_request,
+            self._connect,
+            lambda: self._changed.set_result(None),
+            self._random.randrange(2**32),
+        )
+        self.membership = self._client.membership
+        self.member_id = self.membership.member_id = f"{self.name}.{next(self._incarnations)}"
+        self.positions: dict[GroupPartition, int | None] = {}
+        self.stream: Stream | None = None
+        self.is_leaving = False
+        self._changed: Future[None] = Future()
+        self.process = Process(self._scheduler, self._clock, self, self._step, lambda: None, lambda _: None)
+        self._client.scheduler.start(self._run_application())
+        self.subscribe(self.topics)
+
+    def kill(self) -> None:
+        self._cluster.trace.add(self.name, "is killed")
+        self.process.end()
+        if self.stream is not None:
+            self.stream.reset()
+        self.shut_down()
+
+    def shut_down(self) -> None:
+        """Closes the coroutines of a process that has ended, without any effect on the cluster."""
+        self.process.end()
+        self._client.scheduler.cancel_all()
+
+    def leave(self) -> None:
+        """Leaves the group without a final commit."""
+        self._cluster.trace.add(self.name, "leaves")
+        self.is_leaving = True
+        self.process.post(lambda: self._client.scheduler.spawn(self.membership.leave()))
+
+    def subscribe(self, topics: Sequence[str]) -> None:
+        self.topics = topics
+        self.process.post(partial(self.membership.subscribe, topics))
+
+    # The driver
+
+    def next_deadline_ms(self) -> int | None:
+        delay = self._client.scheduler.delay()
+        return None if delay is None else self._clock.now_ms() + math.ceil(delay * 1000)
+
+    def _step(self, event: Callable[[], Any], _: int) -> Sequence[Any]:
+        event()
+        self._client.run_due()
+        return ()
+
+    def _in_this_process(self, action: Callable[..., Any]) -> Callable[..., None]:
+        """Returns a callback that waits while the process is paused, and does nothing once it has ended."""
+        process = self.process
+        return lambda *args: process.post(partial(action, *args))
+
+    def _send_request(self, broker_id: int, request: Any, on_response: Callable[[Any], None]) -> None:
+        cluster, checker = self._cluster, self._cluster.checker
+        if isinstance(request, FindGroupCoordinatorRequest):
+            cluster.find_coordinator(request.failed_epoch, self._in_this_process(on_response))
+            return
+        is_fetch = isinstance(request, OffsetFetchRequest)
+        minimums = checker.acknowledged_offsets(self.group_id, request.partitions) if is_fetch else []
+
+        def check_and_respond(response: Any) -> None:
+            if isinstance(response, OffsetFetchResponse):
+                checker.fetched(response.offsets, minimums)
+            elif isinstance(response, OffsetCommitResponse):
+                outcomes = zip(request.offsets, response.errors, strict=True)
+                checker.commit_acknowledged(self.group_id, [offset for offset, error in outcomes if not error])
+            on_response(response)
+
+        cluster.call(broker_id, request, self._in_this_process(check_and_respond))
+
+    def _connect(self, connection: HeartbeatConnection) -> None:
+        cluster, process = self._cluster, self.process
+
+        def transmit(stream: Stream, heartbeat: Any) -> None:
+            if cluster.trace.on:
+                cluster.trace.add(self.name, f"sends {heartbeat}")
+            stream.send_to_coordinator(heartbeat)
+
+        def disconnect(stream: Stream) -> None:
+            if process.alive:
+                self.stream = None
+                stream.close()
+
+        @self._in_this_process
+        def receive(_: Stream, response: Any) -> None:
+            if cluster.trace.on:
+                cluster.trace.add(self.name, f"receives {response}")
+            if connection.opened.done:  # The real coordinator sends nothing before the first heartbeat.
+                connection.receive(response)
+
+        @self._in_this_process
+        def connected(stream: Stream) -> None:
+            if connection.closed:
+                stream.close()
+                return
+            self.stream = stream
+            connection.transmit, connection.disconnect = partial(transmit, stream), partial(disconnect, stream)
+            connection.opened.set_result(None)
+
+        close = self._in_this_process(lambda *_: connection.close())
+        member = self.group_id, self.member_id
+
+        def accept() -> None:
+            coordinator = cluster.coordinators[connection.broker_id]
+            if coordinator.process.alive and (self.name, connection.broker_id) not in cluster.black_holes:
+                stream = Stream(cluster, coordinator, self.name, member, receive, close)
+                self._scheduler.after(self._random.randrange(100, 2_000), connected, stream)
+            else:
+                self._scheduler.after(self._random.randrange(200, 50_000), close)
+
+        self._scheduler.after(self._random.randrange(100, 2_000), accept)
+
+    # The application
+
+    async def _run_application(self) -> None:
+        scheduler, random = self._client.scheduler, self._random
+        while True:
+            if random.random() < 0.02:
+                await scheduler.sleep(random.random() * self._processing_s * 20)
+            else:
+                await scheduler.wait(self._changed, random.random() * self._processing_s)
+            self._changed = Future()
+            self.membership.polling = True
+            await self._reconcile()
+            self.membership.polling, self.membership.polled = False, True
+            for partition, position in self.positions.items():
+                if position is not None:
+                    self.positions[partition] = position + random.randrange(5)
+            if random.random() < 0.5:
+                self._commit()
+                if random.random() < 0.5:
+                    await self._client.commits.flush()
+
+    async def _reconcile(self) -> None:
+        membership = self.membership
+        if membership.take_lost():
+            self.positions.clear()
+        if revoked := membership.to_release():
+            self._commit()
+            await self._client.commits.flush()
+            for partition in revoked:
+                del self.positions[partition]
+            membership.release(revoked)
+        if acquired := list(membership.acquire(membership.to_acquire())):
+            self._cluster.trace.add(self.name, f"reads {sorted(partition.partition for partition in acquired)}")
+            self._cluster.checker.started_reading(self, acquired)
+            self.positions.update(dict.fromkeys(acquired))
+        if unknown := [partition for partition, position in self.positions.items() if position is None]:
+            fetch = self._client.commits.fetch_committed(unknown, as_member=True)
+            try:
+                fetched = await self._client.scheduler.with_timeout(fetch, 2.0)
+            except RayQueueError:
+                return  # The next poll tries again.
+            self.positions.update({partition: found.offset or 0 for partition, found in fetched.items()})
+
+    def _commit(self) -> None:
+        offsets = [
+            CommittedOffset(partition.topic_id, partition.partition, position)
+            for partition, position in sorted(self.positions.items())
+            if position is not None
+        ]
+        if not self.is_leaving:
+            self._client.commits.commit(offsets, self.membership.commit_epoch)

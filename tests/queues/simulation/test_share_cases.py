@@ -1,0 +1,122 @@
+"""Scripted races between the requests of a share consumer, on the simulated cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import pytest
+
+from rayqueue.format.batch_header import parse_entries
+from rayqueue.net.connection import ClientConnection
+from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
+from rayqueue.server.share.share_partition import SENDING_TIME_MS
+from tests.queues.simulation.checker import Checker
+from tests.queues.simulation.cluster import GROUP, TOPIC_ID, Cluster, LeaderProcess
+from tests.replication.simulation.transport import SimulatedConnector, TcpNetwork
+from tests.simulation.framework import Scheduler, Trace
+
+LOCK_MS = 3_000
+STEP_US = 300_000
+
+
+class Script:
+    """Two partitions on broker 1, each with one record. Every action runs the cluster for a moment.
+
+    Attributes:
+        stalled: The names of the methods of `LeaderProcess` that hang for partition 1.
+    """
+
+    def __init__(self) -> None:
+        random = Random(0)
+        self.scheduler = Scheduler(random)
+        self.stalled: set[str] = set()
+        settings = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": LOCK_MS}
+        network = TcpNetwork(self.scheduler, random)
+        self.cluster = Cluster(network, Trace(self.scheduler, False), Checker(self.scheduler), 2, settings)
+        self._loop = self.cluster.new_loop()
+        self._connector = SimulatedConnector(network, "client", self._loop, "")
+        for index, log in enumerate(self.cluster.logs):
+            log.end_offset = 1
+            self.cluster.elect(index, 1)
+        self.run()
+
+    def run(self, duration_us: int = STEP_US) -> None:
+        self.scheduler.run(self.scheduler.now_us + duration_us)
+
+    def connect(self) -> ClientConnection:
+        task = self._loop.spawn(self._connector.connect("host", 1, 1.0))
+        self.run()
+        return task.result()
+
+    def fetch(self, member_id: str, indexes: list[int], max_records: int = 2, **fields: Any) -> asyncio.Task[Any]:
+        """Starts a fetch on a new connection, which replaces the member's previous one."""
+        keys = [GroupPartition(TOPIC_ID, index) for index in indexes]
+        request = ShareFetchRequest(GROUP, member_id, 0, keys, max_records, **fields)
+        task = self._loop.spawn(self.connect().call(SHARE_FETCH, request, 60.0))
+        self.run()
+        return task
+
+    def resume(self) -> None:
+        self.stalled.clear()
+        self.run()
+
+    async def wait_if_stalled(self, method: str, index: int) -> None:
+        while index == 1 and method in self.stalled:
+            await asyncio.sleep(0.01)
+
+
+def delivered(fetch: asyncio.Task[Any]) -> list[tuple[int, int, int]]:
+    """Returns the partition, the first offset and the delivery count of each part of a response."""
+    return [
+        (part.partition.partition, parse_entries(part.entries)[0].base_offset, part.delivery_count)
+        for part in fetch.result().parts
+    ]
+
+
+@pytest.fixture
+def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+    read, call = LeaderProcess.read, LeaderProcess.call
+
+    async def stalling_read(process: LeaderProcess, partition: Any, *args: Any) -> Any:
+        await script.wait_if_stalled("read", partition.index)
+        return await read(process, partition, *args)
+
+    async def stalling_call(process: LeaderProcess, api: Any, request: Any) -> Any:
+        await script.wait_if_stalled("call", request.partition.partition)
+        return await call(process, api, request)
+
+    monkeypatch.setattr(LeaderProcess, "read", stalling_read)
+    monkeypatch.setattr(LeaderProcess, "call", stalling_call)
+    script = Script()
+    yield script
+    script.cluster.close()
+
+
+@pytest.mark.parametrize("read_ms", [LOCK_MS, LOCK_MS + SENDING_TIME_MS])
+def test_slow_read_does_not_use_a_delivery(script: Script, read_ms: int) -> None:
+    script.stalled.add("read")
+    fetch = script.fetch("a", [1], max_bytes=1)
+    script.run(read_ms * 1_100)
+    script.resume()
+    assert delivered(fetch) == [(1, 0, 1)]
+
+
+def test_fetch_of_a_replaced_connection_does_not_give_back_a_later_lock(script: Script) -> None:
+    script.stalled.add("read")
+    script.fetch("a", [1, 0])
+    assert delivered(script.fetch("a", [0], held=[])) == [(0, 0, 1)]
+    script.resume()
+    assert not delivered(script.fetch("b", [0]))
+
+
+def test_fetch_of_a_replaced_connection_does_not_reclaim_a_later_lock(script: Script) -> None:
+    script.stalled.add("call")
+    script.fetch("a", [1, 0], held=[])
+    assert delivered(script.fetch("a", [0])) == [(0, 0, 1)]
+    script.fetch("a", [0], max_records=0)
+    script.resume()
+    assert not delivered(script.fetch("b", [0]))

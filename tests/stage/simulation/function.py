@@ -1,0 +1,59 @@
+"""The stage's function, and the service that it calls."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from rayqueue.stage.calls import CallFailed, CallSucceeded, Cause
+from tests.stage.simulation.checker import Checker
+from tests.stage.simulation.source import Kind, Record
+from tests.stage.simulation.world import World
+
+CONNECTION_ERROR = CallFailed(Cause.ENVIRONMENT, "ConnectionError", "", "")
+VALUE_ERROR = CallFailed(Cause.RECORD, "ValueError", "", "")
+INVALID_RESULT = CallFailed(Cause.DEPLOYMENT, "The result does not fit", "", "")
+
+
+class Function:
+    """Decides how long a call takes, and how it ends.
+
+    Attributes:
+        outages: The number of active outages of each shard.
+        outage_failures: The number of calls that have failed in an outage.
+        slow_calls: The number of further calls that take seconds.
+        invalid_results: The number of further calls that fail the deployment.
+    """
+
+    def __init__(self, world: World, checker: Checker) -> None:
+        self.outages: Counter[int] = Counter()
+        self.outage_failures = 0
+        self.slow_calls = 0
+        self.invalid_results = 0
+        self._world = world
+        self._checker = checker
+        self._max_duration_s = world.random.choice((0.002, 0.02, 0.05))
+
+    def duration_s(self) -> float:
+        if self.slow_calls:
+            self.slow_calls -= 1
+            self._checker.on_disturbance()
+            return self._world.random.uniform(1, 5)
+        return self._world.random.uniform(0.0005, self._max_duration_s)
+
+    def outcome(self, records: Sequence[Record]) -> CallSucceeded | CallFailed:
+        """Returns the error of the first record that fails, or the results."""
+        received = [record for record in records if record.kind is not Kind.TOMBSTONE]
+        for record in received:
+            if self.outages[record.shard]:
+                self.outage_failures += 1
+                self._checker.on_disturbance()
+                return CONNECTION_ERROR
+            if record.kind is Kind.UNREACHABLE:
+                return CONNECTION_ERROR
+            if record.kind is Kind.BAD:
+                return VALUE_ERROR
+        if received and self.invalid_results:
+            self.invalid_results -= 1
+            return INVALID_RESULT
+        return CallSucceeded(self._world.source.results_of(records), was_called=bool(received))

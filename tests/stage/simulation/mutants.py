@@ -1,0 +1,76 @@
+"""Planted bugs in the state machine of a stage's worker, which the simulation must detect."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
+from rayqueue.stage.records import Records
+from rayqueue.stage.worker.schedule import CallSchedule
+from rayqueue.stage.worker.state_machine import WorkerStateMachine
+from tests.simulation.framework import Mutants
+
+_add_results = Checkpoint.add_results
+_on_commit_ended = WorkerStateMachine.on_commit_ended
+_callable_rows = CallSchedule._callable_rows
+_wait_or_give_up = CallSchedule._wait_or_give_up
+
+
+def quiet_without_commit(machine: WorkerStateMachine) -> bool:
+    return not machine._running and machine._letter is None
+
+
+def quiet_with_running_calls(machine: WorkerStateMachine) -> bool:
+    return machine._letter is None and machine._is_committed()
+
+
+def add_results_in_front(checkpoint: Checkpoint, sources: list[Records], results: list[Any]) -> None:
+    earlier = checkpoint.results
+    checkpoint.results = []
+    _add_results(checkpoint, sources, results)
+    checkpoint.results += earlier
+
+
+def keep_work_after_loss(machine: WorkerStateMachine) -> None:
+    machine.on_revoked(())
+
+
+def with_outcome(actual: CommitOutcome, assumed: CommitOutcome) -> Any:
+    def on_commit_ended(machine: WorkerStateMachine, outcome: CommitOutcome, now_s: float) -> None:
+        _on_commit_ended(machine, assumed if outcome is actual else outcome, now_s)
+
+    return on_commit_ended
+
+
+def ignore_keys(schedule: CallSchedule, records: Records, _: Any, is_blocked: bool) -> range:
+    return _callable_rows(schedule, records, set(), is_blocked)
+
+
+def blame_at_once(schedule: CallSchedule, run: Any, now_s: float, clock_s: float) -> None:
+    run.waiting_since_s = -math.inf
+    _wait_or_give_up(schedule, run, now_s, clock_s)
+
+
+MUTANTS: Mutants = {
+    "a revoked partition is committed": (WorkerStateMachine, "_is_quiet", quiet_without_commit),
+    "results are reordered": (Checkpoint, "add_results", add_results_in_front),
+    "work is kept after a lost session": (WorkerStateMachine, "on_lost", keep_work_after_loss),
+    "an aborted commit is not repeated": (
+        WorkerStateMachine,
+        "on_commit_ended",
+        with_outcome(CommitOutcome.ABORTED, CommitOutcome.COMMITTED),
+    ),
+    "an unknown commit is repeated": (
+        WorkerStateMachine,
+        "on_commit_ended",
+        with_outcome(CommitOutcome.UNKNOWN, CommitOutcome.ABORTED),
+    ),
+    "a rebalance does not wait for calls": (WorkerStateMachine, "_is_quiet", quiet_with_running_calls),
+    "a sink ignores keys": (CallSchedule, "_callable_rows", ignore_keys),
+    "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),
+    "a record is blamed without retry_timeout": (CallSchedule, "_wait_or_give_up", blame_at_once),
+    "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda _: None),
+    "the read-ahead has no limit": (CallSchedule, "_needs_evidence", lambda *_: True),
+    "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
+}

@@ -1,0 +1,1 @@
+"""The fixtures and helpers that the tests of several features share."""

@@ -1,0 +1,97 @@
+"""Fixtures for the acceptance suite.
+
+These tests must survive a rewrite of rayqueue's internals. They use only the names in `rayqueue.__all__`, the objects
+that those return, and the command line. `make lint` enforces this. They assert the type and the fields of an error,
+not its wording.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import rayqueue
+from rayqueue.testing import InProcessCluster
+from tests.support import asyncio_adapters, tiering_support
+from tests.support import env as support
+from tests.support.env import Env, unique_name
+
+
+@pytest.fixture(autouse=True)
+def client_classes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replaces the blocking clients with adapters for the asyncio clients if `--clients asyncio` is given."""
+    if request.config.getoption("clients") != "asyncio":
+        return
+    if request.node.get_closest_marker("blocking_only"):
+        pytest.skip("The test applies only to the blocking clients.")
+    for module in (support, request.module):
+        for name in ("AdminClient", "Consumer", "Producer"):
+            if getattr(module, name, None) is getattr(rayqueue, name):
+                monkeypatch.setattr(module, name, getattr(asyncio_adapters, name))
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[InProcessCluster]:
+    """A one-broker cluster for all tests of a module. Tests must not stop or damage it."""
+    # Some tests write records with old timestamps, which the default retention would delete.
+    with InProcessCluster(tmp_path_factory.mktemp("cluster"), config={"retention.ms": -1}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def env(shared_cluster: InProcessCluster) -> Iterator[Env]:
+    """Clients for the shared cluster. Each test creates its own topics with `env.topic()`."""
+    with closing(Env(shared_cluster)) as env:
+        yield env
+
+
+@pytest.fixture
+def start_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Env]]:
+    """A function that starts a cluster for this test only. It takes the keyword arguments of `InProcessCluster`."""
+    with ExitStack() as stack:
+
+        def start(**options: Any) -> Env:
+            cluster = stack.enter_context(InProcessCluster(tmp_path_factory.mktemp("cluster"), **options))
+            return stack.enter_context(closing(Env(cluster)))
+
+        yield start
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Path:
+    """The directory that the clusters of `start_tiered` use as their object store."""
+    return tmp_path / "store"
+
+
+@pytest.fixture
+def start_tiered(start_cluster: Callable[..., Env], store: Path) -> Callable[..., Env]:
+    """A function that starts a cluster for this test only. All of these clusters have the same store."""
+    return lambda **options: start_cluster(config=tiering_support.SETTINGS | {"remote.storage.uri": store}, **options)
+
+
+@pytest.fixture
+def single(start_cluster: Callable[..., Env]) -> Env:
+    """A one-broker cluster for this test only."""
+    return start_cluster()
+
+
+@pytest.fixture
+def replicated(start_cluster: Callable[..., Env]) -> Env:
+    """A three-broker cluster for this test only. Topics default to three replicas and `min.insync.replicas=2`."""
+    return start_cluster(brokers=3)
+
+
+@pytest.fixture
+def group() -> str:
+    """An unused consumer group name."""
+    return unique_name("g")
+
+
+@pytest.fixture(params=[True, False], ids=["mapped", "streamed"])
+def mapped_reads(request: pytest.FixtureRequest) -> bool:
+    """Runs a test once with memory-mapped segments and once with fetches over the network."""
+    return request.param

@@ -1,0 +1,68 @@
+"""Puts a stage into any state without Ray, with the requests that its supervisor and its workers send."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from typing import Any
+
+from rayqueue import Producer
+from rayqueue.client.admin import stages
+from rayqueue.client.admin.core import AdminCore
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.config.clients import AdminConfig
+from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
+from rayqueue.protocol.stages import Deployment, StageEntry, StageReport, UpdateStageRequest
+from tests.support.env import TIMEOUT, unique_name
+from tests.support.transaction_support import commit_stage_progress
+
+
+def update_stage(settings: Mapping[str, Any], request: UpdateStageRequest) -> StageEntry | None:
+    with closing(BlockingDriver(AdminConfig.parse(settings), "stored-stage")) as driver:
+        return driver.run(stages.update_stage(AdminCore(driver.metadata), request))
+
+
+class StoredStage:
+    """A deployment that exists only at the group coordinator. `target` is a result of `join_targets`."""
+
+    def __init__(
+        self,
+        settings: Mapping[str, Any],
+        group_id: str,
+        source: str,
+        target: str,
+        name: str = "",
+        dead_letter_topic: str = "",
+    ) -> None:
+        self.settings, self.group_id, self.name = settings, group_id, name
+        self.source, self.target, self.dead_letter_topic = source, target, dead_letter_topic
+        self.deploy()
+
+    def deploy(self) -> None:
+        self.deployment_id = unique_name("deployment")
+        deployment = Deployment(self.deployment_id, self.name, self.source, self.target, self.dead_letter_topic, 1, 1)
+        self.update(deployment=deployment)
+
+    def update(self, **fields: Any) -> StageEntry:
+        entry = update_stage(
+            self.settings, UpdateStageRequest(self.group_id, deployment_id=self.deployment_id, **fields)
+        )
+        assert entry is not None
+        return entry
+
+    def report(self, state: str, reason: str = "", error: str = "") -> None:
+        self.update(report=StageReport(state, reason, error))
+
+    def commit(self, offset: int, **progress: Any) -> None:
+        """Commits partition 0. The group must have no members."""
+        commit_stage_progress(self.settings, self.group_id, self.source, offset, target=self.target, **progress)
+
+    def give_up(self, count: int, keys: Mapping[int, bytes] | None = None) -> None:
+        """Turns the first records of partition 0 into dead letters. `keys` has the keys of some offsets."""
+        with Producer(**self.settings) as producer:
+            for offset in range(count):
+                failure = Failure(self.group_id, self.source, 0, offset, 1, "ValueError: The text is empty.")
+                key = keys.get(offset) if keys else None
+                letter = build_dead_letter(failure, RecordContent(key, b"%d" % offset, []))
+                producer.produce(self.dead_letter_topic, letter.value, key=key, headers=letter.headers).result(TIMEOUT)
+        self.commit(count, dead_letters=count)
