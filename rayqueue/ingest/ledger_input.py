@@ -29,13 +29,11 @@ from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.errors import RayQueueError
 from rayqueue.ingest.source import Shard, Source, Step
 from rayqueue.producer import Producer
-from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.protocol.ledger import REQUEST_PREFIX
 from rayqueue.protocol.stages import join_targets
-from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.checkpoint import Checkpoint, Counts
-from rayqueue.stage.inputs.interface import InputFailed, OwnershipListener, ReadResult
-from rayqueue.stage.records import Lane, Records
+from rayqueue.stage.inputs.interface import InputFailed, OwnershipListener, SourceResult
+from rayqueue.stage.records import Lane
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.runner import cannot_continue
 from rayqueue.types import TopicPartition
@@ -132,7 +130,7 @@ class LedgerInput:
 
     # Reading
 
-    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult:
+    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> SourceResult:
         if self._failure is not None:
             raise self._failure
         is_loading = not self._shards or any(owned.is_loading for owned in self._shards.values())
@@ -141,9 +139,8 @@ class LedgerInput:
         # The order of the files would depend on their shards if a poll began before all of them are loaded.
         if self._shards and not any(owned.is_loading for owned in self._shards.values()):
             self._poll_if_due()
-        positions = dict.fromkeys(self._shards, 0)  # The state machine needs only the lanes. The work has the progress.
         if not max_records:
-            return ReadResult((), positions)
+            return SourceResult(len(self._shards))
         step = Step()
         started_s = time.monotonic()
         waited_s = 0.0
@@ -153,7 +150,7 @@ class LedgerInput:
             self._failure = failure
         except RayQueueError as error:  # The worker must not repeat the call, because the source is past the lost step.
             raise InputFailed(cannot_continue(error)) from error
-        return ReadResult((), positions, self._complete(step), time.monotonic() - started_s - waited_s)
+        return SourceResult(len(self._shards), self._complete(step), time.monotonic() - started_s - waited_s)
 
     def _positions(self) -> dict[Shard, int]:
         """Returns the consumer's position in each partition in which it is known."""
@@ -221,8 +218,8 @@ class LedgerInput:
             if shard in changed or offset != owned.offset or progress != owned.progress:
                 owned.offset = offset
                 owned.progress = progress
-                work.offsets[shard] = offset, progress.encode()
-        return work if work.offsets else None
+                work.ledger_offsets[shard] = offset, progress.encode()
+        return work if work.ledger_offsets else None
 
     def _next_progress(self, shard: Shard, old: StageProgress, step: Step) -> StageProgress:
         counts = step.counts.get(shard, Counts())
@@ -243,15 +240,12 @@ class LedgerInput:
 
     # Writing
 
-    def build_letter(self, record: Records, error: CallFailed, attempts: int) -> RecordContent:
-        raise AssertionError("A source builds its dead letters while it reads.")
-
     def add_progress(self, checkpoint: Checkpoint, producer: Producer) -> None:
         ledger = self._spec.source
-        for (shard, key), value in checkpoint.entries.items():
+        for (shard, key), value in checkpoint.ledger_entries.items():
             producer.produce(ledger, value, key, partition=shard)
-        if checkpoint.offsets:
-            offsets = [TopicPartition(ledger, shard, *commit) for shard, commit in checkpoint.offsets.items()]
+        if checkpoint.ledger_offsets:
+            offsets = [TopicPartition(ledger, shard, *commit) for shard, commit in checkpoint.ledger_offsets.items()]
             # The worker discards the work of a lost shard itself.
             group = self._consumer.consumer_group_metadata()._replace(has_lost_records=False)
             producer.send_offsets_to_transaction(offsets, group)

@@ -92,7 +92,7 @@ class Step:
 
     def to_checkpoint(self, target: str, turn: int) -> Checkpoint:
         """Returns the work without the group's offsets. Rows without keys go to the partition whose turn it is."""
-        checkpoint = Checkpoint(letters=self._letters, entries=self._entries, size=self._size)
+        checkpoint = Checkpoint(letters=self._letters, ledger_entries=self._entries, size=self._size)
         checkpoint.size += sum(map(len, self._entries.values()))
         for batch, partition in _join(self._rows):
             sources = np.full(batch.num_rows, turn, np.int64) if partition is None else _NO_SOURCE_PARTITIONS

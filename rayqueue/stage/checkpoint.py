@@ -23,6 +23,9 @@ class Counts:
 class Checkpoint:
     """Results with the progress that they belong to. They stay in memory, so no transaction waits for a call.
 
+    The progress of a topic is in `counts`, `errors` and `positions`. That of a source is in `ledger_entries` and
+    `ledger_offsets`. Each kind of input leaves the fields of the other kind empty.
+
     Attributes:
         results: The results in the order in which they are written.
         letters: The dead letters.
@@ -32,8 +35,8 @@ class Checkpoint:
         home_partition: The source partition that results follow if they have neither a key nor a known partition. It
             changes only in a rebalance.
         size: The memory of the results and the letters, in bytes.
-        entries: The records that a source writes to its ledger, by their shards and keys.
-        offsets: The offset and the metadata that a source commits for each of its shards.
+        ledger_entries: The records that a source writes to its ledger, by their shards and keys.
+        ledger_offsets: The offset and the metadata that a source commits for each of its shards.
     """
 
     results: list[Result] = field(default_factory=list)
@@ -43,8 +46,8 @@ class Checkpoint:
     positions: dict[Lane, int] = field(default_factory=dict)
     home_partition: int = 0
     size: int = 0
-    entries: dict[tuple[Lane, bytes], bytes] = field(default_factory=dict)
-    offsets: dict[Lane, tuple[int, str]] = field(default_factory=dict)
+    ledger_entries: dict[tuple[Lane, bytes], bytes] = field(default_factory=dict)
+    ledger_offsets: dict[Lane, tuple[int, str]] = field(default_factory=dict)
 
     def add_results(self, sources: list[Records], results: list[Result]) -> None:
         """Adds the results of one call with its records."""
@@ -61,13 +64,13 @@ class Checkpoint:
         self._counts_of(record).dead_letters += 1
         self.size += len(letter.value or b"")
 
-    def extend(self, later: Checkpoint) -> None:
+    def add_source_work(self, later: Checkpoint) -> None:
         """Adds the work of a source. Its offsets already contain its figures."""
         self.results += later.results
         self.letters += later.letters
         self.size += later.size
-        self.entries.update(later.entries)
-        self.offsets.update(later.offsets)
+        self.ledger_entries.update(later.ledger_entries)
+        self.ledger_offsets.update(later.ledger_offsets)
 
     def _counts_of(self, records: Records) -> Counts:
         return self.counts.setdefault(records.lane, Counts())

@@ -3,6 +3,10 @@
 An input divides its records into lanes, and owns each lane in at most one worker. It stores the position of each lane
 in the transaction that has the results, and that transaction must fail if the worker no longer owns the lane. A topic
 does this with its consumer group (KIP-447). A source also writes its positions as records (KIP-618).
+
+There are two kinds of input. A topic returns a `ReadResult`, whose records the worker passes to the function. The worker
+then tracks their positions, and asks `TopicInput` for the dead letter of a record that fails. A source returns a
+`SourceResult`, whose rows, dead letters and positions are ready to be committed.
 """
 
 from __future__ import annotations
@@ -11,7 +15,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from rayqueue.producer import Producer
-from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.records import Lane, Records
@@ -33,18 +36,28 @@ class ReadRecords(NamedTuple):
 
 
 class ReadResult(NamedTuple):
-    """The result of `StageInput.read`.
+    """The records that a read of a topic has returned.
 
     Attributes:
         parts: The next records. Those of each lane are in their order.
         positions: The position after all records that have been read, for each owned lane whose position is known. A
             lane that has ended is omitted once its last position has been committed.
-        work: The rows that a source has converted itself, with its positions after them. They need no call.
-        busy_s: The time that a source has spent on that work, in seconds.
     """
 
     parts: Sequence[ReadRecords]
     positions: Mapping[Lane, int]
+
+
+class SourceResult(NamedTuple):
+    """The work that a read of a source has finished. It needs no call of a function.
+
+    Attributes:
+        shard_count: The number of the ledger's shards that the worker owns. They are the lanes of a source.
+        work: The rows and the dead letters with the changes of the ledger, or None if nothing has changed.
+        busy_s: The time that the source has spent on that work, in seconds.
+    """
+
+    shard_count: int
     work: Checkpoint | None = None
     busy_s: float = 0.0
 
@@ -76,7 +89,7 @@ class StageInput(Protocol):
     def start(self, listener: OwnershipListener) -> None:
         """Begins to acquire lanes. Until then, the input does not affect any other worker."""
 
-    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult:
+    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult | SourceResult:
         """Returns records as soon as there are some. With `max_records=0`, it only takes part in rebalances.
 
         Raises:
@@ -86,9 +99,6 @@ class StageInput(Protocol):
 
     def rewind(self) -> None:
         """Continues all lanes at their committed positions."""
-
-    def build_letter(self, record: Records, error: CallFailed, attempts: int) -> RecordContent:
-        """Returns the dead letter of a record in `ReadResult.parts` that is not committed."""
 
     def add_progress(self, checkpoint: Checkpoint, producer: Producer) -> None:
         """Adds the positions and the figures of a checkpoint to the producer's open transaction."""

@@ -200,6 +200,7 @@ class TopicInput:
     # Writing
 
     def build_letter(self, record: Records, error: CallFailed, attempts: int) -> RecordContent:
+        """Returns the dead letter of a record in `ReadResult.parts` that is not committed."""
         content: RecordContent | str
         if record.is_resent:
             letter = self._resent_letter(record.start)

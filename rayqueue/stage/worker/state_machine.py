@@ -25,7 +25,7 @@ from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.control.policies import SUSPICION_S, FailureStreak
-from rayqueue.stage.inputs.interface import ReadResult
+from rayqueue.stage.inputs.interface import ReadResult, SourceResult
 from rayqueue.stage.records import Batch, Lane, record_id
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S, Call, CallSchedule, Candidate, Run
@@ -209,6 +209,7 @@ class WorkerStateMachine:
         self._revoked: Collection[Lane] = ()
         self._must_rewind = False
         self._read_positions: dict[Lane, int] = {}
+        self._shard_count = 0  # A source has shards instead of `_read_positions`.
         self._last_read_s = -math.inf
         self._has_backlog = False
         # The calls.
@@ -226,18 +227,24 @@ class WorkerStateMachine:
 
     # Events of the input
 
-    def on_read(self, result: ReadResult, now_s: float) -> None:
+    def on_read(self, result: ReadResult | SourceResult, now_s: float) -> None:
         self._input_state = InputState.IDLE
         self._last_read_s = now_s
         if self._must_rewind:
             return
+        if isinstance(result, ReadResult):
+            self._add_records(result, now_s)
+            return
+        self._shard_count = result.shard_count
+        if result.work is not None:
+            self._checkpoint.add_source_work(result.work)
+            self._commit_by(now_s + self._spec.commit_interval)
+            self.successes += bool(result.work.results)
+
+    def _add_records(self, result: ReadResult, now_s: float) -> None:
         self._has_backlog = sum(len(part.records) for part in result.parts) >= self._spec.batch_size
         for records, error in result.parts:
             self._schedule.add(records, now_s, error)
-        if result.work is not None:
-            self._checkpoint.extend(result.work)
-            self._commit_by(now_s + self._spec.commit_interval)
-            self.successes += bool(result.work.results)
         self._read_positions.update(result.positions)
         for lane in self._read_positions.keys() - result.positions.keys():
             if self._read_positions[lane] == self._committed.get(lane):
@@ -270,6 +277,7 @@ class WorkerStateMachine:
         self._must_rewind = True
         self._schedule.drop(list(self._schedule.positions()))
         self._read_positions = {}
+        self._shard_count = 0
         self._committed = {}
         self._checkpoint = Checkpoint()
         self._commit_at_s = math.inf
@@ -565,7 +573,7 @@ class WorkerStateMachine:
     @property
     def lane_count(self) -> int:
         """The number of lanes that the worker owns, without those for resent letters."""
-        return sum(lane >= 0 for lane in self._read_positions)
+        return self._shard_count + sum(lane >= 0 for lane in self._read_positions)
 
     def problem(self) -> str:
         """Returns why the environment keeps records from being processed, or ""."""

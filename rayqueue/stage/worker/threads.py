@@ -22,7 +22,7 @@ from rayqueue.data.connection import connect
 from rayqueue.errors import ClusterRolledBack, ProducerFenced, RecordTooLarge, StageFailed
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
-from rayqueue.stage.inputs.interface import InputFailed, StageInput
+from rayqueue.stage.inputs.interface import InputFailed, SourceResult, StageInput
 from rayqueue.stage.inputs.tombstones import choose_policy
 from rayqueue.stage.inputs.topic_columns import TopicColumns
 from rayqueue.stage.inputs.topic_input import TopicInput
@@ -431,7 +431,8 @@ class StageWorker:
         except Exception as error:  # The work that is finished is committed before the stage stops.
             failure = _failure_of(error)
             return lambda machine, _: machine.on_input_failed(failure)
-        self._runner.meter.add_busy_time(result.busy_s)
+        if isinstance(result, SourceResult):
+            self._runner.meter.add_busy_time(result.busy_s)
         return lambda machine, now_s: machine.on_read(result, now_s)
 
     def _rewind(self) -> Event:
@@ -440,6 +441,7 @@ class StageWorker:
         return lambda machine, _: machine.on_rewound()
 
     def _prepare_letter(self, action: PrepareLetter) -> Event:
+        assert isinstance(self._input, TopicInput)  # Only the records of a topic reach the function.
         record = action.run.records
         retry = self._output_wait.retry
         letter: RecordContent | CallFailed
