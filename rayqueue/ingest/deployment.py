@@ -25,8 +25,7 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownTopicOrPartition,
 )
-from rayqueue.health.stages import StageDescription
-from rayqueue.ingest.ledger_input import initial_progress
+from rayqueue.ingest.ledger_state import initial_progress
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.ledger import HEADER_PREFIX, LEDGER_SUFFIX, LedgerHeader
@@ -107,7 +106,8 @@ def find_target(spec: StageSpec, identity: str) -> TopicInfo | None:
         check_writable(target, "target")
         if target.is_restored and _find_topic(spec, spec.source) is None:
             raise _restored_without_ledger(spec)
-    elif _has_written(previous, spec.targets[0]):
+    elif previous is not None and previous.records_out > 0 and spec.targets[0] in previous.targets:
+        # The ledger counts rows that a new target would never receive.
         raise ConfigError(
             f"The target {spec.targets[0]!r} of the source {spec.label!r} has been deleted. Run {deletion} to let the "
             "source read all of its input again, or create the topic to continue with the new input."
@@ -134,10 +134,6 @@ def prepare_ledger(spec: StageSpec, identity: str, options: Mapping[str, Any], f
         with consumer, suppress(UnknownMember, GroupNotEmpty):
             consumer.commit(offsets=offsets)
     return spec
-
-
-def _has_written(previous: StageDescription | None, target: str) -> bool:
-    return previous is not None and previous.records_out > 0 and target in previous.targets
 
 
 def _other_input(spec: StageSpec, stored: str, wanted: str) -> ConfigError:
@@ -192,7 +188,7 @@ def _read_header(spec: StageSpec) -> LedgerHeader | None:
         raise other_topic
     with Consumer(spec.connection) as consumer:
         start, end = consumer.get_watermark_offsets((spec.source, 0))
-        if end == 0:
+        if end == 0:  # A user or an interrupted deployment has created the topic.
             return None
         consumer.assign(TopicPartition(spec.source, 0, start))
         record = consumer.poll(HEADER_TIMEOUT_S)

@@ -21,10 +21,10 @@ from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import files
 from rayqueue.ingest.deployment import find_target, new_spec, prepare_ledger
-from rayqueue.ingest.files import MAX_TRIED_SAMPLES, FileOptions, create_target, sample_schema
+from rayqueue.ingest.files.source import MAX_TRIED_SAMPLES, FileOptions, create_target, sample_schema
+from rayqueue.ingest.files.stores import StoreError, compile_pattern, open_file_store
 from rayqueue.ingest.formats import check_options
 from rayqueue.ingest.formats.options import ReaderOptions
-from rayqueue.ingest.stores import StoreError, compile_pattern, open_file_store
 from rayqueue.stage.api import Stage, worker_fields
 from rayqueue.stage.deployment import connect_to_ray, deploy
 from rayqueue.stage.spec import StageSpec

@@ -7,6 +7,7 @@ from typing import Any
 
 from rayqueue.data.topic_range import OnMissing, ValueFormat
 from rayqueue.ingest.deployment import new_spec
+from rayqueue.ingest.kafka.state import KafkaOptions
 from rayqueue.ingest.ledger_input import LedgerInput
 from rayqueue.ingest.target import Target
 from rayqueue.stage.api import Stage, worker_fields
@@ -78,7 +79,7 @@ def ingest_kafka(
         SchemaRegistryUnavailable: The registry does not respond.
         StageFailed: The workers cannot start.
     """
-    from rayqueue.ingest.kafka_deployment import prepare_source
+    from rayqueue.ingest.kafka.deployment import prepare_source
 
     if value_format is not None:
         settings["value_format"] = value_format
@@ -89,8 +90,8 @@ def ingest_kafka(
 
 
 def open_source(spec: StageSpec, producer: OutputProducer, wait: ClusterWait) -> LedgerInput:
-    """Implements `StageSpec.open_source`."""
-    from rayqueue.ingest.kafka import POLL_INTERVAL_S, KafkaOptions, KafkaSource
+    """Implements `StageSpec.open_source`. Ray's pickles of a running source name this module, so it must stay here."""
+    from rayqueue.ingest.kafka.source import POLL_INTERVAL_S, KafkaSource
 
     source = KafkaSource(spec, KafkaOptions(**spec.source_options), Target(spec, producer, wait))
     return LedgerInput(spec, source, POLL_INTERVAL_S)

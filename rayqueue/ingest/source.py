@@ -59,45 +59,42 @@ class Step:
         self.counts: defaultdict[Shard, Counts] = defaultdict(Counts)
         self.resent: defaultdict[Shard, int] = defaultdict(int)
         self._rows: list[_Rows] = []
-        self._letters: list[RecordContent] = []
-        self._entries: dict[tuple[Shard, bytes], bytes] = {}
-        self._size = 0
+        self._work = Checkpoint()
 
     @property
     def is_full(self) -> bool:
-        return self._size >= MAX_STEP_BYTES
+        return self._work.size >= MAX_STEP_BYTES
 
     @property
     def shards(self) -> set[Shard]:
         """The shards that the worker must still own when it commits the step."""
-        return {*self.counts, *(shard for shard, _ in self._entries)}
+        return {*self.counts, *(shard for shard, _ in self._work.ledger_entries)}
 
     def add_rows(self, shard: Shard, rows: pa.RecordBatch, partition: int | None = None) -> None:
         """Adds a result of `Target.convert`. Without a partition, the keys or else the order of the steps choose it."""
         self._rows.append(_Rows(rows, partition))
         self.counts[shard].records_in += rows.num_rows
         self.counts[shard].records_out += rows.num_rows
-        self._size += rows.get_total_buffer_size()
+        self._work.size += rows.get_total_buffer_size()
 
     def add_letter(self, shard: Shard, letter: RecordContent, records: int = 1) -> None:
         """Adds a dead letter that stands for a number of records."""
-        self._letters.append(letter)
+        self._work.letters.append(letter)
         self.counts[shard].records_in += records
         self.counts[shard].dead_letters += 1
-        self._size += len(letter.value or b"") + sum(len(value or b"") for _, value in letter.headers)
+        self._work.size += len(letter.value or b"") + sum(len(value or b"") for _, value in letter.headers)
 
     def set_entry(self, shard: Shard, key: bytes, value: bytes) -> None:
         """Adds a record to the ledger."""
-        self._entries[shard, key] = value
+        self._work.ledger_entries[shard, key] = value
 
-    def to_checkpoint(self, target: str, turn: int) -> Checkpoint:
-        """Returns the work without the group's offsets. Rows without keys go to the partition whose turn it is."""
-        checkpoint = Checkpoint(letters=self._letters, ledger_entries=self._entries, size=self._size)
-        checkpoint.size += sum(map(len, self._entries.values()))
+    def to_checkpoint(self, target: str, round_robin: int) -> Checkpoint:
+        """Ends the step, and returns its work without offsets. `round_robin` places the rows without keys."""
+        self._work.size += sum(map(len, self._work.ledger_entries.values()))
         for batch, partition in _join(self._rows):
-            sources = np.full(batch.num_rows, turn, np.int64) if partition is None else _NO_SOURCE_PARTITIONS
-            checkpoint.results.append(Result(target, batch, sources, partition))
-        return checkpoint
+            sources = np.full(batch.num_rows, round_robin, np.int64) if partition is None else _NO_SOURCE_PARTITIONS
+            self._work.results.append(Result(target, batch, sources, partition))
+        return self._work
 
 
 def _join(parts: list[_Rows]) -> list[_Rows]:
@@ -123,19 +120,11 @@ def _can_join(first: _Rows, second: _Rows) -> bool:
     return first.partition == second.partition and first.batch.schema.equals(second.batch.schema, check_metadata=True)
 
 
-class Source(Protocol):
-    """Reads the input that belongs to the shards of one worker. One thread calls all methods.
+class SourceState(Protocol):
+    """The positions of a source after the steps that it has returned. It does no I/O, and reads no clock.
 
     A *poll* finds out which input exists. The polls of a worker have increasing numbers from 1.
     """
-
-    @property
-    def problem(self) -> str:
-        """Why it keeps retrying, or "". Any thread may read it."""
-
-    @property
-    def is_polling(self) -> bool:
-        """Whether the last poll is still in progress."""
 
     def acquire(self, shard: Shard, records: Mapping[bytes, bytes]) -> None:
         """Continues a shard after the latest value for each key in its partition of the ledger."""
@@ -146,14 +135,30 @@ class Source(Protocol):
     def on_request(self, shard: Shard, key: bytes, value: bytes) -> None:
         """Receives a request that was written after the records that `acquire` has received."""
 
-    def begin_poll(self, number: int) -> None:
-        """Starts a poll without waiting for it."""
-
-    def has_served(self, shard: Shard, poll: int) -> bool:
+    def is_caught_up(self, shard: Shard, poll: int) -> bool:
         """Returns whether the steps so far contain all input of a shard that existed when a poll began."""
 
     def backlog(self, shard: Shard) -> Backlog:
         """Returns what remains after the steps so far."""
+
+
+class Source(Protocol):
+    """Reads the input that belongs to the shards of one worker. One thread calls all methods."""
+
+    @property
+    def state(self) -> SourceState:
+        """The state machine that decides what the source reads."""
+
+    @property
+    def problem(self) -> str:
+        """Why it keeps retrying, or "". Any thread may read it."""
+
+    @property
+    def is_polling(self) -> bool:
+        """Whether the last poll is still in progress."""
+
+    def begin_poll(self, number: int) -> None:
+        """Starts a poll without waiting for it."""
 
     def read(self, step: Step, timeout_s: float) -> float:
         """Adds the next work to a step. Returns the time for which it has waited for input, in seconds.

@@ -128,6 +128,7 @@ class Target:
         return rows
 
     def _divide(self, raw: pa.Table, parse: Parse, place: str) -> Iterator[Converted]:
+        """Bisects the rows until each one that does not fit is alone."""
         pending = [raw]
         while pending:
             part = pending.pop()
@@ -137,7 +138,7 @@ class Target:
                 self._add_fields(unknown.fields, place)
                 pending.append(part)
             except _ROW_ERRORS as error:
-                if isinstance(error, SchemaMismatch) and error.has_wrong_columns:
+                if isinstance(error, SchemaMismatch) and error.has_wrong_columns:  # Each single row would fail too.
                     raise
                 if part.num_rows == 1:
                     yield Converted(part, None, error)

@@ -15,7 +15,7 @@ from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 from rayqueue.client.admin.queues import DeadLetter
 from rayqueue.format.tiered.manifests import RemoteTopic
-from rayqueue.ingest.files import FileSource
+from rayqueue.ingest.files.state import FileSourceState
 from rayqueue.protocol.ledger import FILE_PREFIX, decode_file_entry
 from rayqueue.protocol.stages import LetterRange
 from rayqueue.server.tiering import checkpoints
@@ -30,7 +30,7 @@ from tests.transactions.simulation import mutants as transaction_mutants
 
 _read_letters = Resender._read
 _add_results = Checkpoint.add_results
-_acquire = FileSource.acquire
+_acquire = FileSourceState.acquire
 
 
 def _read_earlier_letters_too(resender: Resender, topic: str, requested: LetterRange) -> tuple[list[DeadLetter], int]:
@@ -46,7 +46,7 @@ def _add_results_in_front(checkpoint: Checkpoint, sources: list[Records], result
     checkpoint.results += earlier
 
 
-def _acquire_finished_files(source: FileSource, shard: int, records: Mapping[bytes, bytes]) -> None:
+def _acquire_finished_files(source: FileSourceState, shard: int, records: Mapping[bytes, bytes]) -> None:
     finished = {}
     for key, value in records.items():
         if key.startswith(FILE_PREFIX) and decode_file_entry(value).state != "waiting":
@@ -62,7 +62,7 @@ MUTANTS = {
     "offsets are published before their results": (checkpoints.Checkpoint, "awaited_partition", lambda *_: None),
     "finished letters are resent again": (Resender, "_read", _read_earlier_letters_too),
     "a transaction starts with its last result": (Checkpoint, "add_results", _add_results_in_front),
-    "a new owner forgets the position in a file": (FileSource, "acquire", _acquire_finished_files),
+    "a new owner forgets the position in a file": (FileSourceState, "acquire", _acquire_finished_files),
 }
 MUTANT_VARIABLE = "RAYQUEUE_CHAOS_MUTANT"
 

@@ -13,7 +13,7 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.ingest.stores import FileChanged, open_file_store
+from rayqueue.ingest.files.stores import FileChanged, open_file_store
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.compat.s3_server import CREDENTIALS, S3Server
 from tests.ingest.unit.test_files import padded_csv, parquet

@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, replicated partitions, groups, transactions, stages and backups.
+"""Runs the simulations of Raft, the coordinators, partitions, groups, transactions, stages, sources and backups.
 
 The same seed always produces the same run.
 """
@@ -23,6 +23,10 @@ from tests.backup.simulation import simulation as backups
 from tests.controller.simulation import simulation as coordinators
 from tests.groups.simulation import mutants as groups_mutants
 from tests.groups.simulation import simulation as groups
+from tests.ingest.simulation import mutants as sources_mutants
+from tests.ingest.simulation import simulation as sources
+from tests.ingest.simulation.files import Files
+from tests.ingest.simulation.kafka import Kafka
 from tests.queues.simulation import mutants as shares_mutants
 from tests.queues.simulation import simulation as shares
 from tests.raft.simulation import mutants as quorum_mutants
@@ -46,6 +50,8 @@ SIMULATIONS: Mapping[str, Any] = {
     "shares": shares.Simulation,
     "transactions": transactions.Simulation,
     "stages": stages.Simulation,
+    "file-sources": partial(sources.Simulation, Files),
+    "kafka-sources": partial(sources.Simulation, Kafka),
     "backups": backups.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
@@ -59,6 +65,8 @@ MUTANTS: Mapping[str, Mutants] = {
     "shares": shares_mutants.MUTANTS,
     "transactions": transactions_mutants.MUTANTS,
     "stages": stages_mutants.MUTANTS,
+    "file-sources": sources_mutants.FILE_MUTANTS,
+    "kafka-sources": sources_mutants.KAFKA_MUTANTS,
     "backups": backups_mutants.MUTANTS,
 }
 

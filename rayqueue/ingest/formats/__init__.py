@@ -8,7 +8,7 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 
 from rayqueue.ingest.formats.checksum import RowChecksum
-from rayqueue.ingest.formats.columns import NewField, Survey, UnknownFields, find_new_fields
+from rayqueue.ingest.formats.columns import NewField, SchemaInference, UnknownFields, find_new_fields
 from rayqueue.ingest.formats.delimited import CsvReader
 from rayqueue.ingest.formats.json_lines import JsonLinesReader, parse_objects
 from rayqueue.ingest.formats.options import FORMATS, check_options, options_for_file
@@ -23,7 +23,7 @@ __all__ = [
     "FileReader",
     "NewField",
     "RowChecksum",
-    "Survey",
+    "SchemaInference",
     "UnfitRows",
     "UnknownFields",
     "UnreadableFile",
@@ -75,14 +75,14 @@ def propose_schema(samples: Sequence[tuple[FileReader, pa.Table]]) -> pa.Schema:
     Raises:
         UnreadableFile: The rows have no column.
     """
-    survey = Survey()
+    inference = SchemaInference()
     for reader, raw in samples:
-        reader.survey_rows(raw, survey)
-    if not survey.has_columns:
+        reader.sample_rows(raw, inference)
+    if not inference.has_columns:
         raise UnreadableFile(
             "The first files have no valid row from which to infer a schema. Check the format and its options, or "
             "create the topic with a schema."
         )
     for reader, _ in samples:
-        reader.survey_path(survey)
-    return survey.choose_schema()
+        reader.sample_path(inference)
+    return inference.choose_schema()

@@ -83,7 +83,7 @@ def _open_type(kind: pa.DataType) -> pa.DataType:
     return with_fields(kind, [child.with_type(_open_type(child.type)) for child in children])
 
 
-class Survey:
+class SchemaInference:
     """Collects the samples of several files, so that each column gets one type that fits all of them."""
 
     def __init__(self) -> None:

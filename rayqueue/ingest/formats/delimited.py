@@ -15,7 +15,7 @@ import pyarrow.csv
 from rayqueue.format.schema.column_types import stored_offsets
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import MAX_COLUMNS, binary_array
-from rayqueue.ingest.formats.columns import Survey
+from rayqueue.ingest.formats.columns import SchemaInference
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.reader import (
     FileReader,
@@ -54,7 +54,7 @@ class CsvReader(FileReader):
             # The checksum covers the name of the column, so it shows a header that gives the rows another meaning.
             yield pa.Table.from_arrays([records], [json.dumps(self._names)])
 
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         if not self._names:
             return
         records = []
@@ -65,7 +65,7 @@ class CsvReader(FileReader):
         parse_options.invalid_row_handler = lambda row: "skip"
         fields = self._read_fields(pa.array(records, pa.binary()), parse_options)
         for name, texts in zip(self._names, fields.columns, strict=True):
-            survey.add_texts(name, single_array(texts), self._options)
+            inference.add_texts(name, single_array(texts), self._options)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         if not self._names:

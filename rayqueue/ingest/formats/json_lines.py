@@ -15,7 +15,7 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.former_names import ConflictingNames
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.ingest.formats.columns import NewField, Survey, UnknownFields, current_name, find_new_fields
+from rayqueue.ingest.formats.columns import NewField, SchemaInference, UnknownFields, current_name, find_new_fields
 from rayqueue.ingest.formats.reader import PATH_COLUMN, PATH_CONFLICT, FileReader, record_table, records_of
 from rayqueue.ingest.formats.records import LineSplitter, split_records
 from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, UnreadableFile
@@ -28,19 +28,20 @@ class JsonLinesReader(FileReader):
     def chunks(self) -> Iterator[pa.Table]:
         is_first = True
         for lines in split_records(self._text_blocks(), LineSplitter()):
-            if pc.starts_with(lines, "{").false_count:
+            if pc.starts_with(lines, "{").false_count:  # Only then can a line be blank.
                 lines = lines.filter(pc.match_substring_regex(lines, r"[^ \t]"))
             if is_first and len(lines):
                 self._check_first_line(lines[0].as_py().strip())
                 is_first = False
             yield record_table(lines)
 
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         for text in records_of(raw).to_pylist():
-            survey.add_json(text)
+            inference.add_json(text)
 
     def _check_first_line(self, line: bytes) -> None:
         is_document = line in (b"[", b"{")
+        # A file named *.json is often one document. In JSON Lines, such a line is only one bad row.
         if "json" in self._path.rpartition("/")[2].lower().split("."):
             is_document = line.startswith(b"[") or line.endswith((b"[", b"{"))
         if is_document:

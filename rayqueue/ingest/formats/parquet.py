@@ -23,7 +23,7 @@ from rayqueue.format.json.json_columns import encode_json, json_values
 from rayqueue.format.schema.column_types import ColumnType, value_offsets, with_fields, with_opaque_extensions
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.row_sizes import row_sizes
-from rayqueue.ingest.formats.columns import Survey
+from rayqueue.ingest.formats.columns import SchemaInference
 from rayqueue.ingest.formats.reader import FileReader, check_values, single_array
 from rayqueue.ingest.formats.streams import BLOCK_BYTES, MAX_ROW_BYTES, UnreadableFile, row_too_large
 
@@ -105,9 +105,9 @@ class ParquetReader(FileReader):
                     row[name] = json_values(single_array(column).cast(pa.large_binary()))[0]
         return encode_json(row)
 
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         for field in raw.schema:
-            survey.add_field(field)
+            inference.add_field(field)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         check_values(raw)

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import binary_array
-from rayqueue.ingest.formats.columns import Survey, UnknownFields, current_name, find_new_fields
+from rayqueue.ingest.formats.columns import SchemaInference, UnknownFields, current_name, find_new_fields
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.records import LineSplitter, split_records
 from rayqueue.ingest.formats.streams import InputFile, UnreadableFile, row_too_large, to_utf8
@@ -72,15 +72,15 @@ class FileReader(ABC):
         return raw.column(0)[0].as_py()
 
     @abstractmethod
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         """Adds the valid rows of a chunk to the samples for a new topic."""
 
-    def survey_path(self, survey: Survey) -> None:
+    def sample_path(self, inference: SchemaInference) -> None:
         """Adds the columns that come from the file's path to the samples for a new topic."""
         for name, value in self._directories.items():
-            survey.add_texts(name, pa.array([value], pa.string()), _DIRECTORY_OPTIONS)
+            inference.add_texts(name, pa.array([value], pa.string()), _DIRECTORY_OPTIONS)
         if self._path_column_value is not None:
-            survey.add_field(pa.field(PATH_COLUMN, pa.string()))
+            inference.add_field(pa.field(PATH_COLUMN, pa.string()))
 
     @abstractmethod
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
@@ -116,8 +116,8 @@ class TextReader(FileReader):
     def chunks(self) -> Iterator[pa.Table]:
         return map(record_table, split_records(self._text_blocks(), LineSplitter()))
 
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
-        survey.add_field(pa.field("text", pa.string()))
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
+        inference.add_field(pa.field("text", pa.string()))
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         table = pa.Table.from_arrays([records_of(raw).view(pa.string())], ["text"])
@@ -134,8 +134,8 @@ class BinaryReader(FileReader):
             raise row_too_large("The format 'binary' reads a whole file as one row, so exclude or divide the file.")
         yield record_table(binary_array([content]))
 
-    def survey_rows(self, raw: pa.Table, survey: Survey) -> None:
-        survey.add_field(pa.field("bytes", pa.binary()))
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
+        inference.add_field(pa.field("bytes", pa.binary()))
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         return raw.rename_columns(["bytes"])

@@ -45,7 +45,7 @@ class LineSplitter:
             is_end[:-1] |= is_cr[:-1] & ~is_lf[1:]
             breaks = np.flatnonzero(is_end)
             ends = breaks - (is_lf[breaks] & is_cr[breaks - 1] & (breaks > 0))
-        else:
+        else:  # The text ends within a record.
             breaks = np.flatnonzero(codes == _LF)
             ends = breaks
         bounds = np.zeros(2 * len(breaks) + 1, np.int32)
@@ -130,12 +130,12 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
                 pending += next(blocks)
             except StopIteration:
                 has_more = False
-                if pending and pending[-1] != _LF:
+                if pending and pending[-1] != _LF:  # The last record needs no line break.
                     pending.append(_LF)
             except UnreadableFile as error:
                 has_more = False
                 damage = error
-                if pending.endswith(b"\r"):
+                if pending.endswith(b"\r"):  # The damage follows a complete record.
                     pending.append(_LF)
 
         if window == _WINDOW_BYTES:
@@ -153,9 +153,9 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
             del pending[:used]
             window = _WINDOW_BYTES
             yield _binary_array(text, bounds)
-        elif has_more or len(pending) > window:
+        elif has_more or len(pending) > window:  # The record continues after the window.
             window = min(2 * window, MAX_ROW_BYTES + len(b"\r\n"))
-        else:
+        else:  # The text ends within a record.
             break
     if damage is not None:
         raise damage

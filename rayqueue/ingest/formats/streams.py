@@ -104,7 +104,7 @@ class InputFile:
         except (pa.ArrowException, OSError, EOFError, ValueError, lzma.LZMAError) as error:
             if self._error is not None:
                 raise self._error from self._error.__cause__
-            if isinstance(error, MemoryError):
+            if isinstance(error, MemoryError):  # The worker is at fault, not the file.
                 raise
             raise UnreadableFile(
                 f"The file is truncated or is not valid {format_name} ({str(error).strip():.300}). Write it again, or "

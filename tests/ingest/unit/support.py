@@ -13,9 +13,9 @@ from rayqueue.admin import DeadLetter, SourceFile, StageDescription
 from rayqueue.errors import StageFailed
 from rayqueue.ingest import files, kafka_api
 from rayqueue.ingest.deployment import new_spec, prepare_ledger
-from rayqueue.ingest.files import FileOptions
+from rayqueue.ingest.files.source import FileOptions
 from rayqueue.ingest.files_api import prepare_target
-from rayqueue.ingest.kafka_deployment import prepare_source
+from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.stage.api import worker_fields
 from rayqueue.stage.control.cluster_client import SourcePoll
 from rayqueue.stage.spec import StageSpec

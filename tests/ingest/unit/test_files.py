@@ -18,9 +18,10 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.health.stages import stage_notes
-from rayqueue.ingest import file_read, files, stores
 from rayqueue.ingest.deployment import find_target
-from rayqueue.ingest.stores import DirectoryFiles, FileChanged, StoreError, compile_pattern
+from rayqueue.ingest.files import read as file_read
+from rayqueue.ingest.files import stores
+from rayqueue.ingest.files.stores import DirectoryFiles, FileChanged, StoreError, compile_pattern
 from rayqueue.stage.worker.output import OutputProducer
 from tests.ingest.unit.support import LocalSource, file_source
 from tests.stage.unit.support import NUMBERS
@@ -369,7 +370,7 @@ def test_file_is_read_after_it_has_stopped_changing(env: Env, tmp_path: Path, mo
     with source.running() as worker:
         source.wait_until(lambda: source.describe().lag == 1, "the listing")
         assert source.states() == {"a.csv": "waiting"}
-        monkeypatch.setattr(files, "HANG_S", 0.0)
+        monkeypatch.setattr("rayqueue.ingest.files.source.HANG_S", 0.0)
         write(tmp_path / "a.csv", "n\n12")
         source.wait_until(lambda: "a.csv has kept changing" in worker.report().problem, "the problem")
         monkeypatch.setattr(stores, "SETTLE_S", 0.0)
@@ -459,7 +460,7 @@ def test_store_that_hangs_is_reported(env: Env, tmp_path: Path, monkeypatch: pyt
     may_return = threading.Event()
     original = getattr(DirectoryFiles, method)
     monkeypatch.setattr(DirectoryFiles, method, lambda *arguments: may_return.wait(TIMEOUT) and original(*arguments))
-    monkeypatch.setattr(files, "HANG_S", 0.1)
+    monkeypatch.setattr("rayqueue.ingest.files.source.HANG_S", 0.1)
     with source.running() as worker:
         source.wait_until(lambda: str(tmp_path) in worker.report().problem, "the problem")
         may_return.set()

@@ -18,8 +18,10 @@ from rayqueue import TopicPartition
 from rayqueue._internal.clock import wall_ms
 from rayqueue.cli import ingest as ingest_cli
 from rayqueue.errors import ConfigError, SchemaRegistryUnavailable, StageFailed
-from rayqueue.ingest import kafka, kafka_topic
-from rayqueue.ingest.kafka_deployment import prepare_source
+from rayqueue.ingest.kafka import source as kafka
+from rayqueue.ingest.kafka import state
+from rayqueue.ingest.kafka import topic as kafka_topic
+from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.stage.control.cluster_client import SourcePoll
 from rayqueue.stage.status import status_from
 from rayqueue.testing import InProcessCluster
@@ -153,7 +155,7 @@ def test_target_grows_while_the_source_runs(env):
 
 
 def test_position_passes_aborted_records_and_waits_for_an_open_transaction(env, monkeypatch):
-    monkeypatch.setattr(kafka, "AWAITED_TRANSACTION_S", 0.0)
+    monkeypatch.setattr(state, "AWAITED_TRANSACTION_S", 0.0)
     topic = env.topic()
     producer = env.producer(transactional_id=unique_name("writer"))
     producer.init_transactions()
@@ -292,7 +294,7 @@ def test_letters_are_not_repeated_if_the_worker_ends_before_it_has_updated_the_e
     env.admin.alter_topic_config(target, {"max.message.bytes": 10_000})
     env.admin.resend_dead_letters(source.name)
     with monkeypatch.context() as patch:
-        patch.setattr(kafka.KafkaSource, "on_request", lambda *_: None)
+        patch.setattr(state.KafkaSourceState, "on_request", lambda *_: None)
         with source.running():
             source.wait_until(lambda: source.describe().resent == 1, "the commit")
     assert source.describe().is_resending
@@ -494,7 +496,7 @@ def test_sasl_and_tls_need_only_the_permission_to_read(env, tmp_path, caplog, ca
         stage = source.run_once()
     assert numbers(env.read(source.target)) == [0, 1, 2]
     ledger = [message.value.decode() for message in env.read(stage.ledger)]
-    assert PASSWORD not in repr([stage, source.spec, kafka.KafkaOptions(**source.spec.source_options), ledger])
+    assert PASSWORD not in repr([stage, source.spec, state.KafkaOptions(**source.spec.source_options), ledger])
     assert PASSWORD not in caplog.text
     assert capfd.readouterr().err == ""
 

@@ -8,7 +8,7 @@ The checksum omits the failed rows, so the user can repair them. Each read tries
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -51,16 +51,14 @@ class _Replay:
         error: Why the last of them has failed, or "".
     """
 
-    def __init__(self, entry: FileEntry, target: Target, reader: FileReader, uri: str) -> None:
+    def __init__(self, entry: FileEntry, convert: Callable[[pa.Table], Iterator[Converted]]) -> None:
         self.position = 0
         self.checksum = RowChecksum()
         self.repaired: list[pa.RecordBatch] = []
         self.failed_rows: list[int] = []
         self.error = ""
         self._entry = entry
-        self._target = target
-        self._reader = reader
-        self._uri = uri
+        self._convert = convert
         self._committed = RowChecksum()
         self._repaired_bytes = 0
 
@@ -89,7 +87,7 @@ class _Replay:
             self.failed_rows.append(number)
             self.error = "The repaired rows were too large for one retry. Retry the file again."
             return
-        (converted,) = self._target.convert(raw, self._reader.parse, self._uri)
+        (converted,) = self._convert(raw)
         if converted.rows is None:
             self.failed_rows.append(number)
             self.error = _describe_failure(number, converted)
@@ -100,6 +98,7 @@ class _Replay:
 
     def check(self) -> None:
         """Raises `UnreadableFile` unless the file still has the rows that the target has."""
+        # If the target has no row of the file, any content can take its place.
         if self._entry.committed_rows and self._committed.value != self._entry.checksum:
             raise UnreadableFile(
                 f"The target has {self._entry.committed_rows:,} of its rows, but the file no longer has the same rows "
@@ -115,9 +114,9 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
         UnreadableFile: The rest of the file cannot be read.
         Exception: The errors of the file's store and of `Target.convert`.
     """
-    replay = _Replay(entry, target, reader, uri)
+    replay = _Replay(entry, lambda raw: target.convert(raw, reader.parse, uri))
     chunks = reader.chunks()
-    rest = None
+    rest = None  # The new rows in the chunk that has the last counted one.
     while replay.remaining and (raw := next(chunks, None)) is not None:
         rest = raw.slice(min(replay.remaining, raw.num_rows))
         replay.add(raw.slice(0, replay.remaining))
@@ -127,10 +126,10 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
     failed_rows = tuple(replay.failed_rows)
     entry = replace(entry, rows=replay.position, checksum=checksum.value, failed_rows=failed_rows, error=replay.error)
     yield Progress(entry, tuple(replay.repaired))
-    del replay
+    del replay  # The repaired rows must not stay in memory for the rest of the file.
     raw = next(chunks, None) if rest is None else rest
     while raw is not None:
-        if not raw.num_rows:
+        if not raw.num_rows:  # A long run of blank lines must not keep the worker from a rebalance.
             yield Progress(entry)
         for converted in target.convert(raw, reader.parse, uri) if raw.num_rows else ():
             if converted.rows is not None:

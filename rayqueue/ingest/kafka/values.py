@@ -22,7 +22,14 @@ from rayqueue.data.topic_range import TopicRange
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.ingest.formats import Survey, UnfitRows, UnknownFields, UnreadableFile, find_new_fields, parse_objects
+from rayqueue.ingest.formats import (
+    SchemaInference,
+    UnfitRows,
+    UnknownFields,
+    UnreadableFile,
+    find_new_fields,
+    parse_objects,
+)
 from rayqueue.ingest.formats.columns import known_fields
 from rayqueue.ingest.target import Converted, Target
 from rayqueue.protocol.controller import TopicInfo
@@ -56,20 +63,20 @@ class RecordConverter:
 
     def propose_schema(self, samples: list[pa.Table]) -> pa.Schema | None:
         """Returns the schema for a new target, or None if neither the subject nor the samples have a field."""
-        survey = Survey()
+        inference = SchemaInference()
         if self._reader is None:
             for records in samples:
                 for text in records["value"].drop_null().to_pylist():
-                    survey.add_json(text)
+                    inference.add_json(text)
         else:
             for records in samples:
                 for _ in self._decode(records):  # The columns grow with the schemas that the records use.
                     pass
             decoder = self._reader.sample_columns(self._topic, TopicRange(self._topic.name, {}))
             for kind in decoder.layout.types.values() if decoder.row.children else ():
-                survey.add_field(kind.field)
+                inference.add_field(kind.field)
         with suppress(UnreadableFile):
-            return survey.choose_schema() if survey.has_columns else None
+            return inference.choose_schema() if inference.has_columns else None
         return None
 
     def convert(self, records: pa.Table, target: Target, place: str) -> Iterator[Converted]:
@@ -111,7 +118,7 @@ class RecordConverter:
 def _check_timestamps(records: pa.Table, target: Target) -> None:
     """Raises `UnfitRows` for a timestamp because of which the leader would reject the whole transaction."""
     settings = target.topic.info.configs
-    if settings["message.timestamp.type"] == "LogAppendTime":
+    if settings["message.timestamp.type"] == "LogAppendTime":  # The leader replaces the timestamps.
         return
     timestamps = records["timestamp"].cast(pa.int64()).to_numpy()
     now_ms = wall_ms()

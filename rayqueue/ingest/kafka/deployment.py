@@ -20,9 +20,9 @@ from rayqueue.config.settings import INT64_MAX
 from rayqueue.data.topic_range import OnMissing, parse_on_missing
 from rayqueue.errors import ConfigError, TopicAlreadyExists
 from rayqueue.ingest.deployment import find_target, prepare_ledger
-from rayqueue.ingest.kafka import KafkaOptions
-from rayqueue.ingest.kafka_topic import REQUEST_TIMEOUT_S, KafkaFailed, KafkaTopic, TopicState, check_config
-from rayqueue.ingest.kafka_values import RecordConverter
+from rayqueue.ingest.kafka.state import KafkaOptions, TopicState
+from rayqueue.ingest.kafka.topic import REQUEST_TIMEOUT_S, KafkaFailed, KafkaTopic, check_config
+from rayqueue.ingest.kafka.values import RecordConverter
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.ledger import KAFKA_SCHEME, KafkaEntry
 from rayqueue.stage.spec import StageSpec
@@ -77,7 +77,9 @@ def prepare_source(
             ) from None
         if target is not None:
             _check_target(target, options, state)
-        schema = _propose_schema(spec, options, samples) if decoding else None
+        # An existing target needs no schema, but the proposal also shows that the registry responds.
+        with closing(RecordConverter(topic, spec.connection, decoding)) as converter:
+            schema = converter.propose_schema(samples) if decoding else None
         if target is None:
             _create_target(spec, options, kafka_topic, state, schema)
         else:
@@ -128,19 +130,13 @@ def _read_samples(kafka_topic: KafkaTopic, state: TopicState, starts: list[int])
     deadline_s = time.monotonic() + REQUEST_TIMEOUT_S
     while waiting and time.monotonic() < deadline_s:
         for partition, fetched in kafka_topic.fetch(0.1).items():
-            if fetched.error and not fetched.is_out_of_range:
+            if fetched.error and not fetched.is_out_of_range:  # Retention may have deleted the first samples meanwhile.
                 raise KafkaFailed(fetched.error)
             if fetched.after is not None or fetched.error:
                 samples.append(fetched.records.slice(0, SAMPLED_RECORDS))
                 kafka_topic.unassign(partition)
                 waiting.remove(partition)
     return samples
-
-
-def _propose_schema(spec: StageSpec, options: KafkaOptions, samples: list[pa.Table]) -> pa.Schema | None:
-    """Returns the schema for a new target. It also shows that the registry responds."""
-    with closing(RecordConverter(options.topic, spec.connection, options.decoding)) as converter:
-        return converter.propose_schema(samples)
 
 
 def _check_target(target: TopicInfo, options: KafkaOptions, state: TopicState) -> None:
@@ -162,6 +158,7 @@ def _warn_about_retention(target: TopicInfo, kafka_topic: KafkaTopic) -> None:
     kafka_limit_ms = -1
     with suppress(KafkaFailed):  # The Kafka topic may then have records of any age.
         kafka_limit_ms = age_limit_ms({**kafka_topic.settings(), "message.timestamp.type": "CreateTime"})
+    # A negative limit keeps records forever.
     if limit_ms >= 0 and not 0 <= kafka_limit_ms <= limit_ms:
         log.warning(
             "The Kafka topic can have records that are older than the retention.ms=%d of the target %r. They keep "

@@ -237,6 +237,7 @@ def _open_ranges(size: int, read_range: Callable[[int, int], bytes], close: Call
     if size > SMALL_FILE_BYTES:
         return file
     with file:
+        # The empty range checks the version, because a writer may have filled an empty file since the listing.
         return io.BytesIO(file.read() if size else read_range(0, 0))
 
 
@@ -263,7 +264,7 @@ class _RangeFile(io.RawIOBase):
         end = self._size if size is None or size < 0 else min(self._size, self._position + size)
         parts = []
         while self._position < end:
-            if not (part := self._read_range(self._position, end)):
+            if not (part := self._read_range(self._position, end)):  # The file has been truncated.
                 raise FileChanged
             parts.append(part)
             self._position += len(part)

@@ -21,6 +21,7 @@ from rayqueue._internal.dependencies import KAFKA
 from rayqueue._internal.error_text import printable
 from rayqueue.errors import ConfigError
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, timestamp_array
+from rayqueue.ingest.kafka.state import OffsetRange, TopicState
 from rayqueue.protocol.ledger import KafkaEntry
 
 with KAFKA.importing():
@@ -70,22 +71,6 @@ _LATEST = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 class KafkaFailed(Exception):
     """A request to the other cluster has failed. The message is librdkafka's reason."""
-
-
-class OffsetRange(NamedTuple):
-    """The log start offset, the last stable offset and the high watermark of a partition."""
-
-    start: int
-    stable_end: int
-    end: int
-
-
-class TopicState(NamedTuple):
-    """The result of `KafkaTopic.inspect`. The id is in hexadecimal digits, or "" if the cluster has no topic ids."""
-
-    topic_id: str
-    partitions: int
-    ranges: dict[int, OffsetRange]
 
 
 class Fetched(NamedTuple):
@@ -267,7 +252,7 @@ class _Collector:
         self._damaged_rows: list[int] = []
 
     def add(self, messages: list[Any]) -> None:
-        if self.failure is not None:
+        if self.failure is not None:  # These messages can follow a gap.
             return
         if any(map(Message.error, messages)):
             messages = self._take_events(messages)

@@ -1,0 +1,309 @@
+"""Lists and reads the files that a `FileSourceState` chooses, and reports what delays them."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Any, BinaryIO, NamedTuple
+
+import pyarrow as pa
+
+from rayqueue._internal.error_text import printable
+from rayqueue.admin import AdminClient
+from rayqueue.errors import SchemaMismatch, TopicAlreadyExists
+from rayqueue.ingest.files.read import FailedRow, Progress, read_file
+from rayqueue.ingest.files.state import FileSourceState, WaitingFile, shard_of
+from rayqueue.ingest.files.stores import (
+    PREFETCHED_FILES,
+    FileChanged,
+    FileStore,
+    ListedFile,
+    StoreError,
+    compile_pattern,
+)
+from rayqueue.ingest.formats import MAX_ROW_BYTES, FileReader, UnreadableFile, open_reader, propose_schema
+from rayqueue.ingest.source import MAX_STEP_S, Shard, Step, start_thread
+from rayqueue.ingest.target import Target
+from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
+from rayqueue.protocol.ledger import (
+    path_key,
+)
+from rayqueue.stage.calls import CallFailed
+from rayqueue.stage.inputs.interface import InputFailed
+from rayqueue.stage.spec import StageSpec
+
+log = logging.getLogger("rayqueue.stage")
+
+# The source reports a listing or a read that takes this long, and a file that keeps changing for this long.
+HANG_S = 300.0
+# The schema of a new target comes from this many files that have rows, among this many files.
+SAMPLED_FILES = 10
+MAX_TRIED_SAMPLES = 100
+
+
+@dataclass(frozen=True)
+class FileOptions:
+    """The `source_options` of a file source. `ingest_files` describes the fields that are not listed here.
+
+    Attributes:
+        origin: The absolute path of the directory, or the URI.
+        shards: The number of shards in the ledger.
+        creates_target: Whether the target did not exist at the deployment, and no file had rows then.
+    """
+
+    origin: str
+    format: str | None
+    pattern: str
+    reader_options: Mapping[str, Any]
+    include_paths: bool
+    add_columns: bool
+    poll_interval: float
+    shards: int = 0
+    creates_target: bool = False
+
+    def uri_of(self, path: str) -> str:
+        """Returns the full path of a file as valid Unicode."""
+        return f"{self.origin}/{path}".encode(errors="backslashreplace").decode()
+
+    def open_reader(self, content: BinaryIO, file: ListedFile) -> FileReader:
+        uri = self.uri_of(file.path) if self.include_paths else None
+        return open_reader(
+            content, file.size, file.path, format=self.format, options=self.reader_options, path_column_value=uri
+        )
+
+
+def create_target(admin: AdminClient, name: str, schema: pa.Schema) -> None:
+    """Creates the target, unless a user or another worker has done so."""
+    with suppress(TopicAlreadyExists):
+        has_bytes = pa.binary() in schema.types  # Images often exceed the default limit.
+        admin.create_topic(name, schema=schema, config={"max.message.bytes": MAX_ROW_BYTES} if has_bytes else None)
+
+
+def sample_schema(store: FileStore, options: FileOptions, files: list[ListedFile]) -> pa.Schema | None:
+    """Returns the schema for a new target, or None if none of the first files has rows. Raises `StoreError`."""
+    samples: list[tuple[FileReader, pa.Table]] = []
+    for file in files[:MAX_TRIED_SAMPLES]:
+        # The source reports such a file when it reads it.
+        with suppress(UnreadableFile, FileChanged), closing(store.open(file)) as content:
+            reader = options.open_reader(content, file)
+            for raw in reader.chunks() if file.size else ():
+                if raw.num_rows:
+                    samples.append((reader, raw))
+                    break
+        if len(samples) == SAMPLED_FILES:
+            break
+    with suppress(UnreadableFile):
+        return propose_schema(samples) if samples else None
+    return None
+
+
+class _Listing(NamedTuple):
+    """A listing that runs on its own thread. The result has the files of each shard."""
+
+    started_s: float
+    result: Future[dict[Shard, list[ListedFile]]]
+
+
+class _PendingChunk(NamedTuple):
+    """A request for the next rows of a file."""
+
+    path: str
+    started_s: float
+
+
+class FileSource:
+    """Implements `Source`."""
+
+    def __init__(self, spec: StageSpec, options: FileOptions, store: FileStore, target: Target) -> None:
+        self._spec = spec
+        self._options = options
+        self._store = store
+        self._target = target
+        self._must_create_target = options.creates_target
+        self._matches = compile_pattern(options.pattern).fullmatch
+        self.state = FileSourceState(self._matches)
+        self._listing: _Listing | None = None
+        self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
+        self._pending_chunk: _PendingChunk | None = None
+
+    @property
+    def problem(self) -> str:
+        if self.state.listing_error:
+            return f"{self.state.listing_error}. Check the store, and the access of the workers to it."
+        listing = self._listing
+        if listing is not None and time.monotonic() - listing.started_s > HANG_S and not listing.result.done():
+            return f"The listing of {self._options.origin} has taken more than {HANG_S:g} s. Check the store."
+        chunk = self._pending_chunk
+        if chunk is not None and time.monotonic() - chunk.started_s > HANG_S:
+            uri = printable(self._options.uri_of(chunk.path))
+            return f"A read of {uri} has taken more than {HANG_S:g} s. Check the store."
+        # These copies are atomic, while the thread that reads may change the dicts.
+        if errors := list(self.state.read_errors.items()):
+            file, error = errors[0]
+            return f"{error}. The other files do not wait for it. To omit it, run {self._omit_command(file.path)}."
+        if changing := list(self.state.changing_since_s.items()):
+            file, since_s = changing[0]
+            if time.monotonic() - since_s > HANG_S:
+                uri = printable(self._options.uri_of(file.path))
+                return (
+                    f"{uri} has kept changing for more than {HANG_S:g} s. The other files do not wait for it. Let its "
+                    "writer use a temporary name, or exclude it with a pattern."
+                )
+        return ""
+
+    def _omit_command(self, path: str) -> str:
+        return f"'rayqueue ingest retry {shlex.quote(self._spec.label)} {printable(shlex.quote(path))} --rows none'"
+
+    def close(self) -> None:
+        self._progress = iter(())
+        self._store.close()
+
+    # Listings
+
+    @property
+    def is_polling(self) -> bool:
+        return self._listing is not None
+
+    def begin_poll(self, number: int) -> None:
+        self._listing = _Listing(time.monotonic(), start_thread(self._list_files, self.state.begin_listing(number)))
+
+    def _list_files(self, shards: list[Shard]) -> dict[Shard, list[ListedFile]]:
+        """Runs on the thread of a listing."""
+        found: dict[Shard, list[ListedFile]] = {shard: [] for shard in shards}
+
+        def is_wanted(path: str) -> bool:
+            return shard_of(path, self._options.shards) in found and self._matches(path) is not None
+
+        for file in self._store.list_files(is_wanted):
+            found[shard_of(file.path, self._options.shards)].append(file)
+        return found
+
+    def _check_listing(self, step: Step) -> None:
+        now_s = time.monotonic()
+        listing = self._listing
+        if listing is None:
+            if self.state.must_list_again(now_s):
+                self.begin_poll(self.state.poll)
+            return
+        if not listing.result.done():
+            return
+        self._listing = None
+        try:
+            found = listing.result.result()
+        except StoreError as error:
+            if not self.state.listing_error:
+                log.warning("The source %r tries again. %s.", self._spec.label, error)
+            self.state.on_listing_failed(printable(str(error)), now_s)
+        else:
+            for missing in self.state.on_listed(found, now_s):
+                self._add_letter(step, missing, missing.entry.error)
+
+    # Reading
+
+    def read(self, step: Step, timeout_s: float) -> float:
+        waited_s = 0.0
+        try:
+            self._check_listing(step)
+            if not self.state.has_work(time.monotonic()):
+                waited_s = self._wait(timeout_s)
+                self._check_listing(step)
+            deadline_s = time.monotonic() + MAX_STEP_S
+            while not step.is_full and time.monotonic() < deadline_s and self.state.has_work(time.monotonic()):
+                self._advance(step)
+        finally:  # The rows before an `InputFailed` are committed, so they need their entries too.
+            self.state.save(step)
+        if self.state.reading is None:  # A cancelled read still has its file open.
+            self._progress = iter(())
+        return waited_s
+
+    def _wait(self, timeout_s: float) -> float:
+        started_s = time.monotonic()
+        timeout_s = max(0.0, min(timeout_s, self.state.queue.next_due_s - started_s))
+        if self._listing is None:
+            time.sleep(timeout_s)
+        else:
+            wait([self._listing.result], timeout_s)
+        return time.monotonic() - started_s
+
+    def _advance(self, step: Step) -> None:
+        """Adds the next rows of the current file or of the next one to a step."""
+        if (file := self.state.reading) is None:
+            file = self.state.begin_read()
+            self._progress = self._read_file(file)
+        self._pending_chunk = _PendingChunk(file.path, time.monotonic())
+        try:
+            try:
+                progress = next(self._progress, None)
+            finally:
+                self._pending_chunk = None
+        except FileChanged:
+            self.state.on_file_changed(file, time.monotonic())
+        except StoreError as error:
+            self.state.on_store_failed(file, printable(str(error)), time.monotonic())
+        except (UnreadableFile, SchemaMismatch) as error:
+            self._stop_without_letters(file, str(error))
+            self.state.on_unreadable(file, str(error))
+            self._add_letter(step, file, str(error))
+        except InputFailed as error:  # The target lacks a column.
+            self.state.on_source_stopped(file, f"{error.failure.reason}.")
+            raise
+        else:
+            if progress is None:
+                self.state.on_end_of_file(file)
+            elif progress.entry is not file.entry:  # The entry stays while the read passes over the committed rows.
+                if progress.failed is not None:
+                    self._stop_without_letters(file, progress.entry.error)
+                    self._add_letter(step, file, progress.entry.error, progress.failed)
+                self.state.on_progress(step, file, progress)
+
+    def _read_file(self, file: WaitingFile) -> Iterator[Progress]:
+        listed = file.listed
+        assert listed is not None
+        upcoming = self.state.queue.upcoming(PREFETCHED_FILES)
+        with closing(self._store.open(listed, upcoming)) as content:
+            if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
+                return
+            reader = self._options.open_reader(content, listed)
+            if self._must_create_target and not self._create_target([listed, *upcoming]):
+                # The target has no schema yet. A file with only a header is done without one.
+                if any(raw.num_rows for raw in reader.chunks()):
+                    raise UnreadableFile("Its rows have no columns from which the source could create the target.")
+                return
+            yield from read_file(file.entry, reader, self._target, self._options.uri_of(listed.path))
+
+    def _create_target(self, files: list[ListedFile]) -> bool:
+        """Returns whether the target exists now. Another worker may have created it first."""
+        schema = sample_schema(self._store, self._options, files)
+        if schema is not None:
+            self._target.administer(lambda admin: create_target(admin, self._target.name, schema))
+            self._must_create_target = False
+        return schema is not None
+
+    def _stop_without_letters(self, file: WaitingFile, error: str) -> None:
+        """Raises `InputFailed` unless the source has a dead-letter topic. The next deployment tries the file again."""
+        if self._spec.dead_letter_topic is not None:
+            return
+        self.state.on_source_stopped(file, error)
+        reason = f"Failed to read {printable(self._options.uri_of(file.path))}. {error_text(error).rstrip('.')}"
+        advice = (
+            "Repair the file, change the topic, or omit the rest of the file with "
+            f"{self._omit_command(file.path)}. Then deploy the source again. With a dead_letter_topic, a source "
+            "continues after such a failure."
+        )
+        raise InputFailed(CallFailed.of_deployment(reason, advice))
+
+    def _add_letter(self, step: Step, file: WaitingFile, error: str, row: FailedRow | None = None) -> None:
+        """Adds the dead letter of a row, or else that of the rest of a file."""
+        if self._spec.dead_letter_topic is None:
+            return
+        number = file.entry.rows if row is None else row.number
+        failure = Failure(self._spec.group_id, self._options.uri_of(file.path), None, number + 1, 1, error_text(error))
+        content: RecordContent | str = "The letter stands for the rest of the file."
+        if row is not None:
+            content = RecordContent(path_key(b"", file.path), row.content, [])
+        step.add_letter(file.shard.number, self._target.build_letter(failure, content), records=int(row is not None))

@@ -1,0 +1,386 @@
+"""Compares each listing with the ledger's entries, and decides which file is read next. It does no I/O.
+
+A file is identified by its path alone, so neither names nor times need to be in order. The source forgets no file.
+
+| State | The listing has another version | The listing lacks the file |
+|---|---|---|
+| waiting | The read starts again. | It becomes missing. |
+| missing | It becomes waiting, also with the same version. | Nothing changes. |
+| done | It becomes changed, or waiting if the target has none of its rows. | Nothing changes. |
+| failed | It becomes waiting if the target has none of its rows. | Nothing changes. |
+| changed | It becomes done if that is the version that was read. | Nothing changes. |
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+import zlib
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from rayqueue.ingest.files.read import Progress
+from rayqueue.ingest.files.stores import (
+    ListedFile,
+)
+from rayqueue.ingest.source import Backlog, Shard, Step
+from rayqueue.operations.ledgers import FAILED_STATES
+from rayqueue.protocol.dead_letters import error_text
+from rayqueue.protocol.ledger import (
+    FILE_PREFIX,
+    RETRY_PREFIX,
+    FileEntry,
+    decode_file_entry,
+    decode_retry_request,
+    path_in,
+    path_key,
+)
+from rayqueue.stage.worker.schedule import retry_delay_s
+
+# The first delay after a failed listing or read, and the delay of the listing after a file has changed under a read.
+RETRY_DELAY_S = 0.5
+
+_CHANGED = "The file has changed after it was read."
+_CHANGING = "The file was still changing at the last listing."
+_MISSING = "The file has vanished, or no longer matches the pattern. The source continues if it returns."
+
+
+@dataclass(eq=False)
+class WaitingFile:
+    """A file in the state "waiting".
+
+    Attributes:
+        first_poll: The number of the first poll that must wait for it.
+        listed: The version to read, or None until the next listing.
+        failures: The number of reads that the store has failed.
+    """
+
+    shard: _FileShard
+    path: str
+    first_poll: int
+    listed: ListedFile | None = None
+    failures: int = 0
+
+    @property
+    def entry(self) -> FileEntry:
+        return self.shard.entries[self.path]
+
+
+@dataclass(eq=False)
+class _FileShard:
+    """The files of one shard.
+
+    Attributes:
+        entries: The entries after the steps so far and the changes in `unsaved`, by path.
+        waiting: The waiting files, in the order of `first_poll`.
+        unsaved: The paths whose entries no step contains yet.
+        listed_in: The number of the last poll whose listing has been applied, or 0.
+        failed_files: The number of entries that need a person.
+        open_letters: The number of dead letters that those stand for.
+    """
+
+    number: Shard
+    entries: dict[str, FileEntry] = field(default_factory=dict)
+    waiting: dict[str, WaitingFile] = field(default_factory=dict)
+    unsaved: set[str] = field(default_factory=set)
+    listed_in: int = 0
+    failed_files: int = 0
+    open_letters: int = 0
+
+    def count(self, entry: FileEntry, sign: int) -> None:
+        """Adds an entry to the figures, or with -1 subtracts it."""
+        self.failed_files += sign * (entry.reported_state in FAILED_STATES)
+        self.open_letters += sign * (entry.open_rows + (entry.state in ("failed", "missing")))
+
+
+class _QueuedFile(NamedTuple):
+    """The place of a file in the queue. It is stale if the file has stopped waiting for that version."""
+
+    due_s: float
+    order: int
+    file: WaitingFile
+    listed: ListedFile
+
+    @property
+    def is_stale(self) -> bool:
+        return self.file.listed is not self.listed
+
+
+class _FileQueue:
+    """The waiting files, in the order in which they become due."""
+
+    def __init__(self) -> None:
+        self._delayed: list[_QueuedFile] = []  # A heap.
+        self._due: deque[_QueuedFile] = deque()
+        self._order = itertools.count()
+
+    @property
+    def next_due_s(self) -> float:
+        """The time at which the next delayed file becomes due."""
+        return self._delayed[0].due_s if self._delayed else math.inf
+
+    def add(self, file: WaitingFile, due_s: float) -> None:
+        assert file.listed is not None
+        heapq.heappush(self._delayed, _QueuedFile(due_s, next(self._order), file, file.listed))
+
+    def has_due_file(self, now_s: float) -> bool:
+        """Returns whether `take` has a result."""
+        while self.next_due_s <= now_s:
+            self._due.append(heapq.heappop(self._delayed))
+        while self._due and self._due[0].is_stale:
+            self._due.popleft()
+        return bool(self._due)
+
+    def take(self) -> WaitingFile:
+        return self._due.popleft().file
+
+    def upcoming(self, count: int) -> list[ListedFile]:
+        return [queued.listed for queued in itertools.islice(self._due, count)]
+
+
+class FileSourceState:
+    """Implements `SourceState`. All times are monotonic and in seconds.
+
+    One listing and one read can be in progress. The caller reports their outcomes to the `on_` methods.
+
+    Args:
+        matches: Returns a true value for a path that the source's pattern selects.
+
+    Attributes:
+        poll: The number of the last poll that has begun.
+        listing_error: Why the last listing has failed, or "".
+        queue: The waiting files whose versions are known, except for the one that is being read.
+        reading: The file that is being read, or None. A new version, a request or a release cancels the read.
+        read_errors: Why the store has failed the last read of each file.
+        changing_since_s: The time since which each file keeps changing, in the order of the times.
+    """
+
+    def __init__(self, matches: Callable[[str], object]) -> None:
+        self.poll = 0
+        self.listing_error = ""
+        self.queue = _FileQueue()
+        self.reading: WaitingFile | None = None
+        self.read_errors: dict[WaitingFile, str] = {}
+        self.changing_since_s: dict[WaitingFile, float] = {}
+        self._matches = matches
+        self._shards: dict[Shard, _FileShard] = {}
+        self._listed_shards: list[_FileShard] = []  # The shards at the start of the last listing.
+        self._listing_failures = 0
+        self._list_again_s: float | None = None
+
+    # Shards and their entries
+
+    def acquire(self, shard: Shard, records: Mapping[bytes, bytes]) -> None:
+        files = _FileShard(shard)
+        self._shards[shard] = files
+        requests = []
+        for key, value in records.items():
+            if key.startswith(FILE_PREFIX):
+                entry = decode_file_entry(value)
+                path = path_in(FILE_PREFIX, key)
+                if entry.state == "done" and not entry.open_rows:  # This shortcut covers nearly all entries.
+                    files.entries[path] = entry
+                else:
+                    self._set_entry(files, path, entry)
+            else:
+                requests.append((key, value))
+        unfinished = list(files.unsaved)
+        files.unsaved.clear()  # The ledger already has these entries.
+        # After compaction, a request can precede the entry of its file.
+        for key, value in requests:
+            self.on_request(shard, key, value)
+        for path in unfinished:
+            entry = files.entries[path]
+            if not entry.committed_rows and not self._matches(path):
+                # The user has excluded the file. Without a version, it is read if a later pattern includes it.
+                self._set_entry(files, path, FileEntry("done", retries=entry.retries))
+
+    def release(self, shard: Shard) -> None:
+        for file in self._shards.pop(shard).waiting.values():
+            self._forget(file)
+
+    def on_request(self, shard: Shard, key: bytes, value: bytes) -> None:
+        files = self._shards[shard]
+        path = path_in(RETRY_PREFIX, key)
+        if not key.startswith(RETRY_PREFIX) or (entry := files.entries.get(path)) is None:
+            return
+        retried = entry.after(decode_retry_request(value))
+        if retried is not entry:  # Each new owner also receives the requests that have been applied.
+            if path in files.waiting:  # A read in progress would overwrite the entry with its own progress.
+                self._forget_version(files.waiting[path])
+            self._set_entry(files, path, retried)
+
+    def _set_entry(self, files: _FileShard, path: str, entry: FileEntry) -> None:
+        if (old := files.entries.get(path)) is not None:
+            files.count(old, -1)
+        files.count(entry, 1)
+        files.entries[path] = entry
+        files.unsaved.add(path)
+        if entry.state != "waiting":
+            if path in files.waiting:
+                self._forget(files.waiting.pop(path))
+        elif path not in files.waiting:
+            # If the listings of earlier polls have failed, the file may already have existed at the first of them.
+            files.waiting[path] = WaitingFile(files, path, min(self.poll, files.listed_in + 1))
+
+    def _forget(self, file: WaitingFile) -> None:
+        self._forget_version(file)
+        self.changing_since_s.pop(file, None)
+
+    def _note_change(self, file: WaitingFile, now_s: float) -> None:
+        self._forget_version(file)
+        self.changing_since_s.setdefault(file, now_s)
+
+    def _forget_version(self, file: WaitingFile) -> None:
+        """Takes a file out of the queue, and ends its read."""
+        file.listed = None
+        self.read_errors.pop(file, None)
+        if self.reading is file:
+            self.reading = None
+
+    def is_caught_up(self, shard: Shard, poll: int) -> bool:
+        files = self._shards[shard]
+        oldest = next(iter(files.waiting.values()), None)
+        return files.listed_in >= poll and (oldest is None or oldest.first_poll > poll)
+
+    def backlog(self, shard: Shard) -> Backlog:
+        files = self._shards[shard]
+        return Backlog(len(files.waiting) if files.listed_in else None, files.failed_files, files.open_letters)
+
+    def save(self, step: Step) -> None:
+        """Adds the changed entries to the step that has their rows and their dead letters."""
+        for files in self._shards.values():
+            for path in sorted(files.unsaved):
+                step.set_entry(files.number, path_key(FILE_PREFIX, path), msgspec.json.encode(files.entries[path]))
+            files.unsaved.clear()
+
+    # Listings
+
+    def must_list_again(self, now_s: float) -> bool:
+        """Returns whether to repeat the last poll's listing, because it has failed or a file has changed since."""
+        return self._list_again_s is not None and now_s >= self._list_again_s
+
+    def begin_listing(self, poll: int) -> list[Shard]:
+        """Returns the shards whose files the caller must list."""
+        self.poll = poll
+        self._list_again_s = None
+        self._listed_shards = list(self._shards.values())
+        return list(self._shards)
+
+    def on_listing_failed(self, error: str, now_s: float) -> None:
+        self.listing_error = error
+        self._list_again_s = now_s + retry_delay_s(RETRY_DELAY_S, self._listing_failures)
+        self._listing_failures += 1
+
+    def on_listed(self, found: Mapping[Shard, list[ListedFile]], now_s: float) -> list[WaitingFile]:
+        """Changes the entries and the queue. Returns the files that have become missing, which need dead letters."""
+        self.listing_error = ""
+        self._listing_failures = 0
+        listed_waiting: dict[WaitingFile, ListedFile] = {}
+        missing: list[WaitingFile] = []
+        for files in self._listed_shards:
+            # If the shard has left and returned, another worker may have stored newer versions than the listing has.
+            if self._shards.get(files.number) is files:
+                listed_waiting |= self._apply_listing(files, found[files.number])
+                files.listed_in = self.poll
+                for file in files.waiting.values():
+                    # A read in progress ends with its own error, unless it has the file open and can finish it.
+                    if file not in listed_waiting and file is not self.reading:
+                        missing.append(file)
+        for file in missing:
+            self._update(file, state="missing", version="", error=_MISSING)
+        for file in sorted(listed_waiting, key=lambda file: file.path):
+            self._enqueue(file, listed_waiting[file], now_s)
+        return sorted(missing, key=lambda file: file.path)
+
+    def _apply_listing(self, files: _FileShard, found: list[ListedFile]) -> dict[WaitingFile, ListedFile]:
+        """Changes the entries of the listed files, and returns those that are waiting."""
+        waiting = {}
+        for listed in found:
+            path = listed.path
+            entry = files.entries.get(path)
+            if entry is None or entry.version != listed.version:
+                self._set_entry(files, path, _with_new_version(entry, listed))
+            if path in files.waiting:
+                waiting[files.waiting[path]] = listed
+        return waiting
+
+    def _enqueue(self, file: WaitingFile, listed: ListedFile, now_s: float) -> None:
+        if file.listed is not None:  # The file is in the queue, or is being read.
+            if file.listed.version == listed.version:
+                return
+            self._note_change(file, now_s)
+        file.listed = listed
+        self.queue.add(file, now_s + listed.settle_s)
+
+    # Reads
+
+    def has_work(self, now_s: float) -> bool:
+        """Returns whether a read is in progress or can start. None starts while the store fails to list the files."""
+        return self.reading is not None or (self.queue.has_due_file(now_s) and not self.listing_error)
+
+    def begin_read(self) -> WaitingFile:
+        """Returns the next file. The caller must read its listed version, and continue after its entry."""
+        self.reading = self.queue.take()
+        return self.reading
+
+    def on_progress(self, step: Step, file: WaitingFile, progress: Progress) -> None:
+        for rows in progress.rows:
+            step.add_rows(file.shard.number, rows)
+        if progress.rows:  # A read that only passes over the committed rows can fail at the same place again.
+            self.read_errors.pop(file, None)
+            self.changing_since_s.pop(file, None)
+        self._set_entry(file.shard, file.path, progress.entry)
+
+    def on_end_of_file(self, file: WaitingFile) -> None:
+        self._update(file, state="done", error=file.entry.error if file.entry.failed_rows else "")
+
+    def on_file_changed(self, file: WaitingFile, now_s: float) -> None:
+        """Lets the file wait for a listing, which is the only origin of a version."""
+        self._note_change(file, now_s)
+        self._list_again_s = self._list_again_s or now_s + RETRY_DELAY_S
+
+    def on_store_failed(self, file: WaitingFile, error: str, now_s: float) -> None:
+        """Tries the file again later, so that it delays no other one."""
+        self.reading = None
+        self.read_errors[file] = error
+        self.queue.add(file, now_s + retry_delay_s(RETRY_DELAY_S, file.failures))
+        file.failures += 1
+
+    def on_unreadable(self, file: WaitingFile, error: str) -> None:
+        """Gives up the rest of a file."""
+        self._update(file, state="failed", error=error_text(error))
+
+    def on_source_stopped(self, file: WaitingFile, error: str) -> None:
+        """Records why the source stops at a file. It keeps waiting, so the next deployment tries it again."""
+        self._update(file, error=error_text(error))
+
+    def _update(self, file: WaitingFile, **changes: Any) -> None:
+        self._set_entry(file.shard, file.path, replace(file.entry, **changes))
+
+
+def shard_of(path: str, shards: int) -> Shard:
+    """Returns the shard of a file. Existing ledgers depend on this function."""
+    return zlib.crc32(path.encode(errors="surrogateescape")) % shards
+
+
+def _with_new_version(entry: FileEntry | None, listed: ListedFile) -> FileEntry:
+    """Returns the entry of a file that is new or has another version. It implements the module's table."""
+    if entry is None:
+        return FileEntry("waiting", listed.version, size=listed.size)
+    current = replace(entry, version=listed.version, size=listed.size)
+    if entry.state == "waiting":
+        return replace(current, error=_CHANGING if entry.version else "")
+    if entry.state == "missing" or not entry.committed_rows:  # The read was interrupted, or can repeat no row.
+        return replace(current, state="waiting", error="", omits_failed_rows=False)
+    if entry.state == "done":
+        return replace(current, state="changed", read_version=entry.version, error=_CHANGED)
+    if entry.state == "changed" and entry.read_version == listed.version:  # The user has restored the file.
+        return replace(current, state="done", read_version="", error="")
+    return current

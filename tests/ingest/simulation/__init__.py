@@ -1,0 +1,1 @@
+"""The simulation of the workers of a file source and of a Kafka source."""

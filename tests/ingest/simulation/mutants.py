@@ -1,0 +1,73 @@
+"""Planted bugs in the sources, which the simulation must detect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from rayqueue.ingest.files import read
+from rayqueue.ingest.files.state import FileSourceState
+from rayqueue.ingest.kafka.state import KafkaSourceState
+from rayqueue.ingest.ledger_state import LedgerState
+from rayqueue.ingest.source import Step
+from rayqueue.stage.checkpoint import CommitOutcome
+from rayqueue.stage.worker.state_machine import WorkerStateMachine
+from tests.ingest.simulation.cluster import Cluster, Consumer
+from tests.simulation.framework import Mutants
+from tests.stage.simulation.mutants import keep_work_after_loss, with_outcome
+
+_configure = Consumer.configure
+_list_offsets = Cluster.list_offsets
+_begin_loading = LedgerState.begin_loading
+_on_listed = FileSourceState.on_listed
+_on_resent = KafkaSourceState.on_resent
+
+
+def read_uncommitted(consumer: Consumer, options: object, config: Mapping[str, Any]) -> Consumer:
+    return _configure(consumer, options, {**config, "isolation_level": "read_uncommitted"})
+
+
+def list_stable_offsets(cluster: Cluster, topic: str, times: Mapping[int, int], **_: bool) -> dict[int, int]:
+    return _list_offsets(cluster, topic, times, read_committed=True)
+
+
+def load_up_to_the_group_offset(state: LedgerState, shard: int, offset: int, metadata: str | None, end: int) -> None:
+    _begin_loading(state, shard, offset, metadata, offset)
+
+
+def apply_listing_to_returned_shards(state: FileSourceState, found: Mapping[int, Any], now_s: float) -> Any:
+    state._listed_shards = [files for shard, files in state._shards.items() if shard in found]
+    return _on_listed(state, found, now_s)
+
+
+def resend_without_waiting(state: KafkaSourceState, *args: Any) -> None:
+    _on_resent(state, *args)
+    state.resending.is_committing = False
+
+
+_LEDGER_MUTANTS: Mutants = {
+    "the ledger is read uncommitted": (Consumer, "configure", read_uncommitted),
+    "loading ends at the last stable offset": (Cluster, "list_offsets", list_stable_offsets),
+    "loading ends at the group's offset": (LedgerState, "begin_loading", load_up_to_the_group_offset),
+    "a released shard is not loaded again": (LedgerState, "release", lambda *_: None),
+    "an entry is written without an offset": (Step, "shards", frozenset()),
+    "work is kept after a lost session": (WorkerStateMachine, "on_lost", keep_work_after_loss),
+    "an unknown commit is repeated": (
+        WorkerStateMachine,
+        "on_commit_ended",
+        with_outcome(CommitOutcome.UNKNOWN, CommitOutcome.ABORTED),
+    ),
+}
+FILE_MUTANTS: Mutants = {
+    **_LEDGER_MUTANTS,
+    "the checksum is ignored": (read._Replay, "check", lambda _: None),
+    "an old listing applies to a returned shard": (FileSourceState, "on_listed", apply_listing_to_returned_shards),
+    "a poll does not wait for its files": (FileSourceState, "is_caught_up", lambda *_: True),
+}
+KAFKA_MUTANTS: Mutants = {
+    **_LEDGER_MUTANTS,
+    "the topic id is ignored": (KafkaSourceState, "check_topic_id", lambda *_: None),
+    "a fetch outlives its shard": (KafkaSourceState, "owns", lambda *_: True),
+    "letters are resent before the last ones are committed": (KafkaSourceState, "on_resent", resend_without_waiting),
+    "a poll does not wait for its records": (KafkaSourceState, "is_caught_up", lambda *_: True),
+}
