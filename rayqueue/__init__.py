@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from rayqueue.data.topic_range import TopicRange, topic_range
     from rayqueue.data.train import train_iterator
     from rayqueue.data.writer import TopicWrite, written_by
+    from rayqueue.health.stages import StageStatus
     from rayqueue.ingest.files_api import ingest_files
     from rayqueue.ingest.kafka_api import ingest_kafka
     from rayqueue.producer import Producer
@@ -53,7 +54,6 @@ if TYPE_CHECKING:
     from rayqueue.security.acls import Acl
     from rayqueue.share_consumer import ShareConsumer
     from rayqueue.stage.api import Stage, get_stage, map_topic
-    from rayqueue.stage.status import StageStatus
 
 __all__ = [
     "OFFSET_BEGINNING",
@@ -113,7 +113,7 @@ _LAZY = {
     "Queue": "rayqueue.queue",
     "ShareConsumer": "rayqueue.share_consumer",
     "Stage": "rayqueue.stage.api",
-    "StageStatus": "rayqueue.stage.status",
+    "StageStatus": "rayqueue.health.stages",
     "TopicRange": "rayqueue.data.topic_range",
     "TopicWrite": "rayqueue.data.writer",
     "connect": "rayqueue.cluster",

@@ -56,9 +56,10 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import SourceFile, StageDescription
+from rayqueue.health.stages import SourceFile, StageDescription, StageStatus
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
-from rayqueue.operations.dead_letters import DeadLetterCalls
+from rayqueue.operations import dead_letters, ledgers
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.ledger import RetryRows
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
@@ -83,6 +84,7 @@ __all__ = [
     "SchemaVersion",
     "SourceFile",
     "StageDescription",
+    "StageStatus",
     "StoredTopic",
     "SubjectDescription",
     "SubjectSummary",
@@ -123,7 +125,7 @@ class AdminClient:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
         self._closed = False
-        self._dead_letters = DeadLetterCalls(self._settings)
+        self._operations = OperationRunner(self._settings)
         self._session = self._open()
 
     def _open(self) -> tuple[BlockingDriver, AdminCore]:
@@ -157,7 +159,7 @@ class AdminClient:
     def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
         self._closed = True
-        self._dead_letters.close()
+        self._operations.close()
         self._session[0].close()
 
     # Topics
@@ -827,14 +829,14 @@ class AdminClient:
         """
         self._run(transactions.abort_transaction, transactional_id, partition, group)
 
-    def list_stages(self) -> list[StageDescription]:
+    def list_stages(self) -> list[StageStatus]:
         """Returns the stages and the sources, sorted by group. The call does not need Ray.
 
         A stage appears when it is deployed, and stays until it is deleted. The errors are those of `list_groups`.
         """
         return self._run(stages.list_stages)
 
-    def describe_stage(self, name: str) -> StageDescription:
+    def describe_stage(self, name: str) -> StageStatus:
         """Returns the entry of `list_stages` that has this name, or else this group id.
 
         Raises:
@@ -858,7 +860,7 @@ class AdminClient:
         """
         self._run(stages.scale_stage, name, concurrency)
 
-    def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageDescription:
+    def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Stops a stage, and returns its description when its workers have ended. The stage keeps its progress.
 
         A stage that has failed or is not running also becomes `"stopped"`, so that the status no longer reports it.
@@ -896,7 +898,7 @@ class AdminClient:
             ConfigError: The stage does not read files, or a state is unknown.
         """
         self._check_open()
-        return self._dead_letters.run(lambda client: client.list_files(name, states))
+        return self._operations.run(ledgers.list_files, name, states)
 
     def retry_files(self, name: str, paths: Iterable[str] | None = None, rows: RetryRows = "missing") -> list[str]:
         """Makes a source read files again, and returns their paths. It stores a request, so the source may be stopped.
@@ -919,7 +921,7 @@ class AdminClient:
             ConfigError: The stage does not read files, or does not know one of the paths.
         """
         self._check_open()
-        return self._dead_letters.run(lambda client: client.retry_files(name, paths, rows))
+        return self._operations.run(ledgers.retry_files, name, paths, rows)
 
     # Queues and dead letters
 
@@ -988,7 +990,7 @@ class AdminClient:
             UnknownTopicOrPartition: The dead-letter topic was deleted.
         """
         self._check_open()
-        return self._dead_letters.run(lambda client: client.read(name, limit))
+        return self._operations.run(dead_letters.list_dead_letters, name, limit)
 
     def resend_dead_letters(
         self,
@@ -1020,7 +1022,7 @@ class AdminClient:
                 and resends nothing.
         """
         self._check_open()
-        return self._dead_letters.run(lambda client: client.resend(name, limit, on_progress, force))
+        return self._operations.run(dead_letters.resend_dead_letters, name, limit, on_progress, force)
 
 
 def _evaluated(argument: Any) -> Any:

@@ -7,7 +7,8 @@ from typing import Any, Literal
 
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
 from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
-from rayqueue.operations.dead_letters import DeadLetterCalls
+from rayqueue.operations.dead_letters import resend_dead_letters
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
 __all__ = ["Empty", "Full", "Queue", "Task"]
@@ -213,8 +214,8 @@ class Queue:
         """
         count = None if limit is None else item_count(limit)
         run(self._handle.size())  # This fails if the name now belongs to another queue.
-        calls = DeadLetterCalls(self._handle.settings)
-        return calls.run(lambda client: client.resend(self.name, count, None)).resent
+        runner = OperationRunner(self._handle.settings)
+        return runner.run(resend_dead_letters, self.name, count, None).resent
 
     # Ending
 

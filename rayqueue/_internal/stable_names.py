@@ -50,6 +50,8 @@ _MOVED = [
     ("rayqueue.server.coordination.recovery", "rayqueue.server.controller.recovery", ["QuorumRecovery"]),
     ("rayqueue.server.coordination.settings", "rayqueue.server.controller.settings", ["StartSettings"]),
     ("rayqueue.server.raft.messages", "rayqueue.metadata.voter", ["Voter"]),
+    ("rayqueue.stage.status", "rayqueue.health.stages", ["StageStatus"]),
+    ("rayqueue.stage.supervisor_handle", "rayqueue.stage.control.supervisor_handle", ["SupervisorName"]),
 ]
 
 

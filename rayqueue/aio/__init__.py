@@ -102,9 +102,10 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig, ShareConsumerCo
 from rayqueue.consumer import BaseConsumer
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import SourceFile, StageDescription
+from rayqueue.health.stages import SourceFile, StageStatus
 from rayqueue.health.status import ClusterStatus
-from rayqueue.operations.dead_letters import DeadLetterCalls
+from rayqueue.operations import dead_letters, ledgers
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.protocol.ledger import RetryRows
 from rayqueue.schema_registry.schemas import ResolvedSchema
@@ -151,7 +152,7 @@ class AdminClient:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
         self._closed = False
-        self._dead_letters = DeadLetterCalls(self._settings)
+        self._operations = OperationRunner(self._settings)
         self._open()
 
     def _open(self) -> None:
@@ -186,7 +187,7 @@ class AdminClient:
     async def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
         self._closed = True
-        self._dead_letters.close()
+        self._operations.close()
         self._driver.close()
         await asyncio.sleep(0)  # The driver closes its sockets in the next iteration of the loop.
 
@@ -441,11 +442,11 @@ class AdminClient:
         """Aborts an open transaction. See `rayqueue.AdminClient.abort_transaction`."""
         await self._run(transactions.abort_transaction, transactional_id, partition, group)
 
-    async def list_stages(self) -> list[StageDescription]:
+    async def list_stages(self) -> list[StageStatus]:
         """Returns the stages and the sources. See `rayqueue.AdminClient.list_stages`."""
         return await self._run(stages.list_stages)
 
-    async def describe_stage(self, name: str) -> StageDescription:
+    async def describe_stage(self, name: str) -> StageStatus:
         """Returns the stage with this name or group id. See `rayqueue.AdminClient.describe_stage`."""
         return await self._run(stages.describe_stage, name)
 
@@ -453,7 +454,7 @@ class AdminClient:
         """Changes the number of a stage's workers. See `rayqueue.AdminClient.scale_stage`."""
         await self._run(stages.scale_stage, name, concurrency)
 
-    async def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageDescription:
+    async def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Stops a stage, which keeps its progress. See `rayqueue.AdminClient.stop_stage`."""
         return await self._run(stages.stop_stage, name, timeout)
 
@@ -464,14 +465,14 @@ class AdminClient:
     async def list_files(self, name: str, states: Iterable[str] | None = None) -> list[SourceFile]:
         """Returns the files that a source has found. See `rayqueue.AdminClient.list_files`."""
         self._check_open()
-        return await self._dead_letters.run_async(lambda client: client.list_files(name, states))
+        return await self._operations.run_async(ledgers.list_files, name, states)
 
     async def retry_files(
         self, name: str, paths: Iterable[str] | None = None, rows: RetryRows = "missing"
     ) -> list[str]:
         """Makes a source read files again. See `rayqueue.AdminClient.retry_files`."""
         self._check_open()
-        return await self._dead_letters.run_async(lambda client: client.retry_files(name, paths, rows))
+        return await self._operations.run_async(ledgers.retry_files, name, paths, rows)
 
     # Queues and dead letters
 
@@ -512,7 +513,7 @@ class AdminClient:
     async def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
         """Returns dead letters without removing them. See `rayqueue.AdminClient.list_dead_letters`."""
         self._check_open()
-        return await self._dead_letters.run_async(lambda client: client.read(name, limit))
+        return await self._operations.run_async(dead_letters.list_dead_letters, name, limit)
 
     async def resend_dead_letters(
         self,
@@ -533,7 +534,7 @@ class AdminClient:
             if on_progress is not None:
                 loop.call_soon_threadsafe(on_progress, count)
 
-        return await self._dead_letters.run_async(lambda client: client.resend(name, limit, report, force))
+        return await self._operations.run_async(dead_letters.resend_dead_letters, name, limit, report, force)
 
 
 class Consumer(BaseConsumer[AsyncioDriver]):

@@ -9,7 +9,8 @@ from typing import Any, Literal
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run_async
 from rayqueue.client.queue.optional_ray import is_object_ref
-from rayqueue.operations.dead_letters import DeadLetterCalls
+from rayqueue.operations.dead_letters import resend_dead_letters
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
 
@@ -111,8 +112,8 @@ class Queue:
         """Moves the current dead letters to the end of this queue. See `rayqueue.Queue.resend_dead_letters`."""
         count = None if limit is None else item_count(limit)
         await run_async(self._handle.size())  # This fails if the name now belongs to another queue.
-        calls = DeadLetterCalls(self._handle.settings)
-        result = await calls.run_async(lambda client: client.resend(self.name, count, None))
+        runner = OperationRunner(self._handle.settings)
+        result = await runner.run_async(resend_dead_letters, self.name, count, None)
         return result.resent
 
     async def join(self, timeout: Duration | None = None) -> None:

@@ -16,7 +16,7 @@ from rayqueue.health.stages import replay_advice
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, DeadLetter
-    from rayqueue.health.stages import StageDescription
+    from rayqueue.health.stages import StageStatus
 
 PREVIEW_CHARACTERS = 60
 ERROR_CHARACTERS = 120
@@ -188,7 +188,7 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         output.info(f"Warning: Skipped {output.count_text(skipped, 'dead letter')}. {_printable(reason, 400)}")
 
 
-def _stage_with_letters(admin: AdminClient, name: str) -> StageDescription | None:
+def _stage_with_letters(admin: AdminClient, name: str) -> StageStatus | None:
     """Return the stage whose dead letters wait under a name, or None if a share group's do, or none."""
     for letter in admin.list_dead_letters(name, 1):
         with suppress(StageNotFound):
@@ -197,7 +197,7 @@ def _stage_with_letters(admin: AdminClient, name: str) -> StageDescription | Non
     return None
 
 
-def _confirm_resend(name: str, is_queue: bool, stage: StageDescription | None, total: int | None) -> None:
+def _confirm_resend(name: str, is_queue: bool, stage: StageStatus | None, total: int | None) -> None:
     if stage is not None:
         if stage.is_sink:
             effect = "The stage is a sink, and processes the letters after newer records. "

@@ -18,8 +18,8 @@ from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, confirm, connection_options, json_option, yes_option
 
 if TYPE_CHECKING:
+    from rayqueue.health.stages import StageStatus
     from rayqueue.stage.api import Stage
-    from rayqueue.stage.status import StageStatus
 
 # The progress goes to a log file at this interval, and to a terminal with each status.
 LOG_INTERVAL_S = 10.0

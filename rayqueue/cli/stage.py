@@ -20,8 +20,7 @@ from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeou
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
     from rayqueue.client.admin.descriptions import GroupDescription
-    from rayqueue.health.stages import StageDescription
-    from rayqueue.stage.status import StageStatus
+    from rayqueue.health.stages import StageStatus
 
 STOP_TIMEOUT_S = 60
 INTERRUPT_NOTE = "The command was interrupted, but the stage may still stop. Run the command again to continue."
@@ -65,7 +64,7 @@ def list_stages(as_json: bool, connection: ConnectionOptions) -> None:
         _print_stages(stages)
 
 
-def _print_stages(stages: Sequence[StageDescription]) -> None:
+def _print_stages(stages: Sequence[StageStatus]) -> None:
     from rayqueue.health.stages import activity_cells
 
     numeric = ("WORKERS", "LAG", "IN", "OUT", "DEAD-LETTERS", "BUSY", "BATCH")
@@ -83,7 +82,7 @@ def _print_stages(stages: Sequence[StageDescription]) -> None:
             output.info(printable(f"{stage.label}: {stage.reason}"))
 
 
-def _target_text(stage: StageDescription) -> str:
+def _target_text(stage: StageStatus) -> str:
     """Return the targets as one word, or "" if they are unknown."""
     return "(sink)" if stage.is_sink else stage.target
 
@@ -119,7 +118,7 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     _print_advice(stage, group, shlex.quote(name))
 
 
-def _print_fields(stage: StageDescription) -> None:
+def _print_fields(stage: StageStatus) -> None:
     workers = f"{stage.workers} running"
     if stage.concurrency is not None:  # The offsets of a stage without an entry do not contain these numbers.
         workers += f", {stage.pending_workers} pending, {stage.restarts} replaced"
@@ -155,7 +154,7 @@ def _concurrency_text(minimum: int, maximum: int) -> str:
     return str(minimum) if minimum == maximum else f"{minimum} to {maximum}"
 
 
-def _print_workers(stage: StageDescription, group: GroupDescription) -> None:
+def _print_workers(stage: StageStatus, group: GroupDescription) -> None:
     from rayqueue.client.admin.descriptions import format_partitions
 
     rows = []
@@ -168,7 +167,7 @@ def _print_workers(stage: StageDescription, group: GroupDescription) -> None:
     output.table(("WORKER", "HOST", "RAY-ACTOR", "LAG", "PARTITIONS"), rows, right=("LAG",))
 
 
-def _print_advice(stage: StageDescription, group: GroupDescription, argument: str) -> None:
+def _print_advice(stage: StageStatus, group: GroupDescription, argument: str) -> None:
     """Print the finding and the notes of `rayqueue status`, without the reason and the error that are shown above."""
     from rayqueue.client.admin.group_findings import stage_finding, stage_problem
     from rayqueue.health.stages import stage_notes
@@ -234,7 +233,7 @@ def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions
     \b
         rayqueue stage stop embed
     """
-    stopped: StageDescription | StageStatus | None
+    stopped: StageStatus | StageStatus | None
     with output.on_interrupt(INTERRUPT_NOTE):
         try:
             with connection.admin() as admin:
@@ -249,7 +248,7 @@ def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions
         output.write(f"Stopped stage {name}. It has processed {output.count_text(stopped.records_in, 'record')}.")
 
 
-def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageDescription:
+def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageStatus:
     try:
         return admin.stop_stage(name, timeout_s)
     except UnsupportedVersion:  # The cluster has only the offsets of this stage, for example after a restore.

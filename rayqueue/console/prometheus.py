@@ -25,7 +25,7 @@ from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_kno
 from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
 from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import StageDescription, StageState
+from rayqueue.health.stages import StageState, StageStatus
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.groups import SHARE_GROUP
@@ -175,7 +175,7 @@ def _queue(name: str, help: str, attribute: str, kind: str = "gauge") -> Family:
     return Family(name, kind, ("queue",), help, rows)
 
 
-def _stage(name: str, help: str, value: Callable[[StageDescription], float | None], kind: str = "gauge") -> Family:
+def _stage(name: str, help: str, value: Callable[[StageStatus], float | None], kind: str = "gauge") -> Family:
     def rows(sample: Sample) -> Rows:
         return (((stage.group_id, stage.source, stage.target), value(stage)) for stage in sample.stages)
 

@@ -10,7 +10,7 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import TransactionDescription
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.health import Process
@@ -193,7 +193,7 @@ class Sample:
     registry_size: RegistrySize
 
     @property
-    def stages(self) -> list[StageDescription]:
+    def stages(self) -> list[StageStatus]:
         """The stages and the sources, in the order of their groups."""
         return self.status.stages
 

@@ -45,7 +45,7 @@ from rayqueue.console.sample import (
 from rayqueue.console.timeline import Timeline
 from rayqueue.health.model import HealthModel
 from rayqueue.health.queues import current_problems, problem_finding
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.health.status import ClusterStatus, TopicStatus
 from rayqueue.metadata.records import ProducerIdsRecord, Record
 from rayqueue.metadata.responses import describe_cluster
@@ -533,13 +533,13 @@ class SourceMeter:
     def __init__(self) -> None:
         self._windows: dict[str, deque[tuple[float, int]]] = {}
 
-    def measure(self, stages: list[StageDescription], now_s: float) -> dict[str, float | None]:
+    def measure(self, stages: list[StageStatus], now_s: float) -> dict[str, float | None]:
         """Records the figures of the sources among the stages, and returns their rates by group id."""
         sources = [stage for stage in stages if stage.ledger]
         self._windows = {source.group_id: self._windows.get(source.group_id, deque()) for source in sources}
         return {source.group_id: self._measure(source, now_s) for source in sources}
 
-    def _measure(self, source: StageDescription, now_s: float) -> float | None:
+    def _measure(self, source: StageStatus, now_s: float) -> float | None:
         window = self._windows[source.group_id]
         if window and window[-1][1] > source.records_in:
             window.clear()  # The source was deleted and deployed again.

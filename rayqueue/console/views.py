@@ -39,7 +39,7 @@ from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requi
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.format.schema.type_text import parse_schema
-from rayqueue.health.stages import StageDescription, command_argument, find_stage, stage_notes, topic_uses
+from rayqueue.health.stages import StageStatus, command_argument, find_stage, stage_notes, topic_uses
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
 from rayqueue.operations.dead_letters import read_dead_letters
@@ -613,7 +613,7 @@ _STAGE_COLUMNS = {
 _TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", "state", "age_s", "timeout_s")}
 
 
-def _summarize_stage(sample: Sample, stage: StageDescription) -> Json:
+def _summarize_stage(sample: Sample, stage: StageStatus) -> Json:
     group = sample.groups[stage.group_id]
     problem = stage_problem(stage, group.description)
     rate = sample.source_rates[stage.group_id] if stage.ledger else group.consume_rate
@@ -649,7 +649,7 @@ async def describe_pipeline(request: web.Request) -> web.Response:
     )
 
 
-def _requested_stage(request: web.Request, sample: Sample) -> StageDescription:
+def _requested_stage(request: web.Request, sample: Sample) -> StageStatus:
     group_id = read_id(request)
     for stage in sample.stages:
         if stage.group_id == group_id:

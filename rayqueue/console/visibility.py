@@ -23,7 +23,7 @@ from rayqueue.console.sample import GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.timeline import Event
 from rayqueue.console.visitor import VISITOR, Visitor
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.health.status import ClusterStatus, Finding
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.security.acls import Operation, ResourceType
@@ -130,7 +130,7 @@ class Visibility:
         groups = {group_id: lag for group_id, lag in topic.groups.items() if self.sees_group(group_id)}
         return topic if len(groups) == len(topic.groups) else replace(topic, groups=groups, is_partial=True)
 
-    def _stage(self, stage: StageDescription) -> StageDescription | None:
+    def _stage(self, stage: StageStatus) -> StageStatus | None:
         """The reason and the error of a stage are free text, which can name each of its topics."""
         topics = (stage.subscription, *stage.targets)
         if not self.sees_group(stage.group_id) or not all(map(self.sees_topic, topics)):

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
+from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.protocol.ledger import KAFKA_SCHEME, FileState
 from rayqueue.protocol.stages import FINAL_STATES, split_targets
 
@@ -23,30 +24,32 @@ StageKind = Literal["topic", "files", "kafka"]
 _DEPLOYING_FUNCTIONS = {"topic": "map_topic", "files": "ingest_files", "kafka": "ingest_kafka"}
 
 
-def kind_of(source: str, ledger: str) -> StageKind:
-    """Returns what a stage reads. The arguments are the fields of its description."""
-    if not ledger:
-        return "topic"
-    return "kafka" if source.startswith(KAFKA_SCHEME) else "files"
-
-
 @dataclass(frozen=True)
-class StageDescription:
-    """A stage or a source, as the cluster stores it. The numbers of records count what it has ever committed.
+class StageStatus:
+    """The state of a stage or a source at one moment. The numbers of records count what it has ever committed.
 
     Attributes:
         group_id: The consumer group that stores its progress.
         name: The name of the stage, or `""`.
         source: The topic that it reads. For a source, it is the directory, the URI or `kafka://servers/topic`.
         target: The names in `targets`, separated by commas.
-        state: One of the states of `StageStatus`.
-        workers: The number of workers in the group.
+        state: One of these values:
+
+            * `"starting"`: No worker is ready yet.
+            * `"waiting"`: No worker is ready, because Ray lacks the resources.
+            * `"running"`: The workers process the records, or wait for some.
+            * `"retrying"`: A service or the cluster is unavailable, or workers keep dying. The stage keeps trying.
+            * `"stalled"`: A call or the start of the workers has taken `max_poll_interval_ms`, five minutes by default.
+            * `"stopping"` or `"stopped"`: A user has stopped the stage.
+            * `"failed"`: An error has ended the stage. It continues when you deploy it again.
+            * `"not running"`: Its actors have ended with Ray or with the process that started them.
+        workers: The number of workers that are processing records.
         lag: The number of records that wait in the source, or `None` if it is unknown. For `ingest_files`, it is the
             number of files.
         records_in: The number of the source's records that it has processed, including the dead letters.
         records_out: The number of records that it has written to its targets.
         dead_letters: The number of letters that it has written to the dead-letter topic.
-        error: The last error of the current deployment with its traceback, or `""`.
+        error: The reason why it has failed, with the traceback. Otherwise the last error of a call or a worker, or "".
         reason: Why the stage is in its state, or why some of its workers do not run. Otherwise `""`.
         pending_workers: The number of workers that wait for Ray's resources or are constructing the class.
         restarts: The number of workers that have died and were replaced.
@@ -64,36 +67,38 @@ class StageDescription:
         failed_files: The number of a source's files that have failed, have changed or are missing.
     """
 
-    group_id: str
     name: str
+    group_id: str
     source: str
     target: str
     state: StageState
-    workers: int
-    lag: int | None
-    records_in: int
-    records_out: int
-    dead_letters: int
-    error: str
-    reason: str = ""
+    workers: int = 0
     pending_workers: int = 0
     restarts: int = 0
-    concurrency: tuple[int, int] | None = None
-    dead_letter_topic: str = ""
+    lag: int | None = None
+    is_blocked: bool = False
+    records_in: int = 0
+    records_out: int = 0
+    dead_letters: int = 0
+    error: str = ""
+    reason: str = ""
     resent: int = 0
     is_resending: bool = False
-    is_blocked: bool = False
-    deployed_ms: int = 0
-    is_sink: bool = False
     busy_fraction: float | None = None
     mean_batch_size: float | None = None
     ledger: str = ""
     failed_files: int = 0
+    concurrency: tuple[int, int] | None = None
+    dead_letter_topic: str = ""
+    deployed_ms: int = 0
+    is_sink: bool = False
 
     @property
     def kind(self) -> StageKind:
         """What it reads: `"topic"`, `"files"` or `"kafka"`."""
-        return kind_of(self.source, self.ledger)
+        if not self.ledger:
+            return "topic"
+        return "kafka" if self.source.startswith(KAFKA_SCHEME) else "files"
 
     @property
     def deploying_function(self) -> str:
@@ -130,6 +135,13 @@ class StageDescription:
         derived = {"kind": self.kind, "targets": list(self.targets), "waiting_dead_letters": self.waiting_dead_letters}
         return {**asdict(self), **derived}
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return reduce_by_stable_name(self, vars(self))
+
+
+# Release 0.4 has documented the results of the admin client under this name.
+StageDescription = StageStatus
+
 
 @dataclass(frozen=True)
 class SourceFile:
@@ -162,7 +174,7 @@ class SourceFile:
         return asdict(self)
 
 
-def find_stage(stages: Sequence[StageDescription], name: str) -> StageDescription | None:
+def find_stage(stages: Sequence[StageStatus], name: str) -> StageStatus | None:
     """Returns the stage that a name or a group id refers to.
 
     A name can pass from one group to another, so an active stage has precedence, and then the latest one.
@@ -172,7 +184,7 @@ def find_stage(stages: Sequence[StageDescription], name: str) -> StageDescriptio
     return next((stage for stage in stages if stage.group_id == name), None)
 
 
-def command_argument(stage: StageDescription, stages: Sequence[StageDescription]) -> str:
+def command_argument(stage: StageStatus, stages: Sequence[StageStatus]) -> str:
     """Returns the argument with which `rayqueue stage` finds one of `stages`, quoted for a shell.
 
     The result is "" if both its name and its group id refer to other stages.
@@ -183,14 +195,14 @@ def command_argument(stage: StageDescription, stages: Sequence[StageDescription]
     return ""
 
 
-def activity_cells(stage: StageDescription) -> tuple[str, str]:
+def activity_cells(stage: StageStatus) -> tuple[str, str]:
     """Returns the texts for the columns `BUSY` and `BATCH` of a table. An unknown figure is a dash."""
     busy = "-" if stage.busy_fraction is None else f"{stage.busy_fraction:.0%}"
     batch = "-" if stage.mean_batch_size is None else f"{stage.mean_batch_size:,.1f}"
     return busy, batch
 
 
-def topic_uses(stages: Sequence[StageDescription], topic: str) -> list[str]:
+def topic_uses(stages: Sequence[StageStatus], topic: str) -> list[str]:
     """Returns a sentence for each way in which one of the stages uses a topic."""
     uses = []
     for stage in stages:
@@ -213,7 +225,7 @@ def replay_advice(group_id: str) -> str:
     )
 
 
-def stage_notes(stage: StageDescription, argument: str) -> list[str]:
+def stage_notes(stage: StageStatus, argument: str) -> list[str]:
     """Returns what may need a person, although it can also be intended. `argument` is from `command_argument`."""
     notes = []
     if stage.reason and stage.state in ("starting", "running"):

@@ -13,7 +13,7 @@ from typing import Any
 
 from rayqueue._internal.error_text import printable
 from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import StageDescription, activity_cells, command_argument, stage_notes
+from rayqueue.health.stages import StageStatus, activity_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
 WIDTH = 100
@@ -427,7 +427,7 @@ class ClusterStatus:
     transactions_error: str = ""
     schema_registry_url: str = ""
     queues: list[QueueStatus] = field(default_factory=list)
-    stages: list[StageDescription] = field(default_factory=list)
+    stages: list[StageStatus] = field(default_factory=list)
     obstacles: list[str] = field(default_factory=list)
     restarts: list[RestartStatus] = field(default_factory=list)
     backup: BackupStatus | None = None

@@ -25,7 +25,7 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownTopicOrPartition,
 )
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.ingest.ledger_input import initial_progress
 from rayqueue.producer import Producer
 from rayqueue.protocol.controller import TopicInfo
@@ -136,7 +136,7 @@ def prepare_ledger(spec: StageSpec, identity: str, options: Mapping[str, Any], f
     return spec
 
 
-def _has_written(previous: StageDescription | None, target: str) -> bool:
+def _has_written(previous: StageStatus | None, target: str) -> bool:
     return previous is not None and previous.records_out > 0 and target in previous.targets
 
 

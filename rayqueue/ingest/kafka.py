@@ -55,8 +55,7 @@ from rayqueue.protocol.ledger import (
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.inputs.resending import RESEND_CHECK_INTERVAL_S, Resender, ResendPosition, source_of, timestamp_of
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
 
 log = logging.getLogger("rayqueue.stage")
 

@@ -13,19 +13,17 @@ A source of files reads its failed rows again from the files, which `rayqueue.op
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import queues, stages
-from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.groups import delete_group
 from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult
 from rayqueue.client.admin.settings import alter_group_config
@@ -34,7 +32,6 @@ from rayqueue.client.consumer.message import Message, is_written_by_broker
 from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.queue.core import Put, QueueCore, encode_items
-from rayqueue.config.clients import AdminConfig
 from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, SOURCES_SETTING
 from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
@@ -50,19 +47,16 @@ from rayqueue.errors import (
 )
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.health.stages import SourceFile, StageDescription
-from rayqueue.operations import ledgers
+from rayqueue.health.stages import StageStatus
+from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
 from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import original_headers, read_error
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.ledger import RetryRows
 from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
 from rayqueue.share_consumer import ShareConsumer
 from rayqueue.types import TopicPartition
-
-T = TypeVar("T")
 
 BATCH_RECORDS = 500
 # A fetch exceeds this size by at most one batch of the log, so its letters fit into one write to a queue.
@@ -85,217 +79,167 @@ _UNKNOWN_SOURCE = (
 )
 
 
-class DeadLetterClient:
-    """The connections for one call. One thread runs the call, and any thread can end it with `close`."""
+def list_dead_letters(session: Session, group: str, limit: int | None) -> list[DeadLetter]:
+    """Implements `AdminClient.list_dead_letters`."""
+    limit = _checked_limit(limit)
+    backlog = session.driver.run(queues.locate_dead_letters(session.admin, group))
+    with Consumer(session.settings, auto_offset_reset="earliest") as consumer:
+        return list(islice(read_dead_letters(consumer, backlog, session.driver.check_usable), limit))
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
-        self._settings = dict(settings)
-        self._driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-dead-letters")
-        self._driver.manage(self)
-        self._admin = AdminCore(self._driver.metadata)
 
-    def close(self) -> None:
-        """Makes a call that is in progress raise `ClientClosed`."""
-        self._driver.close()
+def resend_dead_letters(
+    session: Session, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool = False
+) -> ResendResult:
+    """Implements `AdminClient.resend_dead_letters`."""
+    run = session.driver.run
+    admin = session.admin
+    limit = _checked_limit(limit)
+    backlog = run(queues.locate_dead_letters(admin, group))
+    if backlog.stage is not None and backlog.stage.kind == "files":
+        raise ConfigError(
+            f"The stage {backlog.stage.label!r} reads its failed rows from their files again. Repair the files or "
+            "the target, and call retry_files or run 'rayqueue ingest retry'."
+        )
+    if backlog.stage is not None:
+        _check_targets(session, backlog.stage)
+        rejects_keys = backlog.stage.is_sink and not force
+        return _request_from_stage(session, backlog, limit, on_progress, rejects_keys)
+    if not backlog.waiting or limit == 0:
+        return ResendResult(0, {})
+    if not backlog.topic.is_queue:
+        run(alter_group_config(admin, backlog.reader_group, _READER_SETTINGS))
+    with ExitStack() as stack:
+        target: _QueueTarget | _TopicTarget
+        if backlog.queue is not None:
+            target = _QueueTarget(session.driver, backlog.queue)
+        else:
+            producer = Producer(session.settings, buffer_memory=2 * MAX_RECORD_BYTES)
+            stack.callback(producer.close, 0)
+            target = _TopicTarget(producer, lambda name: run(admin.find_topic(name)))
+        options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
+        consumer = stack.enter_context(ShareConsumer(session.settings, backlog.topic.name, **options))
+        result = _move(session, backlog, consumer, target, limit, on_progress)
+    if backlog.topic.is_queue:
+        # This removes only the empty membership. A queue keeps its progress and its settings, so the
+        # membership can also remain.
+        with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
+            run(delete_group(admin, backlog.reader_group))
+    return result
 
-    def read(self, group: str, limit: int | None) -> list[DeadLetter]:
-        """Implements `AdminClient.list_dead_letters`."""
-        limit = _checked_limit(limit)
-        backlog = self._driver.run(queues.locate_dead_letters(self._admin, group))
-        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
-            return list(islice(read_dead_letters(consumer, backlog, self._driver.check_usable), limit))
 
-    def resend(
-        self, group: str, limit: int | None, on_progress: Callable[[int], object] | None, force: bool = False
-    ) -> ResendResult:
-        """Implements `AdminClient.resend_dead_letters`."""
-        run = self._driver.run
-        admin = self._admin
-        limit = _checked_limit(limit)
-        backlog = run(queues.locate_dead_letters(admin, group))
-        if backlog.stage is not None and backlog.stage.kind == "files":
+def _check_targets(session: Session, stage: StageStatus) -> None:
+    """Raises `ConfigError` if a stage writes to a compacted topic."""
+    for name in stage.targets:
+        target = session.driver.run(session.admin.find_topic(name))
+        if target is not None and TopicConfig.parse(target.configs).compacted:
             raise ConfigError(
-                f"The stage {backlog.stage.label!r} reads its failed rows from their files again. Repair the files or "
-                "the target, and call retry_files or run 'rayqueue ingest retry'."
+                f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
+                "one with its key. List the dead letters, and produce those that still matter to the source."
             )
-        if backlog.stage is not None:
-            self._check_targets(backlog.stage)
-            rejects_keys = backlog.stage.is_sink and not force
-            return self._request_from_stage(backlog, limit, on_progress, rejects_keys)
-        if not backlog.waiting or limit == 0:
-            return ResendResult(0, {})
-        if not backlog.topic.is_queue:
-            run(alter_group_config(admin, backlog.reader_group, _READER_SETTINGS))
-        with ExitStack() as stack:
-            target: _QueueTarget | _TopicTarget
-            if backlog.queue is not None:
-                target = _QueueTarget(self._driver, backlog.queue)
-            else:
-                producer = Producer(self._settings, buffer_memory=2 * MAX_RECORD_BYTES)
-                stack.callback(producer.close, 0)
-                target = _TopicTarget(producer, lambda name: run(admin.find_topic(name)))
-            options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
-            consumer = stack.enter_context(ShareConsumer(self._settings, backlog.topic.name, **options))
-            result = self._move(backlog, consumer, target, limit, on_progress)
-        if backlog.topic.is_queue:
-            # This removes only the empty membership. A queue keeps its progress and its settings, so the
-            # membership can also remain.
-            with suppress(GroupAuthorizationFailed, GroupNotEmpty, GroupNotFound):
-                run(delete_group(admin, backlog.reader_group))
-        return result
 
-    def list_files(self, name: str, states: Iterable[str] | None) -> list[SourceFile]:
-        """Implements `AdminClient.list_files`."""
-        stage = self._driver.run(stages.describe_stage(self._admin, name))
-        return ledgers.list_files(self._settings, stage, states, self._driver.check_usable)
 
-    def retry_files(self, name: str, paths: Iterable[str] | None, rows: RetryRows) -> list[str]:
-        """Implements `AdminClient.retry_files`."""
-        stage = self._driver.run(stages.describe_stage(self._admin, name))
-        return ledgers.retry_files(self._settings, stage, paths, rows, self._driver.check_usable)
-
-    def _check_targets(self, stage: StageDescription) -> None:
-        """Raises `ConfigError` if a stage writes to a compacted topic."""
-        for name in stage.targets:
-            target = self._driver.run(self._admin.find_topic(name))
-            if target is not None and TopicConfig.parse(target.configs).compacted:
+def _request_from_stage(
+    session: Session,
+    backlog: DeadLetterBacklog,
+    limit: int | None,
+    on_progress: Callable[[int], object] | None,
+    rejects_keys: bool,
+) -> ResendResult:
+    """Counts the waiting letters of a stage, and stores the request to process them in one step."""
+    ends: dict[int, int] = {}
+    resent = 0
+    skipped = Counter[str]()
+    with Consumer(session.settings, auto_offset_reset="earliest") as consumer:
+        for letter in read_dead_letters(consumer, backlog, session.driver.check_usable):
+            if resent == limit:
+                break
+            if rejects_keys and letter.key is not None:
                 raise ConfigError(
-                    f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
-                    "one with its key. List the dead letters, and produce those that still matter to the source."
+                    f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
+                    f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
+                    "was resent. Pass force=True if that does no harm. Otherwise stop the stage, move its offsets "
+                    "back with reset_group_offsets, and deploy it again."
                 )
+            ends[letter.partition] = letter.offset + 1
+            if letter.omitted is None:
+                resent += 1
+            else:
+                skipped[_LACKS_CONTENT] += 1
+    ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
+    session.driver.run(stages.update_stage(session.admin, UpdateStageRequest(backlog.group, letters=ranges)))
+    if on_progress is not None:
+        on_progress(resent)
+    return ResendResult(resent, dict(skipped))
 
-    def _request_from_stage(
-        self,
-        backlog: DeadLetterBacklog,
-        limit: int | None,
-        on_progress: Callable[[int], object] | None,
-        rejects_keys: bool,
-    ) -> ResendResult:
-        """Counts the waiting letters of a stage, and stores the request to process them in one step."""
-        ends: dict[int, int] = {}
-        resent = 0
-        skipped = Counter[str]()
-        with Consumer(self._settings, auto_offset_reset="earliest") as consumer:
-            for letter in read_dead_letters(consumer, backlog, self._driver.check_usable):
-                if resent == limit:
-                    break
-                if rejects_keys and letter.key is not None:
-                    raise ConfigError(
-                        f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
-                        f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
-                        "was resent. Pass force=True if that does no harm. Otherwise stop the stage, move its offsets "
-                        "back with reset_group_offsets, and deploy it again."
-                    )
-                ends[letter.partition] = letter.offset + 1
-                if letter.omitted is None:
-                    resent += 1
-                else:
-                    skipped[_LACKS_CONTENT] += 1
-        ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
-        self._driver.run(stages.update_stage(self._admin, UpdateStageRequest(backlog.group, letters=ranges)))
+
+def _move(
+    session: Session,
+    backlog: DeadLetterBacklog,
+    consumer: ShareConsumer,
+    target: _QueueTarget | _TopicTarget,
+    limit: int | None,
+    on_progress: Callable[[int], object] | None,
+) -> ResendResult:
+    """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
+    ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
+    unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
+    remaining = backlog.waiting
+    resent = 0
+    skipped = Counter[str]()
+    kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
+    sources = session.driver.run(queues.dead_letter_sources(session.admin, backlog))
+    while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
+        count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
+        if not (messages := _take(session, backlog, consumer, count)):
+            break
+        letters: dict[int, DeadLetter] = {}
+        finished: list[Message] = []
+        # Accepting a letter that was not resent would delete it from a queue.
+        passed = kept if backlog.topic.is_queue else finished
+        for index, message in enumerate(messages):
+            if message.offset >= ends.get(message.partition, 0):
+                unfinished.discard(message.partition)
+                kept.append(message)
+                continue
+            remaining -= 1
+            if not backlog.includes(letter := parse_dead_letter(message)):
+                passed.append(message)
+            elif letter.omitted is not None:
+                skipped[_LACKS_CONTENT] += 1
+                passed.append(message)
+            elif _may_resend(letter, is_written_by_broker(message), sources, backlog):
+                letters[index] = letter
+            elif letter.source_topic in sources.existing:
+                skipped[_UNKNOWN_SOURCE] += 1
+                kept.append(message)  # The next call resends it if the user has named its source.
+            else:
+                skipped["The source topic no longer exists."] += 1
+                passed.append(message)
+        obstacles = target.write(letters) if letters else {}
+        skipped.update(obstacles.values())
+        for index in letters:
+            (passed if index in obstacles else finished).append(messages[index])
+        if finished:
+            consumer.acknowledge(finished)
+        resent += len(letters) - len(obstacles)
         if on_progress is not None:
-            on_progress(resent)
-        return ResendResult(resent, dict(skipped))
-
-    def _move(
-        self,
-        backlog: DeadLetterBacklog,
-        consumer: ShareConsumer,
-        target: _QueueTarget | _TopicTarget,
-        limit: int | None,
-        on_progress: Callable[[int], object] | None,
-    ) -> ResendResult:
-        """Resends the letters that were waiting at the start, so that a record which fails again is not repeated."""
-        ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
-        unfinished = {offset.partition for offset in backlog.offsets if offset.waiting}
-        remaining = backlog.waiting
-        resent = 0
-        skipped = Counter[str]()
-        kept: list[Message] = []  # These stay locked until the end, so that they are not delivered again.
-        sources = self._driver.run(queues.dead_letter_sources(self._admin, backlog))
-        while remaining > 0 and unfinished and resent != limit and len(kept) + BATCH_RECORDS <= MAX_RECORD_LOCKS:
-            count = min(remaining, target.batch_size(), remaining if limit is None else limit - resent)
-            if not (messages := self._take(backlog, consumer, count)):
-                break
-            letters: dict[int, DeadLetter] = {}
-            finished: list[Message] = []
-            # Accepting a letter that was not resent would delete it from a queue.
-            passed = kept if backlog.topic.is_queue else finished
-            for index, message in enumerate(messages):
-                if message.offset >= ends.get(message.partition, 0):
-                    unfinished.discard(message.partition)
-                    kept.append(message)
-                    continue
-                remaining -= 1
-                if not backlog.includes(letter := parse_dead_letter(message)):
-                    passed.append(message)
-                elif letter.omitted is not None:
-                    skipped[_LACKS_CONTENT] += 1
-                    passed.append(message)
-                elif _may_resend(letter, is_written_by_broker(message), sources, backlog):
-                    letters[index] = letter
-                elif letter.source_topic in sources.existing:
-                    skipped[_UNKNOWN_SOURCE] += 1
-                    kept.append(message)  # The next call resends it if the user has named its source.
-                else:
-                    skipped["The source topic no longer exists."] += 1
-                    passed.append(message)
-            obstacles = target.write(letters) if letters else {}
-            skipped.update(obstacles.values())
-            for index in letters:
-                (passed if index in obstacles else finished).append(messages[index])
-            if finished:
-                consumer.acknowledge(finished)
-            resent += len(letters) - len(obstacles)
-            if on_progress is not None:
-                on_progress(len(letters) - len(obstacles))
-        if kept:
-            with suppress(InvalidRecordState):  # The locks have ended, which has the same effect.
-                consumer.acknowledge(kept, "release")
-        return ResendResult(resent, dict(skipped))
-
-    def _take(self, backlog: DeadLetterBacklog, consumer: ShareConsumer, count: int) -> list[Message]:
-        """Locks dead letters. The result is empty if other clients have taken the remaining ones."""
-        deadline = time.monotonic() + STALL_TIMEOUT_S
-        self._driver.check_usable()
-        while not (messages := consumer.consume(count, POLL_TIMEOUT_S)):
-            if not self._driver.run(queues.locate_dead_letters(self._admin, backlog.group)).waiting:
-                break
-            if time.monotonic() > deadline:
-                raise _stalled_error(backlog.topic.name)
-        return messages
+            on_progress(len(letters) - len(obstacles))
+    if kept:
+        with suppress(InvalidRecordState):  # The locks have ended, which has the same effect.
+            consumer.acknowledge(kept, "release")
+    return ResendResult(resent, dict(skipped))
 
 
-class DeadLetterCalls:
-    """Runs each call with its own `DeadLetterClient`, and can end the calls that are in progress."""
-
-    def __init__(self, settings: Mapping[str, Any]) -> None:
-        self._settings = settings
-        self._clients: set[DeadLetterClient] = set()
-
-    def run(self, call: Callable[[DeadLetterClient], T]) -> T:
-        """Runs a call on the calling thread."""
-        with self._client() as client:
-            return call(client)
-
-    async def run_async(self, call: Callable[[DeadLetterClient], T]) -> T:
-        """Runs a call without blocking the event loop. A cancellation ends the call."""
-        with self._client() as client:
-            return await asyncio.to_thread(call, client)
-
-    def close(self) -> None:
-        """Makes the calls that are in progress raise `ClientClosed`."""
-        for client in list(self._clients):
-            client.close()
-
-    @contextmanager
-    def _client(self) -> Iterator[DeadLetterClient]:
-        self._clients.add(client := DeadLetterClient(self._settings))
-        try:
-            yield client
-        finally:
-            self._clients.remove(client)
-            client.close()
+def _take(session: Session, backlog: DeadLetterBacklog, consumer: ShareConsumer, count: int) -> list[Message]:
+    """Locks dead letters. The result is empty if other clients have taken the remaining ones."""
+    deadline = time.monotonic() + STALL_TIMEOUT_S
+    session.driver.check_usable()
+    while not (messages := consumer.consume(count, POLL_TIMEOUT_S)):
+        if not session.driver.run(queues.locate_dead_letters(session.admin, backlog.group)).waiting:
+            break
+        if time.monotonic() > deadline:
+            raise _stalled_error(backlog.topic.name)
+    return messages
 
 
 class _QueueTarget:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple, get_args
 
 import msgspec
 
+from rayqueue.client.admin.stages import describe_stage
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError, RequestTimeout
-from rayqueue.health.stages import SourceFile, StageDescription
+from rayqueue.health.stages import SourceFile, StageStatus
+from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
 from rayqueue.protocol.ledger import (
     FILE_PREFIX,
@@ -38,15 +40,14 @@ class _StoredFile(NamedTuple):
     entry: FileEntry
 
 
-def list_files(
-    settings: Mapping[str, Any], stage: StageDescription, states: Iterable[str] | None, check: Callable[[], None]
-) -> list[SourceFile]:
-    """Implements `AdminClient.list_files`. `check` raises an error if the call must end."""
+def list_files(session: Session, name: str, states: Iterable[str] | None) -> list[SourceFile]:
+    """Implements `AdminClient.list_files`."""
+    stage = session.driver.run(describe_stage(session.admin, name))
     wanted = {"waiting", *FAILED_STATES} if states is None else set(_as_list(states))
     if unknown := wanted - set(get_args(FileState)):
         raise ConfigError(f"{unknown.pop()!r} is no state of a file. The states are {', '.join(get_args(FileState))}.")
     files = []
-    for path, (_, entry) in sorted(_read_files(settings, stage, check).items()):
+    for path, (_, entry) in sorted(_read_files(session, stage).items()):
         if entry.reported_state in wanted:
             failed_rows = len(entry.failed_rows)
             files.append(
@@ -55,17 +56,12 @@ def list_files(
     return files
 
 
-def retry_files(
-    settings: Mapping[str, Any],
-    stage: StageDescription,
-    paths: Iterable[str] | None,
-    rows: RetryRows,
-    check: Callable[[], None],
-) -> list[str]:
-    """Implements `AdminClient.retry_files`. `check` raises an error if the call must end."""
+def retry_files(session: Session, name: str, paths: Iterable[str] | None, rows: RetryRows) -> list[str]:
+    """Implements `AdminClient.retry_files`."""
+    stage = session.driver.run(describe_stage(session.admin, name))
     if rows not in get_args(RetryRows):
         raise ConfigError(f"rows must be 'missing', 'all' or 'none', not {rows!r}.")
-    files = _read_files(settings, stage, check)
+    files = _read_files(session, stage)
     if paths is None:
         chosen = [path for path, file in sorted(files.items()) if file.entry.reported_state in FAILED_STATES]
     else:
@@ -76,7 +72,7 @@ def retry_files(
                 f"The source {stage.label!r} knows no file {path!r}. Pass a path relative to {stage.source}, as "
                 "'rayqueue ingest list' shows it."
             )
-    with Producer(settings) as producer:
+    with Producer(session.settings) as producer:
         for path in chosen:
             shard, entry = files[path]
             request = msgspec.json.encode(RetryRequest(entry.retries + 1, rows))
@@ -100,13 +96,11 @@ def request_poll(settings: Mapping[str, Any], ledger: str, partitions: int, time
         producer.close(0)
 
 
-def _read_files(
-    settings: Mapping[str, Any], stage: StageDescription, check: Callable[[], None]
-) -> dict[str, _StoredFile]:
+def _read_files(session: Session, stage: StageStatus) -> dict[str, _StoredFile]:
     if stage.kind != "files":
         raise ConfigError(f"The stage {stage.label!r} reads {stage.source}, not files. Pass a stage of ingest_files.")
     latest: dict[bytes, tuple[int, bytes]] = {}
-    for shard, key, value in _read_records(settings, stage.ledger, check):
+    for shard, key, value in _read_records(session, stage.ledger):
         latest[key] = shard, value
     files = {}
     for key, (shard, value) in latest.items():
@@ -119,14 +113,12 @@ def _read_files(
     return files
 
 
-def _read_records(
-    settings: Mapping[str, Any], ledger: str, check: Callable[[], None]
-) -> Iterator[tuple[int, bytes, bytes]]:
+def _read_records(session: Session, ledger: str) -> Iterator[tuple[int, bytes, bytes]]:
     """Yields the partition, the key and the value of each committed record."""
     columns = ["partition", "key", "value"]
-    with closing(Consumer(settings, ledger, auto_offset_reset="earliest", stop_at="latest")) as consumer:
+    with closing(Consumer(session.settings, ledger, auto_offset_reset="earliest", stop_at="latest")) as consumer:
         for table in consumer.iter_batches(columns=columns):
-            check()
+            session.driver.check_usable()
             yield from zip(*(table[name].to_pylist() for name in columns), strict=True)
 
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import functools
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -155,19 +155,12 @@ def available_resources_by_node() -> Sequence[dict[str, float]]:
     return list(available_resources_per_node().values())
 
 
-@contextmanager
-def ignoring_missing_actor_classes() -> Iterator[None]:
-    """Keeps `ray.get_actor` from logging a traceback for a class that cannot be loaded. The handle works anyway."""
+@_if_missing(None, "The supervisor of a stage does not log its decisions.")
+def log_directory() -> Path | None:
+    """Returns the directory of Ray's log files on this node."""
+    from ray._private.worker import global_worker
 
-    def is_other_message(record: logging.LogRecord) -> bool:
-        return not record.getMessage().startswith("Failed to load actor class")
-
-    logger = logging.getLogger("ray._private.function_manager")
-    logger.addFilter(is_other_message)
-    try:
-        yield
-    finally:
-        logger.removeFilter(is_other_message)
+    return Path(global_worker.node.get_logs_dir_path())
 
 
 @_if_missing({}, "A broker does not move its replicas away while Ray drains its node, and SIGTERM is no clean end.")

@@ -4,12 +4,13 @@ One supervisor actor owns a pool of worker actors. Each worker is a member of th
 transactional producer. It commits its output and its offsets together (KIP-447). The guarantee rests on those
 transactions alone. The group coordinator stores which deployment is the current one, and what its supervisor reports.
 
-The parts of a worker are these:
+Each part imports only those below it:
 
-    worker          the threads, which perform the actions of the state machine
-    state_machine   when to read, call, commit and give up a partition
-    schedule        which records go into a call, and which ones are blamed for a failure
-    input           the interface to the records, which `topic_input` implements for a topic
-    runner          one call, from the batch through `function` to the `results`
-    output          the transaction for a `checkpoint`
+    api, deployment   the user's process: the arguments, the handle, and the creation of a supervisor
+    actors            the two classes that Ray runs
+    control/          the supervisor: the rollout of a deployment, scaling, and the replacement of workers
+    worker/           a worker: its state machine, the calls of the function, and the transactions
+    inputs/           the origins of a worker's records. `rayqueue.ingest` has those of the sources.
+
+The remaining modules have the values and the helpers that several parts share.
 """

@@ -28,6 +28,7 @@ from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.data.topic_range import OnMissing, ValueFormat, parse_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.health.stages import StageStatus
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import FINAL_STATES, join_targets
 from rayqueue.ray_api import ray_session
@@ -37,13 +38,11 @@ from rayqueue.stage.control.supervisor_handle import (
     UNREACHABLE,
     SupervisorHandle,
     SupervisorName,
-    actor_names,
     find_supervisors,
 )
 from rayqueue.stage.deployment import deploy, release
 from rayqueue.stage.messages import StatusResponse, from_fields
 from rayqueue.stage.spec import OnTombstone, StageSpec
-from rayqueue.stage.status import StageStatus, status_from
 from rayqueue.stage.worker.function import is_async
 from rayqueue.types import Duration
 
@@ -277,7 +276,7 @@ def get_stage(name: str) -> Stage:
     `AdminClient` also describes and deletes the stages that have been stopped or have ended with Ray.
 
     Raises:
-        StageNotFound: The Ray cluster has no such stage, or release 0.3 has deployed it.
+        StageNotFound: The Ray cluster has no such stage.
         ClusterNotRunning: Ray is not running.
     """
     ray_session.attach(shows_output=True)
@@ -290,11 +289,6 @@ def get_stage(name: str) -> Stage:
                 stage = Stage(supervisor.name, description.connection)
     if stage is not None:
         return stage
-    if name in actor_names():
-        raise StageNotFound(
-            f"Release 0.3 has deployed the stage {name!r}, so it has no handle. 'rayqueue stage' and AdminClient can "
-            f"still describe and stop it. Call map_topic(..., name={name!r}) to deploy the stage again."
-        )
     raise StageNotFound(
         f"No running stage has the name {name!r}. Deploy it with map_topic(..., name={name!r}). "
         "'rayqueue stage list' also shows the stopped stages."
@@ -327,6 +321,7 @@ class Stage:
             with suppress(*UNREACHABLE):
                 response = supervisor.status()
                 status = _status_in(response)
+                # This handle's deployment has failed in the background, and has left its error with the running one.
                 if response.failed_successor == self._deployment.deployment_id:
                     failure = response.successor_failure
                     return replace(status, state="failed", reason=failure.partition("\n")[0], error=failure)
@@ -334,7 +329,7 @@ class Stage:
                 if (response.is_current or supervisor.name == self._deployment) and status.state not in _ENDING_STATES:
                     return status
         with closing(self._connect()) as client:
-            return status_from(client.describe(self._deployment.group_id))
+            return client.describe(self._deployment.group_id)
 
     def wait(
         self,
@@ -382,6 +377,7 @@ class Stage:
             if not until_caught_up:
                 is_over = self._is_replaced()
             elif status.ledger:
+                # The lag of a source counts only the input that it has already found.
                 poll.request(status)
                 is_over = has_served_poll and not status.is_resending
             else:
@@ -426,12 +422,13 @@ class Stage:
         if self._final_status is None:
             for supervisor in self._supervisors():
                 self._stop_supervisor(supervisor, timeout_ms / 1000)
+        # The supervisor has ended, does not respond, or runs in another Ray cluster. The entry reaches it in any case.
         if self._final_status is None:
             with closing(self._connect()) as client:
                 stage = client.describe(self._deployment.group_id)
                 if stage.state not in FINAL_STATES:
                     stage = client.stop(stage.group_id, timeout_ms)
-            self._final_status = status_from(stage)
+            self._final_status = stage
         return self._final_status
 
     def delete(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -30,20 +30,19 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     UnsupportedVersion,
 )
-from rayqueue.health.stages import INACTIVE_STATES, StageDescription
+from rayqueue.health.stages import INACTIVE_STATES, StageStatus
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.stages import FINAL_STATES, LetterRange
+from rayqueue.protocol.stages import LetterRange
 from rayqueue.ray_api import ray_session
 from rayqueue.stage.actors import StageSupervisor
 from rayqueue.stage.control import stored_spec
+from rayqueue.stage.control.autoscaler import explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient
-from rayqueue.stage.control.policies import explain_idle_workers
 from rayqueue.stage.control.supervisor import CLUSTER_TIMEOUT_S
 from rayqueue.stage.control.supervisor_handle import (
     NAMESPACE,
     UNREACHABLE,
-    LegacySupervisor,
     SupervisorHandle,
     SupervisorName,
     find_others,
@@ -66,21 +65,6 @@ LETTER_GROWTH = 4
 _unnamed: dict[SupervisorName, SupervisorHandle] = {}
 
 
-@dataclass(frozen=True)
-class _Predecessor:
-    """What a deployment finds in its group.
-
-    Attributes:
-        deployment_id: The deployment in the group's entry, or "".
-        is_active: Whether that deployment has workers or will start some.
-        legacy_names: The names of the stage's supervisors of release 0.3.
-    """
-
-    deployment_id: str
-    is_active: bool
-    legacy_names: list[str]
-
-
 def deploy(spec: StageSpec) -> SupervisorName:
     """Deploys a stage whose `group_id` may be "". `map_topic` describes when the call returns, and its errors."""
     with connect(spec.connection) as (metadata, connection), closing(StageClient(spec.connection)) as client:
@@ -90,17 +74,18 @@ def deploy(spec: StageSpec) -> SupervisorName:
         connect_to_ray()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
-        predecessor = _describe_predecessor(spec, previous, client)
+        stored_id = client.current_deployment_id(spec.group_id)
+        is_running = previous is not None and previous.state not in (*INACTIVE_STATES, "stopping")
         _claim_name(spec)
         old_letters = _prepare_dead_letter_topic(spec, metadata, connection)
         partitions = len(metadata.topic(spec.source).partitions)
         if spec.ordered_calls and (advice := explain_idle_workers(spec.max_workers, partitions, spec.is_source)):
             log.warning("The stage %r has more workers than partitions. %s", spec.label, advice)
-        _supersede_candidates(spec, predecessor)
-        supervisor = _create_supervisor(spec, size, predecessor, old_letters)
+        _supersede_candidates(spec, stored_id)
+        supervisor = _create_supervisor(spec, size, stored_id if is_running else "", old_letters)
         try:
             _claim_name(spec)  # A deployment of another group can have passed the first check at the same time.
-            _wait_for_outcome(spec, supervisor, predecessor, client)
+            _wait_for_outcome(spec, supervisor, stored_id, client)
         except (ConfigError, StageFailed):
             supervisor.stop(STOP_TIMEOUT_S)
             release(supervisor.name)
@@ -201,7 +186,7 @@ def _create_dead_letter_topic(name: str, source_limit: int, connection: Connecti
 # The group and the name
 
 
-def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageDescription | None]:
+def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, StageStatus | None]:
     """Chooses the group, and returns the stage that the group has. Raises `ConfigError` if it cannot be replaced."""
     is_group_given = bool(spec.group_id)
     if not is_group_given:
@@ -209,6 +194,7 @@ def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, Sta
     previous = client.find(spec.group_id)
     if previous is not None:
         _check_source(spec, previous)
+    # The name is new to this group, but a stopped stage of another group can have it.
     if spec.name and (previous is None or previous.name != spec.name) and (named := client.find_named(spec.name)):
         _check_source(spec, named)
         if named.group_id == spec.group_id:  # Another process has deployed the stage since the first lookup.
@@ -225,14 +211,10 @@ def _running_group(spec: StageSpec, client: StageClient) -> str:
     """Returns the group of the supervisor that has the stage's name in the same cluster, or ""."""
     for supervisor in find_supervisors(lambda other: other.name == spec.name and other.cluster_id == spec.cluster_id):
         return supervisor.name.group_id
-    legacy = LegacySupervisor.find(spec.name)
-    status = None if legacy is None else legacy.status()
-    if status is not None and client.find(status.group_id) is not None:
-        return status.group_id
     return ""
 
 
-def _check_source(spec: StageSpec, stage: StageDescription) -> None:
+def _check_source(spec: StageSpec, stage: StageStatus) -> None:
     if stage.subscription != spec.source or bool(stage.ledger) != spec.is_source:
         raise ConfigError(
             f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and group, or "
@@ -261,38 +243,19 @@ def _name_conflict(spec: StageSpec, group_id: str | None) -> ConfigError:
     )
 
 
-def _describe_predecessor(spec: StageSpec, previous: StageDescription | None, client: StageClient) -> _Predecessor:
-    """Raises `ConfigError` if a supervisor of release 0.3 runs another stage under the name."""
-    is_active = previous is not None and previous.state not in (*INACTIVE_STATES, "stopping")
-    legacy_names = []
-    # The group's previous deployment can have had another name, or none.
-    for name in {spec.name, spec.name if previous is None else previous.name}:
-        actor_name = LegacySupervisor.actor_name(name, spec.group_id, spec.cluster_id)
-        if (legacy := LegacySupervisor.find(actor_name)) is None:
-            continue
-        status = legacy.status()
-        if status is None or status.state in (*INACTIVE_STATES, "stopping"):
-            legacy_names.append(actor_name)
-        elif status.group_id == spec.group_id and previous is not None and previous.state not in FINAL_STATES:
-            legacy_names.append(actor_name)  # Its status lacks the cluster, but this cluster has such a stage.
-        elif name == spec.name:
-            raise _name_conflict(spec, None if status.group_id == spec.group_id else status.group_id)
-    return _Predecessor(client.current_deployment_id(spec.group_id), is_active, legacy_names)
-
-
 # The supervisor
 
 
-def _supersede_candidates(spec: StageSpec, predecessor: _Predecessor) -> None:
+def _supersede_candidates(spec: StageSpec, stored_id: str) -> None:
     """Keeps the earlier deployments that still wait for their workers from replacing this one later."""
     for supervisor in find_others(SupervisorName.of(spec)):
-        if supervisor.name.deployment_id != predecessor.deployment_id:
+        if supervisor.name.deployment_id != stored_id:
             with suppress(*UNREACHABLE, UnsupportedVersion):  # The new supervisor kills one that does not respond.
                 supervisor.call("supersede", CLUSTER_TIMEOUT_S, deployment_id=spec.deployment_id)
 
 
 def _create_supervisor(
-    spec: StageSpec, size: int, predecessor: _Predecessor, old_letters: list[LetterRange]
+    spec: StageSpec, size: int, predecessor_id: str, old_letters: list[LetterRange]
 ) -> SupervisorHandle:
     name = SupervisorName.of(spec)
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
@@ -304,9 +267,9 @@ def _create_supervisor(
     start = message(
         "start",
         spec=stored_spec.as_argument(spec, size),
-        predecessor_id=predecessor.deployment_id if predecessor.is_active else "",
+        predecessor_id=predecessor_id,
         old_letters=[msgspec.structs.astuple(letters) for letters in old_letters],
-        legacy_names=predecessor.legacy_names,
+        legacy_names=[],  # A node with release 0.4 requires this argument.
     )
     try:
         supervisor = SupervisorHandle(name, ray.remote(StageSupervisor).options(**options).remote(start))
@@ -318,10 +281,11 @@ def _create_supervisor(
     return supervisor
 
 
-def _wait_for_outcome(
-    spec: StageSpec, supervisor: SupervisorHandle, predecessor: _Predecessor, client: StageClient
-) -> None:
-    """Returns when the deployment runs, is blocked, or has been overtaken by a later command."""
+def _wait_for_outcome(spec: StageSpec, supervisor: SupervisorHandle, stored_id: str, client: StageClient) -> None:
+    """Returns when the deployment runs, is blocked, or has been overtaken by a later command.
+
+    `stored_id` is the deployment that the stage's entry had at the start of the call, or "".
+    """
     logged_s = time.monotonic()
     while True:
         try:
@@ -330,7 +294,8 @@ def _wait_for_outcome(
             log.warning("Still deploying the stage %r. Ray has not started its supervisor yet.", spec.label)
             continue
         except StageNotFound as error:
-            if client.current_deployment_id(spec.group_id) != predecessor.deployment_id:
+            # The supervisor has ended itself. That is no error if two scripts have deployed the stage at once.
+            if client.current_deployment_id(spec.group_id) != stored_id:
                 log.warning("Another deployment of the stage %r has taken the place of this one.", spec.label)
                 return
             raise StageFailed("The new deployment was stopped before it had started. Deploy it again.") from error

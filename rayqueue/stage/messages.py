@@ -129,7 +129,7 @@ class StatusResponse:
     successor_failure: str = ""
 
 
-class LoanResponse(enum.StrEnum):
+class PreemptionResponse(enum.StrEnum):
     """The response to the message `update_successor`. It is sent as its value."""
 
     # The supervisor has stopped no worker, because none was requested, or because its workers lack those resources.

@@ -10,6 +10,11 @@ from rayqueue.data.topic_range import OnMissing
 
 OnTombstone = Literal["forward", "skip", "error"]
 
+# The delay before the first retry of a request to the cluster.
+MIN_RECOVERY_DELAY_S = 0.05
+# The delays between the retries of a request or a call double up to this limit.
+MAX_RETRY_DELAY_S = 10.0
+
 
 @dataclass(frozen=True)
 class StageSpec:

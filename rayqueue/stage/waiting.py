@@ -10,8 +10,7 @@ from typing import TypeVar
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.errors import ClusterNotRunning, RayQueueError
-from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S
-from rayqueue.stage.worker.state_machine import MIN_RECOVERY_DELAY_S
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S
 
 log = logging.getLogger("rayqueue.stage")
 

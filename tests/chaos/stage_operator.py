@@ -15,7 +15,7 @@ import ray
 
 import rayqueue
 from rayqueue.errors import ConfigError, GroupNotEmpty, RayQueueError, StageFailed
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from tests.chaos.features import connection
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.history import Recorder
@@ -29,7 +29,7 @@ MEAN_OPERATION_INTERVAL_S = 8.0
 EARLY_REPLACEMENT_PROBABILITY = 0.1
 RETRY_DELAY_S = 1.0
 STOP_TIMEOUTS_S = (0, 10)  # Without any time, the workers are killed in the middle of their transactions.
-# Each of the three nodes has the CPU for one worker. After a deployment of three, the next one must borrow a worker.
+# Each of the three nodes has the CPU for one worker. After a deployment of three, the next one must preempt a worker.
 CONCURRENCIES = (1, 2, 3, (1, 3), (2, 3))
 # A deployment raises `StageFailed` with this text if the other operator has stopped the stage in the meantime.
 OVERTAKEN_ERROR = "was stopped before it had started"
@@ -104,7 +104,7 @@ class Operator(ABC):
         self._attempt("stopped", partial(self._admin.stop_stage, STAGE_GROUP, timeout_s), GroupNotEmpty)
         self._replace()
 
-    def _describe(self) -> StageDescription | None:
+    def _describe(self) -> StageStatus | None:
         """Returns the description of the stage, or None if a fault prevents that."""
         try:
             return self._admin.describe_stage(STAGE_GROUP)

@@ -213,10 +213,11 @@ def _describe_named_tuple(kind: type, path: Callable[[type], str]) -> str:
 def plain_pickle(kind: type) -> Layouts:
     """Yields the layouts of a dataclass or a named tuple that is pickled without `Portable`.
 
-    Such a pickle names the present module, so the class cannot move. A named tuple cannot get a field either. Loading a
-    dataclass calls no constructor, so only a class attribute can replace a missing field. A `default_factory` cannot.
+    Such a pickle names the present module, so the class can move only if its `__reduce__` writes the stable name. A
+    named tuple cannot get a field. Loading a dataclass calls no constructor, so only a class attribute can replace a
+    missing field. A `default_factory` cannot.
     """
-    name = f"pickle {present_path(kind)}"
+    name = f"pickle {stable_path(kind) if '__reduce__' in vars(kind) else present_path(kind)}"
     if issubclass(kind, tuple):
         yield name, _describe_named_tuple(kind, present_path)
         return

@@ -53,6 +53,7 @@ from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.format.tiered import manifests, parquet_files
 from rayqueue.format.tiered.parquet_columns import file_layout
+from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
@@ -86,7 +87,6 @@ from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.stage.control.supervisor import Supervisor
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 from rayqueue.stage.worker.service import WorkerService
 from rayqueue.stage.worker.threads import WorkerReport
 from tests.formats import describe
@@ -338,7 +338,8 @@ def _cluster_on_ray() -> Layouts:
 def _stages_on_ray() -> Layouts:
     yield from _constants("names of stages", supervisor_handle, "NAMESPACE")
     yield "name of a stage's supervisor", supervisor_handle.SupervisorName("name", "group", "cluster", "id").actor_name
-    yield from describe.plain_pickle(StageStatus)  # A supervisor of release 0.3 returns it.
+    yield from describe.plain_pickle(StageStatus)  # A pickled `Stage` contains both classes.
+    yield from describe.plain_pickle(supervisor_handle.SupervisorName)
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
     # loads that pickle to restart the actor, and in each process that looks the actor up.
     for actor in (StageSupervisor, StageWorkerActor):
@@ -351,8 +352,9 @@ def _stages_on_ray() -> Layouts:
                 yield f"{version}: {name} of a {receiver}", describe.signature(method)
     for kind in (StageSpec, WorkerReport, stage_messages.SupervisorState, stage_messages.StatusResponse):
         yield from describe.dict_of_fields(f"{version}: {kind.__name__}", kind)
-    for values in (stage_messages.Phase, stage_messages.LoanResponse):
-        yield f"{version}: {values.__name__}", encoding(values)
+    yield f"{version}: Phase", encoding(stage_messages.Phase)
+    # Only the values are sent. Release 0.4 has published them under the former name of the class.
+    yield f"{version}: LoanResponse", encoding(stage_messages.PreemptionResponse)
 
 
 def _pickled_clients() -> Layouts:

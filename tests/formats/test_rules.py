@@ -16,11 +16,11 @@ from rayqueue import errors
 from rayqueue._internal import stable_names
 from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns
+from rayqueue.health.stages import StageStatus
 from rayqueue.protocol import share
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.versions import ApiMessage, Since
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 from tests.formats import describe, rules
 from tests.formats.__main__ import refresh
 from tests.formats.layouts import current_layouts, native_apis

@@ -53,12 +53,12 @@ from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.data.stream import RangeConsumer, Trigger
 from rayqueue.errors import StorageError
+from rayqueue.health.stages import StageStatus
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ingest.unit.support import file_source
 from tests.stage.unit.support import running

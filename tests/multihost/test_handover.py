@@ -95,7 +95,7 @@ class Pipeline:
         return results[-1][1]
 
 
-def describe(name: str) -> rayqueue.StageDescription:
+def describe(name: str) -> rayqueue.StageStatus:
     with rayqueue.AdminClient() as admin:
         return admin.describe_stage(name)
 

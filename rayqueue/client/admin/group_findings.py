@@ -21,7 +21,7 @@ from rayqueue.client.admin.stages import has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
-from rayqueue.health.stages import INACTIVE_STATES, StageDescription, command_argument
+from rayqueue.health.stages import INACTIVE_STATES, StageStatus, command_argument
 from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
 from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
 
@@ -67,7 +67,7 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
     return replace(status, findings=findings, stages=listed)
 
 
-def stage_problem(stage: StageDescription, group: GroupDescription) -> str:
+def stage_problem(stage: StageStatus, group: GroupDescription) -> str:
     """Returns the state of a stage if it needs a person, or `OVERTAKEN`, or "" if the stage has no problem."""
     if stage.state in INACTIVE_STATES and _overtaken_offsets(stage, group):
         return OVERTAKEN
@@ -76,7 +76,7 @@ def stage_problem(stage: StageDescription, group: GroupDescription) -> str:
     return stage.state if stage.state in _STAGE_TEXTS else ""
 
 
-def stage_finding(stage: StageDescription, group: GroupDescription, problem: str, argument: str) -> Finding:
+def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, argument: str) -> Finding:
     """Describes the result of `stage_problem`. `argument` is the result of `command_argument`."""
     description, advice = _STAGE_TEXTS[problem]
     description = description.format(partitions=_names(_overtaken_offsets(stage, group)))
@@ -100,7 +100,7 @@ def stage_finding(stage: StageDescription, group: GroupDescription, problem: str
     return Finding("stages", printable(f"{owner} {description} {reason}".rstrip()), printable(advice))
 
 
-def _overtaken_offsets(stage: StageDescription, group: GroupDescription) -> list[GroupOffset]:
+def _overtaken_offsets(stage: StageStatus, group: GroupDescription) -> list[GroupOffset]:
     return [offset for offset in group.offsets if offset.topic == stage.source and _is_deleted(offset)]
 
 

@@ -41,7 +41,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.json.json_columns import bytes_to_json
-from rayqueue.health.stages import StageDescription, find_stage
+from rayqueue.health.stages import StageStatus, find_stage
 from rayqueue.protocol.controller import DELETE_TOPICS, OPEN_QUEUE, DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset
 from rayqueue.protocol.share import SharePartitionSummary
@@ -181,7 +181,7 @@ class DeadLetterBacklog:
     topic: TopicInfo
     reader_group: str
     offsets: list[GroupOffset]
-    stage: StageDescription | None = None
+    stage: StageStatus | None = None
 
     @property
     def waiting(self) -> int:
@@ -388,7 +388,7 @@ async def _dead_letter_topic_of(core: AdminCore, group: str) -> str:
     )
 
 
-async def _locate_stage_letters(core: AdminCore, stage: StageDescription) -> DeadLetterBacklog:
+async def _locate_stage_letters(core: AdminCore, stage: StageStatus) -> DeadLetterBacklog:
     entry = await entry_of(core, stage)
     if not stage.dead_letter_topic:
         raise ConfigError(f"The stage {stage.label!r} has no dead letters. Deploy it with a dead_letter_topic.")

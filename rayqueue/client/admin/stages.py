@@ -33,7 +33,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     UnsupportedVersion,
 )
-from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState, find_stage
+from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus, find_stage
 from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.protocol.stages import (
@@ -113,7 +113,7 @@ def has_stage(group: DescribeGroupResponse) -> bool:
     return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)
 
 
-def stage_from_group(group: GroupDescription) -> StageDescription | None:
+def stage_from_group(group: GroupDescription) -> StageStatus | None:
     """Returns the stage whose progress a group stores, or None if there is none."""
     if group.stored_stage is not None:
         return _from_entry(group, group.stored_stage)
@@ -128,7 +128,7 @@ def stage_from_group(group: GroupDescription) -> StageDescription | None:
     return _from_offsets(group, last_progress.name, last_offset.topic, last_progress.target)
 
 
-def _from_offsets(group: GroupDescription, name: str, source: str, target: str | None) -> StageDescription:
+def _from_offsets(group: GroupDescription, name: str, source: str, target: str | None) -> StageStatus:
     """Describes a stage by its offsets. `target` is None if it is unknown, because the offsets have only the mark."""
     offsets = [offset for offset in group.offsets if offset.topic == source]
     lags = [offset.lag for offset in offsets]
@@ -140,7 +140,7 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str |
         errors = []
     else:
         state = "failed" if errors else "stopped"
-    stage = StageDescription(
+    stage = StageStatus(
         group_id=group.group,
         name=name,
         source=source,
@@ -160,7 +160,7 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str |
     return _as_source(stage, offsets) if any(progress.origin for progress in commits) else stage
 
 
-def _as_source(stage: StageDescription, offsets: list[GroupOffset]) -> StageDescription:
+def _as_source(stage: StageStatus, offsets: list[GroupOffset]) -> StageStatus:
     """Replaces the figures that refer to the ledger with those of the input. Only a running source updates its lag."""
     commits = []
     for offset in sorted(offsets, key=lambda offset: offset.committed_ms):
@@ -177,7 +177,7 @@ def _as_source(stage: StageDescription, offsets: list[GroupOffset]) -> StageDesc
     )
 
 
-def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageDescription:
+def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageStatus:
     entry = stage.entry
     deployment = stage.entry.deployment
     report = stage.entry.report
@@ -235,12 +235,12 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
     return report.state, report.reason
 
 
-async def list_stages(core: AdminCore) -> list[StageDescription]:
+async def list_stages(core: AdminCore) -> list[StageStatus]:
     names = [summary.group for summary in await list_groups(core) if summary.group and summary.type != SHARE_GROUP]
     return list(filter(None, await core.look_up_each(partial(stage_of, core), names)))
 
 
-async def describe_stage(core: AdminCore, name: str) -> StageDescription:
+async def describe_stage(core: AdminCore, name: str) -> StageStatus:
     check_text(name, "The name of the stage")
     # Most stages have the name of their group, which saves a request for every other group.
     stage = await stage_of(core, name) if name else None
@@ -257,7 +257,7 @@ async def scale_stage(core: AdminCore, name: str, concurrency: Any) -> None:
     await scale_described_stage(core, await describe_stage(core, name), concurrency)
 
 
-async def scale_described_stage(core: AdminCore, stage: StageDescription, concurrency: Any) -> None:
+async def scale_described_stage(core: AdminCore, stage: StageStatus, concurrency: Any) -> None:
     limits = worker_limits(concurrency)
     if stage.state in INACTIVE_STATES:
         raise ConfigError(
@@ -268,7 +268,7 @@ async def scale_described_stage(core: AdminCore, stage: StageDescription, concur
     await update_stage(core, UpdateStageRequest(stage.group_id, concurrency=limits))
 
 
-async def stop_stage(core: AdminCore, name: str, timeout: Any) -> StageDescription:
+async def stop_stage(core: AdminCore, name: str, timeout: Any) -> StageStatus:
     timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
     return await stop_described_stage(core, await describe_stage(core, name), timeout_ms)
 
@@ -277,7 +277,7 @@ async def delete_stage(core: AdminCore, name: str) -> None:
     await delete_described_stage(core, await describe_stage(core, name))
 
 
-async def delete_described_stage(core: AdminCore, stage: StageDescription) -> None:
+async def delete_described_stage(core: AdminCore, stage: StageStatus) -> None:
     if stage.state not in INACTIVE_STATES:
         await stop_described_stage(core, stage, round(1000 * STOP_TIMEOUT_S))
     # A new source would continue from a ledger that an interrupted call has left, so the ledger goes first.
@@ -300,7 +300,7 @@ async def update_stage(core: AdminCore, request: UpdateStageRequest) -> StageEnt
     return (await core.call_group(request.group_id, UPDATE_STAGE, request)).entry
 
 
-async def stop_described_stage(core: AdminCore, stage: StageDescription, timeout_ms: int) -> StageDescription:
+async def stop_described_stage(core: AdminCore, stage: StageStatus, timeout_ms: int) -> StageStatus:
     """Stores the request to stop, and waits until the supervisor has followed it or is known to be gone."""
     deployment_id = (await entry_of(core, stage)).deployment.deployment_id
     await update_stage(
@@ -320,7 +320,7 @@ async def stop_described_stage(core: AdminCore, stage: StageDescription, timeout
     return current
 
 
-async def entry_of(core: AdminCore, stage: StageDescription) -> StageEntry:
+async def entry_of(core: AdminCore, stage: StageStatus) -> StageEntry:
     """Returns the entry of a stage, for the operations that need one."""
     group = await core.group(stage.group_id)
     if group.stage is None:
@@ -331,7 +331,7 @@ async def entry_of(core: AdminCore, stage: StageDescription) -> StageEntry:
     return group.stage.entry
 
 
-async def stage_of(core: AdminCore, group: str) -> StageDescription | None:
+async def stage_of(core: AdminCore, group: str) -> StageStatus | None:
     with contextlib.suppress(GroupNotFound, GroupAuthorizationFailed):  # A user can list groups without access.
         if has_stage(await core.group(group)):
             return stage_from_group(await describe_group(core, group))

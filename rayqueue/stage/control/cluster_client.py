@@ -12,7 +12,7 @@ from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import GroupNotFound, RayQueueError, StageNotFound
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.operations import ledgers
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import (
@@ -24,7 +24,6 @@ from rayqueue.protocol.stages import (
     join_targets,
 )
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 from rayqueue.stage.waiting import is_outage
 
 log = logging.getLogger("rayqueue.stage")
@@ -46,7 +45,7 @@ class StageClient:
     def close(self) -> None:
         self._driver.close()
 
-    def find(self, group_id: str, timeout: float | None = None) -> StageDescription | None:
+    def find(self, group_id: str, timeout: float | None = None) -> StageStatus | None:
         """Returns the stage of a group, or None."""
         return self._driver.run(
             self._driver.metadata.with_default_timeout(stages.stage_of(self._admin, group_id), timeout)
@@ -62,13 +61,13 @@ class StageClient:
         group = self._driver.run(self._driver.metadata.with_default_timeout(self._admin.group(group_id), timeout))
         return {offset.partition: offset.offset for offset in group.offsets}
 
-    def describe(self, group_id: str) -> StageDescription:
+    def describe(self, group_id: str) -> StageStatus:
         """Returns the stage of a group, or raises `StageNotFound`."""
         if (stage := self.find(group_id)) is None:
             raise StageNotFound(f"The stage of group {group_id!r} has been deleted.")
         return stage
 
-    def find_named(self, name: str) -> StageDescription | None:
+    def find_named(self, name: str) -> StageStatus | None:
         """Returns the stage with a name, or None."""
         try:
             stage = self._driver.run(stages.describe_stage(self._admin, name))
@@ -90,7 +89,7 @@ class StageClient:
     def scale(self, group_id: str, concurrency: Any) -> None:
         self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
 
-    def stop(self, group_id: str, timeout_ms: int) -> StageDescription:
+    def stop(self, group_id: str, timeout_ms: int) -> StageStatus:
         return self._driver.run(stages.stop_described_stage(self._admin, self.describe(group_id), timeout_ms))
 
     def delete(self, group_id: str) -> None:

@@ -21,7 +21,9 @@ from rayqueue.config.clients import ConsumerConfig
 from rayqueue.health.stages import StageState
 from rayqueue.ray_api import private
 from rayqueue.stage.control import resources
-from rayqueue.stage.control.policies import ActivityWindow, CrashTracker, FailureStreak, choose_slots
+from rayqueue.stage.control.activity import ActivityWindow
+from rayqueue.stage.control.autoscaler import choose_slots
+from rayqueue.stage.failures import CrashTracker, FailureStreak
 from rayqueue.stage.messages import fields_of, from_fields, message
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.service import DEATHS, SERVICE_THREADS
@@ -47,7 +49,8 @@ class _Worker:
 
     Attributes:
         worker_id: The name by which its messages and its peers refer to it. A replacement has another one.
-        unscheduled_since_s: The time since which it has been waiting for a process, or None if it has one.
+        has_process: Whether Ray has scheduled it.
+        requested_s: The time from which its wait for a process counts.
         starting_since_s: The time since which it has been starting. A wait for resources does not count.
         report: Its last report.
         is_ready: Whether it has reported that it is ready, or has announced a call.
@@ -62,7 +65,8 @@ class _Worker:
     actor: Any
     worker_id: str
     slot: int
-    unscheduled_since_s: float | None = field(default_factory=time.monotonic)
+    has_process: bool = False
+    requested_s: float = field(default_factory=time.monotonic)
     starting_since_s: float = field(default_factory=time.monotonic)
     report: WorkerReport = field(default_factory=WorkerReport)
     is_ready: bool = False
@@ -76,7 +80,7 @@ class _Worker:
     @property
     def is_starting(self) -> bool:
         """Whether it has a process, and can become ready at any moment."""
-        return self.unscheduled_since_s is None and not self.is_ready and not self.report.problem
+        return self.has_process and not self.is_ready and not self.report.problem
 
     def silent_s(self) -> float:
         """Returns the time for which a ready worker has not responded. Its actor is alive, so a call holds the GIL."""
@@ -99,6 +103,7 @@ class WorkerPool:
         on_failure: Receives the error of a worker that cannot continue.
 
     Attributes:
+        is_stopping: Whether `stop` has been called.
         has_constructed: Whether any worker has ever constructed the class.
         restarts: The number of workers that have died.
         error: The last error of a call or a worker, or "".
@@ -110,6 +115,7 @@ class WorkerPool:
     def __init__(
         self, spec: StageSpec, worker_class: type, on_progress: Callable[[], None], on_failure: Callable[[str], None]
     ) -> None:
+        self.is_stopping = False
         self.has_constructed = False
         self.restarts = 0
         self.error = ""
@@ -124,7 +130,7 @@ class WorkerPool:
         self._size = 0
         self._surplus_timeout_s = math.inf
         self._is_active = False
-        self._stop_deadline_s: float | None = None
+        self._stop_deadline_s = math.inf
         # The workers. A slot has a task from the start of its first worker until the end of its last one.
         self._wanted_slots: set[int] = set()
         self._slots: dict[int, asyncio.Task[None]] = {}
@@ -139,10 +145,11 @@ class WorkerPool:
 
     # Commands of the supervisor
 
-    def resize(self, size: int, surplus_timeout_s: float = math.inf) -> None:
+    def resize(self, size: int, reason: str, surplus_timeout_s: float = math.inf) -> None:
         """Sets the number of workers. A surplus worker is killed if it has not committed within the timeout."""
         self._surplus_timeout_s = surplus_timeout_s
         if size != self._size:
+            log.info("Scaling from %d to %d workers. %s", self._size, size, reason)
             self._size = size
             self._changed.set()
 
@@ -151,16 +158,19 @@ class WorkerPool:
         self._is_active = True
         self._changed.set()
 
-    def stop(self, timeout_s: float) -> None:
+    def stop(self, timeout_s: float, reason: str) -> None:
         """Lets all workers commit, and kills those that have not done so in time. The pool then starts no others."""
-        self._stop_deadline_s = min(self._stop_deadline_s or math.inf, time.monotonic() + timeout_s)
+        if not self.is_stopping:
+            log.info("Stopping all workers within %g s. %s", timeout_s, reason)
+        self.is_stopping = True
+        self._stop_deadline_s = min(self._stop_deadline_s, time.monotonic() + timeout_s)
         self._changed.set()
 
     def restart_waits(self) -> None:
         """Gives Ray its full time again to start the workers, because the supervisor is freeing resources for them."""
         self.missing_resources = ""
         for worker in self._unscheduled():
-            worker.unscheduled_since_s = time.monotonic()
+            worker.requested_s = time.monotonic()
             worker.starting_since_s = time.monotonic()
 
     # Messages of the workers
@@ -169,7 +179,7 @@ class WorkerPool:
         """Calls `CrashTracker.announce`. The message shows that a worker is ready, even if the call holds the GIL."""
         worker = self._workers.get(worker_id)
         if worker is None:
-            return 0
+            return 0  # The worker has died since it sent the message.
         self._note_progress(worker, is_constructed=True, is_ready=True)
         if worker.silent_since_s is not None:
             worker.silent_since_s = time.monotonic()
@@ -180,11 +190,6 @@ class WorkerPool:
         return self._failures.add(worker_id, successes, record_id)
 
     # The state
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether `stop` has been called."""
-        return self._stop_deadline_s is not None
 
     @property
     def ready(self) -> int:
@@ -215,7 +220,7 @@ class WorkerPool:
         silent = [worker for worker in self._workers.values() if worker.silent_s() > CHECK_INTERVAL_S]
         return [private.actor_id_of(worker.actor) for worker in silent]
 
-    def judge(self) -> tuple[StageState, str]:
+    def state_and_reason(self) -> tuple[StageState, str]:
         """Returns the state of a stage that should be running, and the reason for it."""
         workers = list(self._workers.values())
         for worker in workers:
@@ -256,9 +261,9 @@ class WorkerPool:
             waiting_s = 0.0
             for worker in self._unscheduled():
                 if await asyncio.to_thread(private.has_process, worker.actor):
-                    worker.unscheduled_since_s = None
-                elif worker.unscheduled_since_s is not None:
-                    waiting_s = max(waiting_s, time.monotonic() - worker.unscheduled_since_s)
+                    worker.has_process = True
+                elif not worker.has_process:  # A report can have arrived during that call.
+                    waiting_s = max(waiting_s, time.monotonic() - worker.requested_s)
             if self._unscheduled():
                 reason = await asyncio.to_thread(_explain_wait, self._spec, waiting_s)
         except ray.exceptions.RayError as error:
@@ -269,7 +274,7 @@ class WorkerPool:
                 worker.starting_since_s = time.monotonic()
 
     def _unscheduled(self) -> list[_Worker]:
-        return [worker for worker in self._workers.values() if worker.unscheduled_since_s is not None]
+        return [worker for worker in self._workers.values() if not worker.has_process]
 
     # Supervising
 
@@ -305,7 +310,9 @@ class WorkerPool:
         for slot, task in self._slots.items():
             worker = workers.get(slot)
             if not self._is_wanted(slot):
+                # Cancelling the task kills the slot's worker, or ends the delay before its replacement.
                 if worker is None or not self._may_still_commit(worker):
+                    log.info("Ending worker %d, which has no work to commit or no time left for that.", slot)
                     task.cancel()
                     continue
                 if worker.stopping_since_s is None:
@@ -319,7 +326,7 @@ class WorkerPool:
     def _may_still_commit(self, worker: _Worker) -> bool:
         """Returns whether a surplus worker can have work to lose, and has time left to commit it."""
         now_s = time.monotonic()
-        if not self._is_active or now_s >= (self._stop_deadline_s or math.inf):
+        if not self._is_active or now_s >= self._stop_deadline_s:
             return False
         if worker.stopping_since_s is None:
             return True
@@ -331,6 +338,7 @@ class WorkerPool:
         timeout_s = self._spec.batch_timeout
         if timeout_s is not None and worker.call_s() > timeout_s and not worker.kill_reason:
             worker.kill_reason = f"A call has exceeded batch_timeout={timeout_s:g}, so its worker was replaced."
+            # The worker may not have announced this call. Its death must still count for the records that hang.
             if worker.report.overdue_records:
                 self._crashes.announce(worker.slot, worker.report.overdue_records)
             ray.kill(worker.actor)
@@ -349,11 +357,13 @@ class WorkerPool:
                 if ending["failure"]:
                     self._on_failure(ending["failure"])
                 if not ending["is_fenced"]:
+                    log.info("Worker %d has stopped.", slot)
                     return
+                log.info("Replacing worker %d, because another producer with its id has fenced it.", slot)
                 delay_s = 2 * CHECK_INTERVAL_S  # The next entry shows whether the stage has been replaced.
             except DEATHS as error:
                 if isinstance(error, ray.exceptions.RayActorError) and error.actor_init_failed:
-                    raise
+                    raise  # The node cannot load the code or the spec, which a replacement could not either.
                 self._worker_died(worker, error)
             finally:
                 del self._workers[worker.worker_id]
@@ -397,6 +407,7 @@ class WorkerPool:
             report = from_fields(WorkerReport, await worker.actor.handle.remote(request))
             worker.peer_ids = frozenset(peers)
             worker.silent_since_s = None
+            # The final report of a worker can overtake this older one.
             if worker.worker_id in self._workers:
                 self._observe(worker, report)
 
@@ -417,6 +428,7 @@ class WorkerPool:
             worker.utilization = max(0.0, busy_s / ready_s)
             records = new.called_records - old.called_records
             self.activity.add(time.monotonic(), ready_s, busy_s, new.calls - old.calls, records)
+        # A worker that has made progress, or has survived without input, ends the series of deaths.
         if new.successes > old.successes or old.idle_s < STARTUP_S <= new.idle_s:
             self._recent_deaths = []
         if new.error != old.error:
@@ -426,11 +438,12 @@ class WorkerPool:
         self._note_progress(worker, new.is_constructed, new.is_ready)
 
     def _note_progress(self, worker: _Worker, is_constructed: bool, is_ready: bool) -> None:
-        worker.unscheduled_since_s = None
+        worker.has_process = True
         if is_constructed and not self.has_constructed:
             self.has_constructed = True
             self._on_progress()
         if is_ready and not worker.is_ready:
+            log.info("Worker %d is ready.", worker.slot)
             worker.is_ready = True
             self._changed.set()  # The other workers get a new peer.
             self._on_progress()

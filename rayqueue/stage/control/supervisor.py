@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -24,7 +23,7 @@ import ray
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnsupportedVersion
-from rayqueue.health.stages import INACTIVE_STATES, StageDescription, StageState
+from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.stages import (
     FINAL_STATES,
@@ -37,36 +36,27 @@ from rayqueue.protocol.stages import (
 )
 from rayqueue.ray_api.named_actors import is_restarted
 from rayqueue.stage.control import resources, stored_spec
+from rayqueue.stage.control.autoscaler import Autoscaler, explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient, deployment_of, stage_report
-from rayqueue.stage.control.policies import (
-    Autoscaler,
-    Blockage,
-    Candidacy,
-    Decision,
-    Loan,
-    LoanState,
-    Successors,
-    explain_idle_workers,
-)
 from rayqueue.stage.control.pool import CHECK_INTERVAL_S, WorkerPool, start_task, wait_for_event
+from rayqueue.stage.control.rollout import Decision, Preemption, PreemptionState, Rollout, Step, Successors
 from rayqueue.stage.control.supervisor_handle import (
     UNREACHABLE,
-    LegacySupervisor,
     SupervisorHandle,
     SupervisorName,
     find_others,
 )
+from rayqueue.stage.control.supervisor_log import open_supervisor_log
 from rayqueue.stage.messages import (
     Fields,
-    LoanResponse,
     Phase,
+    PreemptionResponse,
     StatusResponse,
     SupervisorState,
     fields_of,
     spec_from_fields,
 )
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus, status_from
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -79,13 +69,6 @@ FAILURE_GRACE_S = 30.0
 MAX_FAILED_STARTS = 3
 
 
-def __getattr__(name: str) -> Any:
-    """Puts advice into the status of a stage of release 0.3, whose new processes look for their classes here."""
-    if name in ("StageSupervisor", "StageWorkerActor"):
-        raise UnsupportedVersion("Release 0.3 has deployed this stage. Call map_topic to deploy the stage again.")
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
 class _ClusterView:
     """Sends the supervisor's requests to the cluster, and keeps the last responses.
 
@@ -94,15 +77,15 @@ class _ClusterView:
         problem: Why the cluster has not responded since the supervisor started, or "".
         stage: The description of the stage, or None if there is none or the cluster did not respond.
         partitions: The number of partitions in the source, or 0 if it is unknown.
-        described_s: The monotonic time of the last request for the description.
+        described_s: The monotonic time of the last request for the description. The supervisor sends one at its start.
     """
 
     def __init__(self, spec: StageSpec) -> None:
         self.entry: StageEntry | None = None
         self.problem = ""
-        self.stage: StageDescription | None = None
+        self.stage: StageStatus | None = None
         self.partitions = 0
-        self.described_s = -math.inf
+        self.described_s = time.monotonic()
         self._spec = spec
         self._has_responded = False
         self._client: StageClient | None = None
@@ -127,6 +110,7 @@ class _ClusterView:
             client = await self._connect()
             self.entry = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
         except RayQueueError as error:
+            # The workers report a later outage themselves. These two cases keep the workers from starting.
             if not self._has_responded or request.deployment is not None:
                 self.problem = f"It cannot register with the cluster: {summary(error)}."
             raise
@@ -142,7 +126,7 @@ class _ClusterView:
             return False
         return True
 
-    async def describe(self) -> StageDescription | None:
+    async def describe(self) -> StageStatus | None:
         """Updates `stage` and `partitions`, and returns the former."""
         self.described_s = time.monotonic()
         try:
@@ -172,7 +156,7 @@ class Supervisor:
         spec: The fields of the `StageSpec`.
         predecessor_id: The deployment that was active when `map_topic` was called, or "".
         old_letters: The fields of the `LetterRange`s with which a new stage skips the existing dead letters.
-        legacy_names: The names of the supervisors of release 0.3 that the deployment replaces.
+        legacy_names: Is ignored. Version 1 of the message requires it.
 
     Attributes:
         handlers: The method for each kind of message.
@@ -187,24 +171,30 @@ class Supervisor:
         legacy_names: list[str],
     ) -> None:
         self._spec = spec_from_fields(spec)
+        open_supervisor_log(self._spec)
         self._name = SupervisorName.of(self._spec)
         self._old_letters = [LetterRange(*letters) for letters in old_letters]
         self._is_restarted = is_restarted()
-        self._legacy_names = [] if self._is_restarted else legacy_names  # A name can have passed to another stage.
+        if self._is_restarted:
+            log.info("Ray has restarted the supervisor of the stage %r. Its workers ended with it.", self._spec.label)
+        else:
+            log.info(
+                "Deploying the stage %r. The running deployment is %s.", self._spec.label, predecessor_id[:8] or "none"
+            )
         self._changed = asyncio.Event()
         self._cluster = _ClusterView(self._spec)
         self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
         self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.batch_size)
         self._phase = Phase.CANDIDATE
         # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
-        self._candidacy = Candidacy(time.monotonic(), predecessor_id, self._is_restarted)
-        self._blockage = Blockage()
-        self._loan = Loan()
+        self._rollout = Rollout(time.monotonic(), predecessor_id, self._is_restarted)
+        self._preemption = Preemption()
         self._successors = Successors()
         self._replacing: asyncio.Task[None] | None = None
         self._failure = ""
         self._has_failed_to_deploy = False
-        self._may_exit_s = -math.inf
+        self._stop_response_deadline_s: float | None = None  # Until then, a caller of `stop` waits for the response.
+        self._logged: dict[str, str] = {}  # The last text for each subject of `_log_change`.
         self._running = start_task(self._run(), "The supervisor cannot continue", self._fail)
         self.handlers: dict[str, Callable[..., Awaitable[Any]]] = {
             "describe": self.describe,
@@ -222,14 +212,15 @@ class Supervisor:
 
     async def describe(self) -> Fields:
         """Returns a `SupervisorState`, without a request to the cluster."""
-        state, reason = self._judge()
+        state, reason = self._state_and_reason()
         description = SupervisorState(
             phase=self._phase.value,
             state=state,
             reason=reason,
             connection=dict(self._spec.connection),
             is_deployed=self._is_deployed(),
-            is_blocked=self._blockage.has_lasted(time.monotonic()) and not self._loan.is_open,
+            # The caller keeps waiting during a preemption, because the resources are about to become free.
+            is_blocked=self._rollout.is_blocked(time.monotonic()) and not self._preemption.is_active,
             failure=self._failure if self._has_failed_to_deploy else "",
         )
         return fields_of(description)
@@ -244,16 +235,19 @@ class Supervisor:
         if entry is not None and entry.report.state != report.state:  # The caller may ask the cluster next.
             await self._send(report)
         state: Any = report.state
+        # The figures come from the cluster, which may be down or may not have the stage yet. The rest is known here.
         status = StageStatus(spec.name, spec.group_id, spec.source, "", state)
         if spec.is_source:
             status = replace(status, source=spec.source_options["origin"], ledger=spec.source)
         if stage is not None and stage.subscription == spec.source:
-            status = status_from(stage)
+            status = stage
         activity = None if self._pool.is_stopping else self._pool.activity.summarize(time.monotonic())
         status = replace(
             status,
             name=spec.name,
             target=join_targets(spec.targets),
+            is_sink=not spec.targets,
+            dead_letter_topic=spec.dead_letter_topic or "",
             state=state,
             reason=report.reason,
             error=self._error(),
@@ -269,8 +263,8 @@ class Supervisor:
 
     async def stop(self, timeout_s: float) -> Fields:
         """Lets the workers commit, kills those that have not done so in time, and returns the final status."""
-        self._may_exit_s = time.monotonic() + timeout_s + 4 * CLUSTER_TIMEOUT_S  # The caller needs the response.
-        self._pool.stop(timeout_s)
+        self._stop_response_deadline_s = time.monotonic() + timeout_s + 4 * CLUSTER_TIMEOUT_S
+        self._pool.stop(timeout_s, "A user or a later deployment has stopped this one.")
         await asyncio.shield(self._pool.supervising)
         await self._send(self._report())
         if self._phase is Phase.CANDIDATE:
@@ -282,34 +276,31 @@ class Supervisor:
     async def await_deployment(self) -> Fields:
         """Works like `describe`, and shows that the call of `map_topic` still waits for the outcome."""
         description = await self.describe()
-        if description["is_blocked"]:
-            self._candidacy.end_wait()
-        else:
-            self._candidacy.renew_wait(time.monotonic())
+        self._rollout.on_caller_poll(time.monotonic(), will_return=description["is_blocked"])
         return description
 
     async def cancel_deployment(self) -> bool:
         """Withdraws the deployment unless it has begun to replace its predecessor, and returns whether it does so."""
         if self._phase is not Phase.CANDIDATE:
             return False
-        self._candidacy.cancel()
+        self._rollout.cancel()
         self._changed.set()
         return True
 
     async def supersede(self, deployment_id: str) -> None:
         """Notes that `map_topic` has been called again."""
-        self._candidacy.supersede(deployment_id)
+        self._rollout.supersede(deployment_id)
         self._changed.set()
 
     # Messages of other actors
 
     async def update_successor(self, deployment_id: str, note: str, needs: list[str], failure: str) -> str:
-        """Receives the state of a later deployment, and returns the value of a `LoanResponse`.
+        """Receives the state of a later deployment, and returns the value of a `PreemptionResponse`.
 
         Args:
             deployment_id: The later deployment.
-            note: What the status of the stage should say about it, or "".
-            needs: The names of the resources for which it wants to borrow a worker. It repeats the request.
+            note: What the status of the stage should show about it, or "".
+            needs: The names of the resources for which it wants to preempt a worker. It repeats the request.
             failure: Its error, or "".
         """
         can_help = not resources.needed_by(self._spec.actor_options).keys().isdisjoint(needs)
@@ -317,8 +308,8 @@ class Supervisor:
         self._changed.set()
         limit = self._successors.worker_limit(time.monotonic())
         if not can_help or limit is None:
-            return LoanResponse.REFUSED.value
-        return (LoanResponse.GRANTED if self._pool.scheduled <= limit else LoanResponse.PENDING).value
+            return PreemptionResponse.REFUSED.value
+        return (PreemptionResponse.GRANTED if self._pool.scheduled <= limit else PreemptionResponse.PENDING).value
 
     async def announce(self, worker_id: str, record_ids: Sequence[int]) -> int:
         return self._pool.announce(worker_id, record_ids)
@@ -336,13 +327,13 @@ class Supervisor:
             log.error("A deployment of the stage %r has failed: %s", self._spec.label, error)
             self._has_failed_to_deploy = not self._is_deployed()
             self._failure = error
-            self._pool.stop(FAILURE_GRACE_S)
+            self._pool.stop(FAILURE_GRACE_S, "The deployment has failed.")
             self._changed.set()
 
     def _error(self) -> str:
         return self._failure or self._successors.failure or self._pool.error
 
-    def _judge(self) -> tuple[StageState, str]:
+    def _state_and_reason(self) -> tuple[StageState, str]:
         """Returns the state of the deployment, and the reason for it."""
         if self._failure:
             return "failed", self._failure.partition("\n")[0]
@@ -350,9 +341,10 @@ class Supervisor:
             return "stopped" if self._pool.supervising.done() else "stopping", ""
         if self._cluster.problem:
             return "retrying", self._cluster.problem
-        if self._phase is Phase.CANDIDATE and self._loan.state is LoanState.RETURNING:
-            return self._blockage.state, self._blockage.reason
-        state, reason = self._pool.judge()
+        if self._phase is Phase.CANDIDATE and self._preemption.state is PreemptionState.ROLLING_BACK:
+            # The pool is empty on purpose, so it would report a normal start.
+            return self._rollout.blocked_state, self._rollout.blocked_reason
+        state, reason = self._pool.state_and_reason()
         reasons = [reason, self._successors.note(time.monotonic())]
         if self._phase is Phase.REPLACING and self._cluster.has_active_workers:
             reasons.append(f"Its old workers have {STOP_TIMEOUT_S:g} s to finish their batches.")
@@ -360,8 +352,14 @@ class Supervisor:
             reasons.append(explain_idle_workers(self._pool.ready, self._cluster.partitions, self._spec.is_source))
         return state, " ".join(filter(None, reasons))
 
+    def _log_change(self, subject: str, text: str) -> None:
+        """Logs the result of a check that the loop repeats every second, unless it is the same as before."""
+        if self._logged.get(subject) != text:
+            self._logged[subject] = text
+            log.info("%s: %s", subject, text.strip())
+
     def _report(self) -> StageReport:
-        state, reason = self._judge()
+        state, reason = self._state_and_reason()
         return stage_report(state, reason, self._error(), self._pool.pending, self._pool.restarts)
 
     async def _send(self, report: StageReport) -> bool:
@@ -380,6 +378,7 @@ class Supervisor:
             await self._pool.check_resources()
             self._check_start()
             report = self._report()
+            self._log_change("State", f"{report.state}. {report.reason}")
             is_sent = await self._send(report)
             if self._phase in (Phase.CANDIDATE, Phase.STORING) and self._cluster.own_entry is not None:
                 self._begin_replacing()  # Ray has restarted the supervisor, or a response was lost.
@@ -398,18 +397,22 @@ class Supervisor:
         pool = self._pool
         # After a restart, the class may have worked for months, so the supervisor keeps trying.
         if not pool.has_constructed and not self._is_restarted and pool.keeps_dying:
-            self._blockage.clear()
+            # The caller keeps waiting, so that it gets the error instead of a warning.
+            self._rollout.reset_progress_deadline()
             if pool.restarts >= MAX_FAILED_STARTS:
                 self._fail(
                     f"{pool.restarts} workers have died before one had constructed the class. Check their memory and "
                     f"Ray's logs, and deploy the stage again.\n{pool.error}"
                 )
         else:
-            self._blockage.observe(time.monotonic(), *self._judge())
+            self._rollout.observe(time.monotonic(), *self._state_and_reason())
 
     def _exit(self) -> None:
         """Ends the actor, unless a caller of `stop` waits for its response. Such a caller ends the actor itself."""
-        if self._pool.supervising.done() and time.monotonic() >= self._may_exit_s:
+        if self._stop_response_deadline_s is not None and time.monotonic() < self._stop_response_deadline_s:
+            return
+        if self._pool.supervising.done():
+            log.info("The supervisor exits, because its deployment has ended.")
             stored_spec.forget(self._spec.deployment_id)
             ray.kill(ray.get_runtime_context().current_actor)
 
@@ -418,21 +421,23 @@ class Supervisor:
     async def _prepare(self, is_entry_fresh: bool) -> None:
         """Lets one worker construct the class while the predecessor runs, and decides whether to replace that."""
         if self._pool.is_stopping and not self._failure:
-            self._candidacy.cancel()
-        decision = Decision.WAIT
+            self._rollout.cancel()  # A user has stopped the stage through its handle.
+        step = Step.WAIT
         if is_entry_fresh:
             await self._cluster.describe()
             await self._notice_remote_successor()
-            decision = self._decide()
-        if decision is Decision.WITHDRAW or self._candidacy.is_cancelled:
-            self._candidacy.cancel()
-            self._pool.stop(0)
+            step, reason = self._decide()
+            self._log_change("Next step of the rollout", f"{step.name.lower()}. {reason}")
+        # A cancellation also takes effect while the cluster is down.
+        if step is Step.WITHDRAW or self._rollout.is_cancelled:
+            self._rollout.cancel()
+            self._pool.stop(0, "The deployment is withdrawn.")
             await self._update_predecessor()
             self._exit()
-        elif decision is Decision.STORE:
+        elif step is Step.STORE:
             await self._store()
         elif self._failure:
-            if await self._update_predecessor() and not self._candidacy.is_awaited(time.monotonic()):
+            if await self._update_predecessor() and not self._rollout.is_caller_waiting(time.monotonic()):
                 self._exit()  # The predecessor reports the failure from now on.
         elif is_entry_fresh:
             await self._find_resources()
@@ -440,10 +445,10 @@ class Supervisor:
     async def _notice_remote_successor(self) -> None:
         """Gives way to a later deployment in another Ray cluster, which cannot send the message `supersede`."""
         name = self._current_supervisor()
-        if name is None or not self._candidacy.may_be_overtaken_by(time.monotonic(), name.deployment_id):
+        if name is None or not self._rollout.may_be_overtaken_by(time.monotonic(), name.deployment_id):
             return
         if await asyncio.to_thread(SupervisorHandle.find, name) is None:
-            self._candidacy.supersede(name.deployment_id)
+            self._rollout.supersede(name.deployment_id)
 
     def _current_supervisor(self) -> SupervisorName | None:
         if self._cluster.entry is None:
@@ -458,50 +463,53 @@ class Supervisor:
             current_id = ""
             current_state = None
         elif stage is None:
-            return Decision.WAIT  # The cluster did not respond.
+            return Decision(Step.WAIT, "The cluster did not respond.")
         else:
             current_id = entry.deployment.deployment_id
             current_state = stage.state
         is_ready = self._pool.has_constructed
-        return self._candidacy.decide(time.monotonic(), current_id, current_state, is_ready, bool(self._failure))
+        return self._rollout.decide(time.monotonic(), current_id, current_state, is_ready, bool(self._failure))
 
     async def _find_resources(self) -> None:
-        """Starts the candidate's worker, and borrows the resources of an old worker for it if Ray has no others."""
+        """Starts the candidate's worker, and preempts an old worker for it if Ray has no other resources."""
         pool = self._pool
-        loan = self._loan
+        preemption = self._preemption
         # A worker that Ray is starting already uses its resources, so their use proves nothing for some time.
         is_first_check = not pool.pending and not pool.restarts
-        if loan.state is LoanState.AVAILABLE and (is_first_check or pool.missing_resources):
+        if preemption.state is PreemptionState.IDLE and (is_first_check or pool.missing_resources):
             needs = await asyncio.to_thread(_find_needs, self._spec)
-            if self._candidacy.is_cancelled:
-                return
-            if needs and self._legacy_names:  # Release 0.3 lends no worker, so it is replaced as it would have been.
-                await self._store()
-                return
+            if self._rollout.is_cancelled:
+                return  # The user has pressed Ctrl-C during that call, so no old worker must be interrupted.
             if needs:
-                loan.request(time.monotonic(), needs)
-        was_requested = loan.state is LoanState.REQUESTED
+                preemption.request(time.monotonic(), needs)
+        was_requested = preemption.state is PreemptionState.REQUESTED
         response = await self._update_predecessor()
-        if was_requested and response is not LoanResponse.REFUSED:
+        if was_requested and response is not PreemptionResponse.REFUSED:
+            # The time in which the old worker finishes its batch is not a lack of resources.
             pool.restart_waits()
-            self._blockage.clear()
-        loan.advance(time.monotonic(), response, self._blockage.has_lasted(time.monotonic()))
-        pool.resize(0 if loan.state is LoanState.RETURNING else 1)
+            self._rollout.reset_progress_deadline()
+        preemption.advance(time.monotonic(), response, self._rollout.is_blocked(time.monotonic()))
+        if preemption.needs:
+            self._log_change(f"Preemption for {', '.join(preemption.needs)}", preemption.state.value)
+        if preemption.state is PreemptionState.ROLLING_BACK:
+            pool.resize(0, "The old worker needs its resources back.")
+        else:
+            pool.resize(1, "One worker tests the new version.")
 
-    async def _update_predecessor(self) -> LoanResponse | None:
+    async def _update_predecessor(self) -> PreemptionResponse | None:
         """Sends the candidate's state to the supervisor of the entry. Returns None if that does not respond."""
         if (name := self._current_supervisor()) is None:
             return None
         update: dict[str, Any] = {"deployment_id": self._spec.deployment_id, "note": "", "needs": [], "failure": ""}
         if self._failure:
             # A call of `map_topic` that still waits raises the error, so the running stage need not show it.
-            if not self._candidacy.is_awaited(time.monotonic()) and not self._candidacy.is_cancelled:
+            if not self._rollout.is_caller_waiting(time.monotonic()) and not self._rollout.is_cancelled:
                 update["failure"] = self._failure
         elif not self._pool.is_stopping:
-            if self._loan.is_open:
-                update["needs"] = self._loan.needs
-            if self._blockage.has_lasted(time.monotonic()):
-                update["note"] = f"A new deployment is {self._blockage.state}. {self._blockage.reason}"
+            if self._preemption.is_active:
+                update["needs"] = self._preemption.needs
+            if self._rollout.is_blocked(time.monotonic()):
+                update["note"] = f"A new deployment is {self._rollout.blocked_state}. {self._rollout.blocked_reason}"
         return await asyncio.to_thread(_send_update, name, update)
 
     async def _store(self) -> None:
@@ -524,24 +532,30 @@ class Supervisor:
     # After the deployment has been stored
 
     def _begin_replacing(self) -> None:
+        log.info("The cluster has stored this deployment. Any old workers now finish their batches.")
         self._phase = Phase.REPLACING
-        self._loan = Loan()
+        self._preemption = Preemption()
         self._pool.restart_waits()
-        self._blockage.clear()
+        self._rollout.reset_progress_deadline()
         self._replacing = start_task(self._replace_predecessors(), "Failed to end the old workers", self._fail)
         self._changed.set()
 
     async def _replace_predecessors(self) -> None:
         """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
         had_workers = self._cluster.has_active_workers and not self._is_restarted
-        stops = await asyncio.to_thread(_plan_stops, self._name, self._legacy_names, self._candidacy.successor_ids)
+        stops = await asyncio.to_thread(_plan_stops, self._name, self._rollout.successor_ids)
         if had_workers and not stops:
+            log.info(
+                "Waiting for the old workers to leave the group, because their supervisor is not in this Ray cluster."
+            )
             await self._wait_for_empty_group()
+        # The entry is read after the list of supervisors. If it is still this one's, none of them is a later one.
         while stops and not await self._cluster.try_update():
             await asyncio.sleep(CHECK_INTERVAL_S)
         if self._cluster.own_entry is not None:
             await asyncio.gather(*(asyncio.to_thread(stop) for stop in stops))
             self._pool.restart_waits()
+            log.info("The workers may join the group, because no earlier deployment is left.")
             self._pool.activate()
             self._phase = Phase.ACTIVE
             self._changed.set()
@@ -559,14 +573,15 @@ class Supervisor:
         """Applies what users have stored in the entry, and ends the deployment if the entry is no longer its own."""
         entry = self._cluster.own_entry
         if entry is None:
-            self._pool.stop(STOP_TIMEOUT_S)
+            self._pool.stop(STOP_TIMEOUT_S, "The stage has been deployed again or deleted.")
             self._exit()
             return
         self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
         if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
             self._fail(entry.report.error)
         if entry.stop_timeout_ms is not None or entry.report.state == "stopped":
-            self._pool.stop((entry.stop_timeout_ms or 0) / 1000)
+            self._pool.stop((entry.stop_timeout_ms or 0) / 1000, "A user has stopped the stage.")
+            # The user's command waits for the final report, so the supervisor stays until the cluster has it.
             if has_reported_end:
                 self._exit()
 
@@ -584,10 +599,10 @@ class Supervisor:
             autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage.lag, useful)
         limit = self._successors.worker_limit(time.monotonic())
         if limit is not None:
-            self._pool.resize(min(autoscaler.target, limit), STOP_TIMEOUT_S)
+            self._pool.resize(min(autoscaler.target, limit), "A new deployment preempts one worker.", STOP_TIMEOUT_S)
         elif self._phase is Phase.ACTIVE or self._pool.has_constructed:
             # A worker that starts after the activation aborts the transaction of its predecessor first.
-            self._pool.resize(autoscaler.target)
+            self._pool.resize(autoscaler.target, autoscaler.reason)
 
 
 def _find_needs(spec: StageSpec) -> list[str]:
@@ -596,14 +611,14 @@ def _find_needs(spec: StageSpec) -> list[str]:
     return resources.in_use(needed) if resources.fits_a_node(needed) else []
 
 
-def _send_update(name: SupervisorName, update: Fields) -> LoanResponse | None:
+def _send_update(name: SupervisorName, update: Fields) -> PreemptionResponse | None:
     if (predecessor := SupervisorHandle.find(name)) is not None:
-        with suppress(*UNREACHABLE, UnsupportedVersion):  # The candidate then waits as it does without a loan.
-            return LoanResponse(predecessor.call("update_successor", CLUSTER_TIMEOUT_S, **update))
+        with suppress(*UNREACHABLE, UnsupportedVersion):  # The candidate then waits as it does without a preemption.
+            return PreemptionResponse(predecessor.call("update_successor", CLUSTER_TIMEOUT_S, **update))
     return None
 
 
-def _plan_stops(own: SupervisorName, legacy_names: list[str], later_ids: set[str]) -> list[Callable[[], object]]:
+def _plan_stops(own: SupervisorName, later_ids: set[str]) -> list[Callable[[], object]]:
     """Returns a function for each supervisor that a deployment must end, if the entry is still its own afterwards."""
     stops: list[Callable[[], object]] = []
     for other in find_others(own):
@@ -613,7 +628,4 @@ def _plan_stops(own: SupervisorName, legacy_names: list[str], later_ids: set[str
         except (*UNREACHABLE, UnsupportedVersion):
             if other.name.deployment_id not in later_ids:  # Ray may still be starting a later supervisor.
                 stops.append(other.kill)
-    for name in legacy_names:
-        if (legacy := LegacySupervisor.find(name)) is not None:
-            stops.append(legacy.kill if legacy.status() is None else partial(legacy.stop, STOP_TIMEOUT_S))
     return stops

@@ -7,6 +7,7 @@ identifies the deployment, so even a supervisor that does not respond can be att
 from __future__ import annotations
 
 import json
+import operator
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -14,12 +15,11 @@ from typing import Any, NamedTuple
 import ray
 
 from rayqueue._internal.error_text import last_line
+from rayqueue._internal.stable_names import StableReference
 from rayqueue.errors import RayQueueError, RequestTimeout, StageFailed, StageNotFound
-from rayqueue.ray_api import private
 from rayqueue.stage.control import stored_spec
 from rayqueue.stage.messages import StatusResponse, SupervisorState, from_fields, message
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 
 NAMESPACE = "rayqueue-stages"
 # A supervisor that does not respond within this time is killed when its stage is stopped or replaced.
@@ -42,7 +42,7 @@ class SupervisorName(NamedTuple):
 
     @staticmethod
     def parse(actor_name: str) -> SupervisorName | None:
-        """Returns None for the name of a supervisor of release 0.3."""
+        """Reverses `actor_name`. Returns None for any other name, because any program can use the namespace."""
         try:
             fields = json.loads(actor_name)
         except ValueError:
@@ -59,9 +59,13 @@ class SupervisorName(NamedTuple):
         """Returns whether two deployments store their progress in the same group."""
         return self.group_id == other.group_id and self.cluster_id == other.cluster_id
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Lets the previous release load a pickled `Stage`, which contains this name."""
+        return operator.call, (StableReference(SupervisorName), *self)
+
 
 def actor_names() -> list[str]:
-    """Returns the names in Ray of all supervisors, including those of release 0.3."""
+    """Returns the names of all actors in the namespace of the supervisors."""
     actors: Any = ray.util.list_named_actors(all_namespaces=True)
     return [actor["name"] for actor in actors if actor["namespace"] == NAMESPACE]
 
@@ -118,45 +122,6 @@ class SupervisorHandle:
     def call(self, kind: str, response_timeout_s: float = RESPONSE_TIMEOUT_S, /, **arguments: Any) -> Any:
         """Sends a message, and returns the response."""
         return _result(self._actor.handle.remote(message(kind, **arguments)), response_timeout_s)
-
-
-class LegacySupervisor:
-    """A supervisor of release 0.3, whose class this release cannot load. Ray can still call it and kill it.
-
-    Such a supervisor follows the stage's entry, so it also ends itself when its stage is stopped or replaced.
-    """
-
-    def __init__(self, actor: Any) -> None:
-        self._actor = actor
-
-    @staticmethod
-    def actor_name(name: str, group_id: str, cluster_id: str) -> str:
-        return name or f"group {group_id} of cluster {cluster_id}"
-
-    @staticmethod
-    def find(actor_name: str) -> LegacySupervisor | None:
-        try:
-            with private.ignoring_missing_actor_classes():
-                return LegacySupervisor(ray.get_actor(actor_name, NAMESPACE))
-        except ValueError:
-            return None
-
-    def status(self) -> StageStatus | None:
-        """Returns None if the supervisor does not respond."""
-        with suppress(RayQueueError):
-            status: StageStatus = _result(self._actor.status.remote(), RESPONSE_TIMEOUT_S)
-            return status
-        return None
-
-    def stop(self, timeout_s: float) -> None:
-        """Lets the workers commit, and ends the supervisor."""
-        with suppress(RayQueueError):  # It is killed in any case.
-            # Without the actor's class, Ray accepts only keyword arguments.
-            _result(self._actor.stop.remote(timeout_s=timeout_s), timeout_s + RESPONSE_TIMEOUT_S)
-        self.kill()
-
-    def kill(self) -> None:
-        ray.kill(self._actor)
 
 
 def _result(reference: Any, timeout_s: float) -> Any:

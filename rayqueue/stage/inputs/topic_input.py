@@ -40,8 +40,7 @@ from rayqueue.stage.inputs.resending import (
 from rayqueue.stage.inputs.tombstones import TombstonePolicy
 from rayqueue.stage.inputs.topic_columns import TopicColumns
 from rayqueue.stage.records import Lane, Records
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.stage")

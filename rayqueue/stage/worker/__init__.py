@@ -1,1 +1,11 @@
-"""A worker of a stage, which reads its input, calls the function and commits the results."""
+"""A worker of a stage, which reads its input, calls the function and commits the results.
+
+Its parts are these:
+
+    service         the messages of the supervisor and of the other workers
+    threads         the threads, which perform the actions of the state machine
+    state_machine   when to read, call, commit and give up a partition
+    schedule        which records go into a call, and which ones are blamed for a failure
+    runner          one call, from the batch through `function` to the `results`
+    output          the transaction for a checkpoint
+"""

@@ -23,11 +23,10 @@ from typing import NamedTuple
 from rayqueue._internal.backoff import doubled
 from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Outcome, Result
 from rayqueue.stage.records import Lane, Records
-from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
 from rayqueue.stage.worker.outages import OutageDetector
 
 MAX_BATCH_BYTES = 32 << 20
-MAX_RETRY_DELAY_S = 10.0
 # An error of the environment is retried for a long time, so it has this first delay even if `retry_delay` is lower.
 MIN_OUTAGE_DELAY_S = 0.01
 # A batch is divided after this many workers have died on it. A single record fails after twice as many.

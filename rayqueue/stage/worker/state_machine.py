@@ -24,11 +24,11 @@ from rayqueue.health.stages import replay_advice
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
-from rayqueue.stage.control.policies import SUSPICION_S, FailureStreak
+from rayqueue.stage.failures import SUSPICION_S, FailureStreak
 from rayqueue.stage.inputs.interface import ReadResult
 from rayqueue.stage.records import Batch, Lane, record_id
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S, Call, CallSchedule, Candidate, Run
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSpec
+from rayqueue.stage.worker.schedule import Call, CallSchedule, Candidate, Run
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
 READ_BATCHES = 8
@@ -39,7 +39,6 @@ READ_PAUSE_S = 0.01
 REBALANCE_CHECK_INTERVAL_S = 0.25
 # A worker that holds this much output commits before `commit_interval` has passed, and starts no call until then.
 MAX_CHECKPOINT_BYTES = 16 << 20
-MIN_RECOVERY_DELAY_S = 0.05
 # A worker that has found a peer busy waits for this time before it asks the next one.
 PEER_PAUSE_S = 0.02
 

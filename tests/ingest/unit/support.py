@@ -9,8 +9,9 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from rayqueue.admin import DeadLetter, SourceFile, StageDescription
+from rayqueue.admin import DeadLetter, SourceFile, StageStatus
 from rayqueue.errors import StageFailed
+from rayqueue.health.stages import status_from
 from rayqueue.ingest import files, kafka_api
 from rayqueue.ingest.deployment import new_spec, prepare_ledger
 from rayqueue.ingest.files import FileOptions
@@ -19,7 +20,6 @@ from rayqueue.ingest.kafka_deployment import prepare_source
 from rayqueue.stage.api import worker_fields
 from rayqueue.stage.control.cluster_client import SourcePoll
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import status_from
 from rayqueue.stage.worker.threads import StageWorker
 from rayqueue.testing import wait_until
 from tests.stage.unit.support import Links, running_worker, with_entry
@@ -47,7 +47,7 @@ class LocalSource:
             del self.workers[worker]
         run.result()
 
-    def catch_up(self) -> StageDescription:
+    def catch_up(self) -> StageStatus:
         """Waits like `Stage.wait(until_caught_up=True)`, and raises the error of a worker."""
         with closing(SourcePoll(self.spec.connection)) as poll:
             poll.request(status_from(self.describe()))
@@ -60,7 +60,7 @@ class LocalSource:
             if run.done():
                 run.result()
 
-    def run_once(self) -> StageDescription:
+    def run_once(self) -> StageStatus:
         with self.running():
             return self.catch_up()
 
@@ -72,7 +72,7 @@ class LocalSource:
             return str(error)
         raise AssertionError("The source has caught up.")
 
-    def describe(self) -> StageDescription:
+    def describe(self) -> StageStatus:
         return self.env.admin.describe_stage(self.name)
 
     def rows(self) -> list[dict[str, Any]]:

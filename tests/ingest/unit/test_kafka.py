@@ -18,10 +18,10 @@ from rayqueue import TopicPartition
 from rayqueue._internal.clock import wall_ms
 from rayqueue.cli import ingest as ingest_cli
 from rayqueue.errors import ConfigError, SchemaRegistryUnavailable, StageFailed
+from rayqueue.health.stages import status_from
 from rayqueue.ingest import kafka, kafka_topic
 from rayqueue.ingest.kafka_deployment import prepare_source
 from rayqueue.stage.control.cluster_client import SourcePoll
-from rayqueue.stage.status import status_from
 from rayqueue.testing import InProcessCluster
 from tests.decoding.external_registry import ExternalRegistry
 from tests.decoding.support import encode_avro, frame, record

@@ -8,7 +8,7 @@ from functools import partial
 
 from rayqueue.stage.calls import CallDeclined, CallRequest, CallSuspected, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
-from rayqueue.stage.control.policies import SUSPICION_S, CrashTracker
+from rayqueue.stage.failures import SUSPICION_S, CrashTracker
 from rayqueue.stage.inputs.interface import ReadResult
 from rayqueue.stage.records import Lane, record_id
 from rayqueue.stage.worker import schedule, state_machine

@@ -6,14 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from rayqueue.health.stages import StageDescription
+from rayqueue.health.stages import StageStatus
 from rayqueue.stage import deployment
 from rayqueue.stage.spec import StageSpec
 
 
 def test_stage_that_appears_between_two_lookups_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deployment, "_running_group", lambda *_: "")
-    rival = StageDescription("embed", "embed", "texts", "vectors", "starting", 0, 0, 0, 0, 0, "")
+    rival = StageStatus("embed", "embed", "texts", "vectors", "starting")
     client = Mock(**{"find.return_value": None, "find_named.return_value": rival})
     spec, previous = deployment._find_previous(StageSpec(len, "texts", ("vectors",), group_id="", name="embed"), client)
     assert (spec.group_id, previous) == ("embed", rival)

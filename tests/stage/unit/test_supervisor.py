@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -12,10 +14,10 @@ import pytest
 import ray
 
 from rayqueue.errors import RequestTimeout
-from rayqueue.health.stages import StageDescription
-from rayqueue.protocol.stages import StageEntry, UpdateStageRequest
+from rayqueue.health.stages import StageStatus
+from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
 from rayqueue.server.groups.stages import updated_entry
-from rayqueue.stage.control import policies, pool, supervisor
+from rayqueue.stage.control import pool, rollout, supervisor
 from rayqueue.stage.control.cluster_client import deployment_of
 from rayqueue.stage.control.supervisor import Supervisor
 from rayqueue.stage.messages import Fields, Message, fields_of
@@ -47,10 +49,10 @@ class FakeCluster:
         self.after_update(request)
         return self.entry
 
-    def find(self, group_id: str, _: float) -> StageDescription | None:
+    def find(self, group_id: str, _: float) -> StageStatus | None:
         if self.entry is None:
             return None
-        return StageDescription(group_id, "", "source", "target", "running", self.members, 0, 0, 0, 0, "")
+        return StageStatus("", group_id, "source", "target", "running", self.members, lag=0)
 
     def partition_count(self, _: str) -> int:
         return 1
@@ -61,18 +63,38 @@ class FakeWorkers:
 
     Attributes:
         deaths: The errors with which the next workers die while they start.
+        messages: What the workers have received.
+        runs: The responses to the message `run`, which end the workers.
+        holds_gil: Whether the workers do not respond to polls.
     """
 
     def __init__(self) -> None:
         self.deaths: list[Exception] = []
+        self.messages: list[Message] = []
+        self.runs: list[asyncio.Future[Any]] = []
+        self.holds_gil = False
         self._polls = 0
 
+    @property
+    def may_join(self) -> bool:
+        return any(message["arguments"].get("is_active") for message in self.messages)
+
+    @property
+    def were_stopped(self) -> bool:
+        return any(message["kind"] == "stop" for message in self.messages)
+
+    def end(self, is_fenced: bool = False) -> None:
+        self.runs[-1].set_result({"report": fields_of(WorkerReport()), "failure": "", "is_fenced": is_fenced})
+
     def remote(self, message: Message) -> asyncio.Future[Any]:
+        self.messages.append(message)
         response = asyncio.get_running_loop().create_future()
         if message["kind"] == "run" and self.deaths:
             response.set_exception(self.deaths.pop())
             self._polls = -1
-        elif message["kind"] == "poll":
+        elif message["kind"] == "run":
+            self.runs.append(response)
+        elif message["kind"] == "poll" and not self.holds_gil:
             self._polls += 1
             report = WorkerReport()
             if self._polls > 1 and not self.deaths:
@@ -95,7 +117,9 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> FakeWorkers:
     remote.return_value.options.return_value.remote.return_value.handle = fake
     monkeypatch.setattr(ray, "remote", remote)
     monkeypatch.setattr(ray, "kill", mock.Mock())
-    monkeypatch.setattr(ray, "get_runtime_context", lambda: mock.Mock(was_current_actor_reconstructed=False))
+    context = mock.Mock(was_current_actor_reconstructed=False, current_actor="supervisor")
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr(pool.private, "log_directory", lambda: None)
     monkeypatch.setattr(pool.private, "has_process", lambda _: True)
     monkeypatch.setattr(supervisor.stored_spec, "forget", mock.Mock())
     monkeypatch.setattr(supervisor, "find_others", lambda _: [])
@@ -175,7 +199,7 @@ def test_deployment_does_not_wait_forever_for_a_remote_worker(
 def test_deployment_whose_call_has_ended_gives_way_to_a_later_one_in_another_ray_cluster(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, stored_id: str, winner_id: str
 ) -> None:
-    monkeypatch.setattr(policies, "LEASE_S", 0)
+    monkeypatch.setattr(rollout, "LEASE_S", 0)
     monkeypatch.setattr(supervisor.SupervisorHandle, "find", lambda _: None)
     store_remote_deployment(cluster, stored_id)
 
@@ -205,3 +229,170 @@ def test_idle_stage_sends_its_activity_and_repeats_the_same_report(cluster: Fake
     (report,) = {request.report for request in cluster.requests[1:]}  # The first one can have been under way.
     assert report.state == "running" and "ordered_calls=False" in report.reason
     assert cluster.requests[-1].activity.busy_fraction == status["busy_fraction"] == 0
+
+
+# The safety rules of a rollout
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.005)
+
+
+async def pass_rounds(cluster: FakeCluster) -> None:
+    """Returns when the supervisor has sent a few further reports."""
+    count = len(cluster.requests)
+    await until(lambda: len(cluster.requests) >= count + 4)
+
+
+def has_exited() -> bool:
+    return mock.call("supervisor") in ray.kill.call_args_list
+
+
+def run_until(condition: Callable[[], object], old_letters: list[Any] | None = None) -> Fields:
+    """Runs a supervisor until a condition holds, and returns its description."""
+
+    async def main() -> Fields:
+        running = Supervisor(object, fields_of(SPEC), "", old_letters or [], [])
+        await until(condition)
+        return await running.describe()
+
+    return asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+def other_supervisor(has_stored: bool) -> mock.Mock:
+    return mock.Mock(**{"describe.return_value.has_stored": has_stored})
+
+
+def test_new_workers_join_only_after_the_old_ones_have_committed(cluster, workers, monkeypatch) -> None:
+    store_remote_deployment(cluster, "old")
+    seen = []
+
+    def stop_slowly(_: float) -> None:
+        asyncio.run(pass_rounds(cluster))
+        seen.append((cluster.entry.deployment.deployment_id, workers.may_join))
+
+    old = other_supervisor(has_stored=True)
+    old.stop = stop_slowly
+    candidate = other_supervisor(has_stored=False)
+    monkeypatch.setattr(supervisor, "find_others", lambda _: [old, candidate])
+    run_until(lambda: workers.may_join)
+    assert seen == [(SPEC.deployment_id, False)]
+    assert not candidate.stop.called and not candidate.kill.called
+
+
+def test_supervisor_never_ends_a_deployment_that_was_stored_after_its_own(cluster, workers, monkeypatch) -> None:
+    later = other_supervisor(has_stored=True)
+
+    def find_others(_: object) -> list[mock.Mock]:
+        store_remote_deployment(cluster, "later")
+        return [later]
+
+    monkeypatch.setattr(supervisor, "find_others", find_others)
+    run_until(has_exited)
+    assert not later.stop.called and not later.kill.called and not workers.may_join
+
+
+@pytest.mark.parametrize("is_later", [False, True])
+def test_supervisor_that_does_not_respond_is_killed_unless_it_is_a_later_one(monkeypatch, is_later: bool) -> None:
+    silent = mock.Mock(**{"describe.side_effect": RequestTimeout("The supervisor hangs.")})
+    monkeypatch.setattr(supervisor, "find_others", lambda _: [silent])
+    stops = supervisor._plan_stops(mock.Mock(), {silent.name.deployment_id} if is_later else set())
+    assert stops == ([] if is_later else [silent.kill])
+
+
+@pytest.mark.parametrize("command", ["deploy", "delete", "stop"])
+def test_supervisor_lets_its_workers_commit_and_exits_after_a_later_command(cluster, workers, command: str) -> None:
+    def apply_command(_: UpdateStageRequest) -> None:
+        cluster.after_update = lambda _: None
+        if command == "deploy":
+            store_remote_deployment(cluster, "later")
+        elif command == "delete":
+            cluster.entry = None
+        else:
+            cluster.update(UpdateStageRequest("group", deployment_id=SPEC.deployment_id, stop_timeout_ms=60_000))
+
+    async def check(_: Supervisor) -> None:
+        cluster.after_update = apply_command
+        await until(lambda: workers.were_stopped or ray.kill.called)
+        await pass_rounds(cluster)
+        assert not ray.kill.called
+        workers.end()
+        await until(has_exited)
+
+    assert deploy(then=check)["state"] == "stopped"
+    assert sum(request.deployment == deployment_of(SPEC) for request in cluster.requests) == 1
+
+
+@pytest.mark.parametrize("state", ["failed", "stopped"])
+def test_restarted_supervisor_does_not_revive_its_deployment(cluster, workers, state: str) -> None:
+    report = StageReport(state, error="The model is broken.")
+    cluster.update(UpdateStageRequest("group", deployment_of(SPEC), deployment_id=SPEC.deployment_id, report=report))
+    ray.get_runtime_context().was_current_actor_reconstructed = True
+    assert run_until(lambda: len(cluster.requests) > 5)["state"] == state
+    assert not workers.messages
+
+
+def test_interrupted_deployment_changes_nothing(cluster: FakeCluster) -> None:
+    async def main() -> None:
+        assert await Supervisor(object, fields_of(SPEC), "", [], []).cancel_deployment()
+        await until(lambda: has_exited() or cluster.entry)
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+    assert cluster.entry is None
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_only_a_new_stage_skips_the_existing_dead_letters(cluster, workers, is_new: bool) -> None:
+    if not is_new:
+        store_remote_deployment(cluster, "old")
+    run_until(lambda: workers.may_join, old_letters=[(bytes(16), 0, 7, 7)])
+    assert [letters.start for letters in cluster.entry.letters] == ([7] if is_new else [])
+
+
+def test_replacement_of_a_worker_gets_its_slot_and_therefore_fences_it(cluster, workers) -> None:
+    workers.deaths = [OUT_OF_MEMORY]
+    deploy()
+    starts = ray.remote.return_value.options.return_value.remote.call_args_list
+    assert [start.args[0]["arguments"]["slot"] for start in starts] == [0, 0]
+
+
+def test_report_renews_the_session_of_a_worker_that_holds_the_gil(cluster, workers, monkeypatch) -> None:
+    monkeypatch.setattr(pool.private, "actor_id_of", lambda _: "worker")
+
+    async def hold_gil(_: Supervisor) -> None:
+        workers.holds_gil = True
+        await until(lambda: cluster.requests[-1].busy_actors == ["worker"])
+
+    assert deploy(then=hold_gil)["restarts"] == 0
+
+
+# The log
+
+
+def test_decisions_go_to_the_file_and_only_warnings_to_standard_error(
+    cluster, workers, monkeypatch, tmp_path: Path, caplog, capsys
+) -> None:
+    monkeypatch.setattr(pool.private, "log_directory", lambda: tmp_path)
+    # These three calls restore the logger after the test.
+    monkeypatch.setattr(pool.log, "handlers", [])
+    monkeypatch.setattr(pool.log, "propagate", True)
+    caplog.set_level(logging.WARNING, pool.log.name)
+
+    def scale(_: UpdateStageRequest) -> None:
+        cluster.entry = updated_entry(cluster.entry, UpdateStageRequest("group", concurrency=(2, 2)), 0)
+
+    async def operate(_: Supervisor) -> None:
+        workers.end(is_fenced=True)
+        cluster.after_update = scale
+        await until(lambda: len(workers.runs) == 3)
+
+    workers.deaths = [OUT_OF_MEMORY]
+    deploy(replace(SPEC, name="a/b"), operate)
+    for handler in pool.log.handlers:
+        handler.close()
+    logged = (tmp_path / "rayqueue-stage-a_b.log").read_text()
+    for event in ("rollout: store", "may join", "low on memory", "fenced", "from 1 to 2 workers. A user"):
+        assert logged.count(event) == 1, logged
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert "low on memory" in warning
