@@ -208,7 +208,7 @@ ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults
 ASYNCIO_TESTS += large_inputs schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 test-asyncio: $(DEV)
-	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/acceptance/test_%.py) $(ARGS)
+	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/*/acceptance/test_%.py) $(ARGS)
 
 # These tests are skipped without root. They run one at a time, because each of them starts several Ray nodes.
 test-multihost: $(DEV)
@@ -222,12 +222,8 @@ compat: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m compat --verbose --timeout 900 tests/compat $(ARGS)
 
 # pyproject.toml lists the packages that are measured.
-COVERAGE_TESTS := $(addprefix tests/unit/,controller groups raft replication share transactions)
-COVERAGE_TESTS += tests/tiering/unit/test_iceberg_faults.py tests/tiering/unit/test_tiering_faults.py tests/registry/test_tiering.py
-COVERAGE_TESTS += tests/raft/scenarios tests/simulation tests/wire tests/kafka/test_share_groups.py tests/kafka/test_transactions.py
-COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,iceberg queue queue_admin share_consumer tiering transactions transaction_admin)
-COVERAGE_TESTS += $(patsubst %,tests/acceptance/test_%.py,power_failure remote_files restore)
-COVERAGE_TESTS += $(patsubst %,tests/unit/test_%.py,checkpoints iceberg_changes iceberg_expiry)
+COVERAGE_TESTS := $(addprefix tests/,backup controller groups queues raft replication simulation tiering transactions wire)
+COVERAGE_TESTS += tests/kafka/test_share_groups.py tests/kafka/test_transactions.py tests/registry/test_tiering.py
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest $(JUNIT) --quiet -m "not soak" --timeout 600 $(COVERAGE_TESTS) $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
@@ -266,7 +262,7 @@ chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 
 chaos-restore: $(DEV)
-	$(BIN)/python -m tests.chaos.restores $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
+	$(BIN)/python -m tests.backup.chaos.restores $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
 chaos-check: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/chaos $(ARGS)

@@ -19,21 +19,21 @@ from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
 from tests.chaos import features, nemesis
 from tests.chaos.context import FaultContext
-from tests.chaos.files_workload import FilesWorkload
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.log_workload import LogWorkload
 from tests.chaos.proxy import Proxy
-from tests.chaos.queue_workload import QueueWorkload
 from tests.chaos.ray_cluster import running_cluster
 from tests.chaos.report import Report
 from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
-from tests.chaos.stage_workload import StageWorkload
-from tests.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
-from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
 from tests.chaos.workload import Workload
+from tests.ingest.chaos.files_workload import FilesWorkload
+from tests.queues.chaos.queue_workload import QueueWorkload
 from tests.simulation.framework import current_commit
+from tests.stage.chaos.stage_workload import StageWorkload
+from tests.tiering.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
+from tests.transactions.chaos.transaction_workload import TransactionWorkload
 
 WORKLOADS: dict[str, type[Workload]] = {
     "log": LogWorkload,

@@ -24,7 +24,6 @@ from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.testing import wait_until
 from tests.ordinary_events.dependency import SLOW_CALL_S
 from tests.ordinary_events.feature import Feature
-from tests.ordinary_events.stage_features import Stage
 from tests.ordinary_events.world import (
     GROUP,
     HOUR_MS,
@@ -37,6 +36,7 @@ from tests.ordinary_events.world import (
     Setup,
     World,
 )
+from tests.stage.ordinary_events import Stage
 
 # An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
 OUTAGE_S = 3.5

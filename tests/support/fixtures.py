@@ -1,9 +1,4 @@
-"""Fixtures for the acceptance suite.
-
-These tests must survive a rewrite of rayqueue's internals. They use only the names in `rayqueue.__all__`, the objects
-that those return, and the command line. `make lint` enforces this. They assert the type and the fields of an error,
-not its wording.
-"""
+"""The fixtures that the tests of several features share. A directory's own conftest.py can override them."""
 
 from __future__ import annotations
 
@@ -16,6 +11,7 @@ import pytest
 
 import rayqueue
 from rayqueue.testing import InProcessCluster
+from tests.security.support import TOKEN, SecureEnv
 from tests.support import asyncio_adapters, tiering_support
 from tests.support import env as support
 from tests.support.env import Env, unique_name
@@ -95,3 +91,34 @@ def group() -> str:
 def mapped_reads(request: pytest.FixtureRequest) -> bool:
     """Runs a test once with memory-mapped segments and once with fetches over the network."""
     return request.param
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureEnv]:
+    """A cluster with a token and a console, for all tests of a module."""
+    config = {
+        "token": TOKEN,
+        "num.replica.actors": 1,
+        "offsets.topic.num.partitions": 1,
+        "group.initial.rebalance.delay.ms": 0,
+    }
+    with (
+        InProcessCluster(tmp_path_factory.mktemp("cluster"), config=config, console=True) as cluster,
+        closing(SecureEnv(cluster)) as env,
+    ):
+        yield env
+
+
+@pytest.fixture(scope="module")
+def dependency_in_workers(ray_connection: None) -> Iterator[None]:
+    """Sends the code of the dependency and the models to Ray's workers, which cannot import the tests."""
+    from ray import cloudpickle
+
+    from tests.ordinary_events import dependency
+    from tests.stage import models
+
+    for module in (dependency, models):
+        cloudpickle.register_pickle_by_value(module)
+    yield
+    for module in (dependency, models):
+        cloudpickle.unregister_pickle_by_value(module)

@@ -9,10 +9,10 @@ from tests.chaos.faults.evidence import describe_processes
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 from tests.chaos.faults.signals import kill, stopped
 from tests.chaos.faults.stage import WORKER, actor_pids
-from tests.chaos.files_workload import FilesWorkload
 from tests.chaos.processes import open_files
-from tests.chaos.transaction_clients import STAGE_GROUP
 from tests.chaos.waiting import WaitTimeout, wait_for
+from tests.ingest.chaos.files_workload import FilesWorkload
+from tests.transactions.chaos.transaction_clients import STAGE_GROUP
 
 READ_TIMEOUT_S = 60.0
 

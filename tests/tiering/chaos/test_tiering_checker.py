@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.chaos.history import Event
-from tests.chaos.tiering_checker import check
+from tests.tiering.chaos.tiering_checker import check
 
 
 @pytest.mark.parametrize(("local_start", "kinds"), [(5, []), (6, ["early-deletion"])])

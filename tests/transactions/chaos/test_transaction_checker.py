@@ -10,7 +10,14 @@ from typing import Any
 import pytest
 
 from tests.chaos.history import NS_PER_S, Event
-from tests.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC, KINDS, OUTPUT_TOPIC, PLAIN_TOPIC, check
+from tests.transactions.chaos.transaction_checker import (
+    COMPACTED_TOPIC,
+    EXPIRING_TOPIC,
+    KINDS,
+    OUTPUT_TOPIC,
+    PLAIN_TOPIC,
+    check,
+)
 
 # The records that the histories use. The offset of a record is its position in this table.
 RECORDS: dict[str, dict[str, Any]] = {

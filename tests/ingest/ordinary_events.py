@@ -22,8 +22,8 @@ from rayqueue.ingest.deployment import MIN_SHARDS
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.testing import InProcessCluster
 from tests.ordinary_events.feature import Reported
-from tests.ordinary_events.stage_features import DEAD_LETTERS, Stage
 from tests.ordinary_events.world import GROUP, PARTITIONS, SOURCE, TARGET, TIMEOUT, World, expire, reset_connections
+from tests.stage.ordinary_events import DEAD_LETTERS, Stage
 
 LEDGER = GROUP + LEDGER_SUFFIX
 

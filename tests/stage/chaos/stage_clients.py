@@ -1,4 +1,4 @@
-"""An operator of the stage workload, in its own process: `python -m tests.chaos.stage_clients`.
+"""An operator of the stage workload, in its own process: `python -m tests.stage.chaos.stage_clients`.
 
 The operator deploys a named stage. It then replaces, scales and stops the stage, resends its dead letters and deploys a
 broken class at random, until its standard input closes. With `--final`, it repairs all failed records instead.
@@ -26,14 +26,14 @@ from ray import cloudpickle
 import rayqueue
 from rayqueue.errors import RayQueueError, StageFailed
 from rayqueue.protocol.dead_letters import read_error
-from tests.chaos import stage_checker
 from tests.chaos.features import connection
 from tests.chaos.log_clients import client_parser, value_of
-from tests.chaos.stage_checker import REJECTION, TARGETS
-from tests.chaos.stage_operator import CONCURRENCIES, DEAD_LETTER_TOPIC, RETRY_DELAY_S, Operator, operate
-from tests.chaos.transaction_checker import PLAIN_TOPIC
-from tests.chaos.transaction_clients import STAGE_GROUP
 from tests.chaos.waiting import pause, wait_for
+from tests.stage.chaos import stage_checker
+from tests.stage.chaos.stage_checker import REJECTION, TARGETS
+from tests.stage.chaos.stage_operator import CONCURRENCIES, DEAD_LETTER_TOPIC, RETRY_DELAY_S, Operator, operate
+from tests.transactions.chaos.transaction_checker import PLAIN_TOPIC
+from tests.transactions.chaos.transaction_clients import STAGE_GROUP
 
 UNORDERED_PROBABILITY = 0.8
 RECORDS_PER_REJECTION = 40
@@ -183,4 +183,4 @@ class StageOperator(Operator):
 
 if __name__ == "__main__":
     cloudpickle.register_pickle_by_value(stage_checker)  # The functions use its `Target`.
-    operate(StageOperator, client_parser("tests.chaos.stage_clients", __doc__))
+    operate(StageOperator, client_parser("tests.stage.chaos.stage_clients", __doc__))

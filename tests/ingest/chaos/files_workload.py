@@ -10,16 +10,16 @@ import rayqueue
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
-from tests.chaos import files_checker
-from tests.chaos.files_writer import SCHEMA, FileWriter
 from tests.chaos.history import Anomaly, Event, Recorder
 from tests.chaos.planted import PlantedBug
 from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
-from tests.chaos.stage_operator import DEAD_LETTER_TOPIC
-from tests.chaos.stage_workload import OPERATORS, OperatedWorkload
-from tests.chaos.transaction_clients import REQUEST_TIMEOUT_MS, STAGE_GROUP
 from tests.chaos.workload import TOPIC_CONFIG, Role
+from tests.ingest.chaos import files_checker
+from tests.ingest.chaos.files_writer import SCHEMA, FileWriter
+from tests.stage.chaos.stage_operator import DEAD_LETTER_TOPIC
+from tests.stage.chaos.stage_workload import OPERATORS, OperatedWorkload
+from tests.transactions.chaos.transaction_clients import REQUEST_TIMEOUT_MS, STAGE_GROUP
 
 LEDGER = STAGE_GROUP + LEDGER_SUFFIX
 # With these settings, compaction runs on the ledger while new owners read it.
@@ -53,7 +53,7 @@ class FilesWorkload(OperatedWorkload):
         admin.create_topic(DEAD_LETTER_TOPIC, 2, replication_factor=3, config=TOPIC_CONFIG)
 
     def define_roles(self) -> dict[str, Role]:
-        operator = Role("tests.chaos.files_clients", [f"--directory={self._landing}"], STAGE_GROUP)
+        operator = Role("tests.ingest.chaos.files_clients", [f"--directory={self._landing}"], STAGE_GROUP)
         return dict.fromkeys(OPERATORS, operator)
 
     def has_started(self, admin: rayqueue.AdminClient) -> bool:

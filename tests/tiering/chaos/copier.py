@@ -43,7 +43,7 @@ def copy_until_stopped(args: argparse.Namespace, stopping: threading.Event) -> N
 
 
 def main() -> int:
-    args, stopping = client_parser("tests.chaos.copier", __doc__).parse_args(), stop_on_stdin_close()
+    args, stopping = client_parser("tests.tiering.chaos.copier", __doc__).parse_args(), stop_on_stdin_close()
     while not stopping.is_set():
         try:
             copy_until_stopped(args, stopping)

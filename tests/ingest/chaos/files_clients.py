@@ -1,4 +1,4 @@
-"""An operator of the files workload, in its own process: `python -m tests.chaos.files_clients`.
+"""An operator of the files workload, in its own process: `python -m tests.ingest.chaos.files_clients`.
 
 The operator deploys a named source. It then replaces, scales and stops the source, and retries its failed files at
 random, until its standard input closes. With `--final`, it lets the source finish, and records what the topics contain.
@@ -18,9 +18,9 @@ import rayqueue
 from rayqueue.protocol import share
 from tests.chaos.features import connection
 from tests.chaos.log_clients import client_parser
-from tests.chaos.stage_operator import CONCURRENCIES, DEAD_LETTER_TOPIC, RETRY_DELAY_S, Operator, operate
-from tests.chaos.transaction_clients import STAGE_GROUP
 from tests.chaos.waiting import pause
+from tests.stage.chaos.stage_operator import CONCURRENCIES, DEAD_LETTER_TOPIC, RETRY_DELAY_S, Operator, operate
+from tests.transactions.chaos.transaction_clients import STAGE_GROUP
 
 POLL_INTERVAL_S = 0.5
 
@@ -99,6 +99,6 @@ class SourceOperator(Operator):
 
 
 if __name__ == "__main__":
-    parser = client_parser("tests.chaos.files_clients", __doc__)
+    parser = client_parser("tests.ingest.chaos.files_clients", __doc__)
     parser.add_argument("--directory", required=True, help="The directory in which the files arrive.")
     operate(SourceOperator, parser)

@@ -13,9 +13,9 @@ import pytest
 import rayqueue
 from rayqueue import Acl, errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.ordinary_events import models
 from tests.ordinary_events.feature import Feature, Reported, Worker
 from tests.ordinary_events.world import GROUP, SCHEMA, SOURCE, TARGET, TIERED, TIMEOUT, World, reset_connections
+from tests.stage import models
 
 DEAD_LETTERS = "failed-orders"
 AUDIT = "audit"

@@ -18,7 +18,6 @@ import rayqueue
 from rayqueue.errors import RayQueueError
 from rayqueue.format.tiered.manifests import STORE_MARKER, Manifest, find_topics
 from rayqueue.testing import InProcessCluster
-from tests.chaos import copier, tiering_checker
 from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, Recorder
 from tests.chaos.log_clients import value_of
 from tests.chaos.log_workload import LogWorkload
@@ -28,6 +27,7 @@ from tests.chaos.settings import Settings
 from tests.chaos.waiting import WaitTimeout, wait_for
 from tests.chaos.workload import TOPIC_CONFIG, Role
 from tests.simulation.memory_store import MemoryStore
+from tests.tiering.chaos import copier, tiering_checker
 
 # A partition uploads a file every second, merges its files several times a minute, and keeps two or three segments.
 TIERED_CONFIG = {
@@ -108,7 +108,7 @@ class TieringWorkload(LogWorkload):
         admin.create_topic(copier.RESULTS_TOPIC, 1, replication_factor=3, config={**TOPIC_CONFIG, **RESULTS_CONFIG})
 
     def define_roles(self) -> dict[str, Role]:
-        return {**super().define_roles(), "copier-a": Role("tests.chaos.copier", [])}
+        return {**super().define_roles(), "copier-a": Role("tests.tiering.chaos.copier", [])}
 
     @property
     def topics(self) -> list[str]:

@@ -9,15 +9,15 @@ import ray
 
 import rayqueue
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from tests.chaos import stage_checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug
-from tests.chaos.stage_checker import AUDIT_TOPIC
-from tests.chaos.stage_operator import DEAD_LETTER_TOPIC
-from tests.chaos.transaction_checker import TOPICS
-from tests.chaos.transaction_clients import STAGE_GROUP
-from tests.chaos.transaction_workload import TransactionWorkload
 from tests.chaos.workload import EXIT_TIMEOUT_S, TOPIC_CONFIG, Client, Role, Workload
+from tests.stage.chaos import stage_checker
+from tests.stage.chaos.stage_checker import AUDIT_TOPIC
+from tests.stage.chaos.stage_operator import DEAD_LETTER_TOPIC
+from tests.transactions.chaos.transaction_checker import TOPICS
+from tests.transactions.chaos.transaction_clients import STAGE_GROUP
+from tests.transactions.chaos.transaction_workload import TransactionWorkload
 
 OPERATORS = ("operator-a", "operator-b")
 CATCH_UP_TIMEOUT_S = 180.0
@@ -78,7 +78,7 @@ class StageWorkload(OperatedWorkload, TransactionWorkload):
         for name in ("reader-streamed", "final-streamed"):
             reader = inherited[name]
             roles[name] = reader._replace(arguments=[*reader.arguments, f"--also-read={AUDIT_TOPIC}"])
-        return roles | {name: Role("tests.chaos.stage_clients", []) for name in OPERATORS}
+        return roles | {name: Role("tests.stage.chaos.stage_clients", []) for name in OPERATORS}
 
     def check(self, events: Sequence[Event]) -> list[Anomaly]:
         return stage_checker.check(events)

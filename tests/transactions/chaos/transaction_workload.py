@@ -7,11 +7,11 @@ from typing import ClassVar
 
 import rayqueue
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from tests.chaos import transaction_checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug
-from tests.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC, PLAIN_TOPIC, TOPICS
 from tests.chaos.workload import TOPIC_CONFIG, Role, Workload
+from tests.transactions.chaos import transaction_checker
+from tests.transactions.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC, PLAIN_TOPIC, TOPICS
 
 # The segments are so small that many transactions span two of them.
 CLEANUP_CONFIGS = {
@@ -49,7 +49,7 @@ class TransactionWorkload(Workload):
 
     def define_roles(self) -> dict[str, Role]:
         """Each writer's name is its transactional id. The faults treat that id as a group, to find its coordinator."""
-        program, library = "tests.chaos.transaction_clients", self.settings.clients
+        program, library = "tests.transactions.chaos.transaction_clients", self.settings.clients
         options = [f"--rate={self.settings.rate}", *(["--kafka"] if library == "kafka" else [])]
         roles = {}
         for kind in ("producer", "stage"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.chaos.restore_checker import Records, find_anomalies
+from tests.backup.chaos.restore_checker import Records, find_anomalies
 
 
 def topics(*lives: int, receipts: int = 0) -> dict[str, Records]:

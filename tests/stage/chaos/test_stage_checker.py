@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.chaos import transaction_checker
 from tests.chaos.history import Event
-from tests.chaos.stage_checker import AUDIT, KINDS, OUTPUT, REJECTION, Target, check
-from tests.chaos.transaction_checker import PLAIN_TOPIC
+from tests.stage.chaos.stage_checker import AUDIT, KINDS, OUTPUT, REJECTION, Target, check
+from tests.transactions.chaos import transaction_checker
+from tests.transactions.chaos.transaction_checker import PLAIN_TOPIC
 
 # The committed inputs, with their partitions and offsets. The transaction of the input "x" is aborted.
 # In the target `OUTPUT`, only "a" and "b" share a key.

@@ -1,4 +1,4 @@
-"""A client of the transaction workload, in its own process: `python -m tests.chaos.transaction_clients`.
+"""A client of the transaction workload, in its own process: `python -m tests.transactions.chaos.transaction_clients`.
 
 The client writes its history until its standard input closes. A producer then abandons an open transaction, a member of
 the stage processes the remaining input, and a reader reads to the high watermarks.
@@ -42,7 +42,8 @@ from tests.chaos.log_clients import (
     stop_on_stdin_close,
     value_of,
 )
-from tests.chaos.transaction_checker import (
+from tests.chaos.waiting import pause, wait_for
+from tests.transactions.chaos.transaction_checker import (
     COMPACTED_TOPIC,
     EXPIRING_TOPIC,
     OUTPUT_TOPIC,
@@ -50,7 +51,6 @@ from tests.chaos.transaction_checker import (
     TOPICS,
     TRANSACTION_TIMEOUT_S,
 )
-from tests.chaos.waiting import pause, wait_for
 
 STAGE_GROUP = "stage"
 
@@ -462,7 +462,7 @@ def unfinished_partitions(consumer: Any, ends: dict[TopicPartition, int]) -> lis
 
 def main() -> int:
     client_types = {"producer": Producer, "stage": StageMember, "reader": Reader}
-    parser = client_parser("tests.chaos.transaction_clients", __doc__)
+    parser = client_parser("tests.transactions.chaos.transaction_clients", __doc__)
     parser.add_argument("role", choices=[*client_types])
     parser.add_argument("--transactional-id", help="The transactional id of a producer or of a member of the stage.")
     parser.add_argument("--rate", type=float, default=80.0, help="The highest number of values to send per second.")

@@ -7,12 +7,12 @@ from typing import ClassVar
 
 import rayqueue
 from rayqueue.config.names import SHARE_STATE_TOPIC, dead_letter_queue_name
-from tests.chaos import queue_checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug
-from tests.chaos.queue_checker import LOCK_DURATION_S, MAX_DELIVERIES, QUEUE
-from tests.chaos.queue_clients import DEAD_LETTER_TOPIC, SHARE_GROUP
 from tests.chaos.workload import TOPIC_CONFIG, Role, Workload
+from tests.queues.chaos import queue_checker
+from tests.queues.chaos.queue_checker import LOCK_DURATION_S, MAX_DELIVERIES, QUEUE
+from tests.queues.chaos.queue_clients import DEAD_LETTER_TOPIC, SHARE_GROUP
 
 RETRY_DELAY_S = 0.05
 MAX_QUEUE_SIZE = 200
@@ -56,7 +56,7 @@ class QueueWorkload(Workload):
         )
 
     def define_roles(self) -> dict[str, Role]:
-        program, rate = "tests.chaos.queue_clients", f"--rate={self.settings.rate}"
+        program, rate = "tests.queues.chaos.queue_clients", f"--rate={self.settings.rate}"
         queue, share = f"--group={QUEUE}", f"--group={SHARE_GROUP}"
         return {
             "producer-queue": Role(program, ["producer", queue, rate]),

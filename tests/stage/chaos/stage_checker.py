@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from tests.chaos import transaction_checker
 from tests.chaos.history import FINAL_READER_PREFIX, Anomaly, Event, Position
-from tests.chaos.transaction_checker import OUTPUT_TOPIC, PLAIN_TOPIC
+from tests.transactions.chaos import transaction_checker
+from tests.transactions.chaos.transaction_checker import OUTPUT_TOPIC, PLAIN_TOPIC
 
 KINDS = {
     "lost-result": "An input has no result in a target, although all dead letters were resent.",

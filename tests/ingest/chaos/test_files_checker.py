@@ -5,9 +5,9 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from tests.chaos.files_checker import KINDS, check
-from tests.chaos.files_clients import Run, runs_in
 from tests.chaos.history import Event
+from tests.ingest.chaos.files_checker import KINDS, check
+from tests.ingest.chaos.files_clients import Run, runs_in
 
 FIGURES = {"records_in": 6, "records_out": 5, "dead_letters": 1, "failed_files": 1}
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from tests.chaos.history import NS_PER_S, Event
-from tests.chaos.queue_checker import KINDS, QUEUE, check
+from tests.queues.chaos.queue_checker import KINDS, QUEUE, check
 
 
 def event(time_s: float, process: str, name: str, *values: str) -> list[Event]:

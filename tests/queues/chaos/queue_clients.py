@@ -1,4 +1,4 @@
-"""A producer or a worker of the queue workload, in its own process: `python -m tests.chaos.queue_clients`.
+"""A producer or a worker of the queue workload, in its own process: `python -m tests.queues.chaos.queue_clients`.
 
 The client writes its history until its standard input closes. A worker started with `--final` instead accepts all tasks
 that remain, and reads the dead letters.
@@ -35,8 +35,8 @@ from tests.chaos.log_clients import (
     stop_on_stdin_close,
     value_of,
 )
-from tests.chaos.queue_checker import LOCK_DURATION_S, QUEUE, ShareGroupChecker
 from tests.chaos.waiting import pause, wait_for
+from tests.queues.chaos.queue_checker import LOCK_DURATION_S, QUEUE, ShareGroupChecker
 
 SHARE_GROUP = "workers"
 DEAD_LETTER_TOPIC = "dlq.workers"
@@ -317,7 +317,7 @@ def recording_disconnections(history: Recorder) -> Iterator[None]:
 
 
 def main() -> int:
-    parser = client_parser("tests.chaos.queue_clients", __doc__)
+    parser = client_parser("tests.queues.chaos.queue_clients", __doc__)
     parser.add_argument("role", choices=["producer", "worker"])
     parser.add_argument("--rate", type=float, default=80.0, help="The highest number of values to put per second.")
     args = parser.parse_args()

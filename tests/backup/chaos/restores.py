@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.backup.chaos.restore_checker import Observations, find_anomalies, summarize
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
 from tests.chaos.processes import ROOT, python_environment
-from tests.chaos.restore_checker import Observations, find_anomalies, summarize
 from tests.chaos.waiting import pause
 from tests.compat.s3_server import S3Server
 from tests.support.local_ray import QUIET_RAY
@@ -70,7 +70,7 @@ class Run:
         directory.mkdir()
         arguments = {"number": len(self.lives), "store": self._store, "is_last": is_last}
         arguments.update(nodes=self._args.nodes, brokers=self._args.brokers)
-        command = [sys.executable, "-m", "tests.chaos.restore_pipeline", str(directory), json.dumps(arguments)]
+        command = [sys.executable, "-m", "tests.backup.chaos.restore_pipeline", str(directory), json.dumps(arguments)]
         with tempfile.TemporaryDirectory(prefix="ray") as ray_directory, open(directory / "output.log", "w") as output:
             environment = {**os.environ, **QUIET_RAY, **python_environment()}
             environment.update(RAY_TMPDIR=ray_directory, RAYQUEUE_VALIDATE="1")
@@ -108,7 +108,7 @@ class Run:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.restores", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.backup.chaos.restores", description=__doc__)
     parser.add_argument("seed", type=int, help="The seed for the moments of the kills.")
     parser.add_argument("--rounds", type=int, default=10, help="The number of kills of a working pipeline.")
     parser.add_argument("--nodes", type=int, default=3, help="The number of Ray nodes.")

@@ -20,8 +20,8 @@ from tests.chaos.features import connection
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.history import Recorder
 from tests.chaos.log_clients import describe_error, stop_on_stdin_close
-from tests.chaos.transaction_checker import TRANSACTION_TIMEOUT_S
-from tests.chaos.transaction_clients import REQUEST_TIMEOUT_MS, STAGE_GROUP
+from tests.transactions.chaos.transaction_checker import TRANSACTION_TIMEOUT_S
+from tests.transactions.chaos.transaction_clients import REQUEST_TIMEOUT_MS, STAGE_GROUP
 
 DEAD_LETTER_TOPIC = "failed"
 MEAN_OPERATION_INTERVAL_S = 8.0

@@ -1,0 +1,14 @@
+"""The Serve adapter, through each ordinary event."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.ordinary_events.table import pairs, run_pair
+from tests.queues.ordinary_events import ServeAdapter
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize(("feature", "event"), pairs(ServeAdapter))
+def test_feature_is_correct_through_event(feature, event, tmp_path):
+    run_pair(feature, event, tmp_path)
