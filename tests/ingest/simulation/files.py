@@ -16,7 +16,15 @@ from rayqueue.ingest.files.state import shard_of
 from rayqueue.ingest.files.stores import FileChanged, ListedFile, StoreError
 from rayqueue.ingest.formats import records, streams
 from rayqueue.operations.ledgers import FAILED_STATES
-from rayqueue.protocol.ledger import FILE_PREFIX, RETRY_PREFIX, FileEntry, RetryRequest, decode_file_entry, path_key
+from rayqueue.protocol.ledger import (
+    FILE_PREFIX,
+    RETRY_PREFIX,
+    FileEntry,
+    RetryRequest,
+    RetryRows,
+    decode_file_entry,
+    path_key,
+)
 from tests.ingest.simulation.checker import Checker
 from tests.ingest.simulation.cluster import Cluster
 from tests.ingest.simulation.world import Row, Target, World
@@ -34,6 +42,7 @@ class File:
         stored_version: The highest version that its entry has had.
         requests: The number of its last retry request.
         moves: How often it has been moved away.
+        is_omitted: Whether the operator has given up its remaining rows.
     """
 
     path: str
@@ -44,6 +53,7 @@ class File:
     requests: int = 0
     moves: int = 0
     exists: bool = True
+    is_omitted: bool = False
 
 
 class _OpenFile(io.BytesIO):
@@ -131,16 +141,20 @@ class Files:
         file.moves += 1
         return Injected(f"moved {file.path} away", partial(setattr, file, "exists", True))
 
-    def _retry(self, file: File) -> Injected:
+    def _retry(self, file: File, rows: RetryRows = "missing") -> Injected:
         if (entry := self._entry(file)) is not None and entry.retries == file.requests:
             file.requests += 1
-            request = msgspec.json.encode(RetryRequest(file.requests, "missing"))
+            request = msgspec.json.encode(RetryRequest(file.requests, rows))
             self._cluster.write_request(self._shard(file), path_key(RETRY_PREFIX, file.path), request)
         return Injected(f"retried {file.path}")
 
     def retry_failures(self) -> None:
         for file in self._files.values():
-            if self._state(file) in FAILED_STATES and not self._is_finished(file):
+            has_old_rows = any(self._checker.rows[origin] for origin in file.origins[:-1])
+            if has_old_rows and "rows='none'" in self._entry(file).error:  # The operator follows that advice.
+                file.is_omitted = True
+                self._retry(file, "none")
+            elif self._state(file) in FAILED_STATES:
                 self._retry(file)
 
     # Invariants
@@ -168,7 +182,7 @@ class Files:
             version = int(entry.version or file.stored_version)
             assert version >= file.stored_version, f"stale listing: {file.path} returns to {entry}"
             file.stored_version = version
-            if entry.state == "done" and version == file.version:
+            if entry.state == "done" and version == file.version and not file.is_omitted:
                 assert all(map(checker.has_or_reports, file.rows)), f"lost row: {file.path} is done"
             failed_files += entry.reported_state in FAILED_STATES
         letters = list(filter(None, checker.letters))
@@ -189,9 +203,7 @@ class Files:
         return check
 
     def _is_finished(self, file: File) -> bool:
-        if any(self._checker.rows[origin] for origin in file.origins[:-1]):  # Only a person can decide about it.
-            return self._state(file) == "failed"
-        return self._state(file) == "done" and all(map(self._checker.has, file.rows))
+        return self._state(file) == "done" and (file.is_omitted or all(map(self._checker.has, file.rows)))
 
     def unfinished(self) -> list[object]:
         return [(file.path, self._entry(file)) for file in self._files.values() if not self._is_finished(file)]

@@ -18,12 +18,12 @@ from rayqueue import TopicPartition
 from rayqueue._internal.clock import wall_ms
 from rayqueue.cli import ingest as ingest_cli
 from rayqueue.errors import ConfigError, SchemaRegistryUnavailable, StageFailed
+from rayqueue.health.stages import status_from
 from rayqueue.ingest.kafka import source as kafka
 from rayqueue.ingest.kafka import state
 from rayqueue.ingest.kafka import topic as kafka_topic
 from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.stage.control.cluster_client import SourcePoll
-from rayqueue.stage.status import status_from
 from rayqueue.testing import InProcessCluster
 from tests.decoding.external_registry import ExternalRegistry
 from tests.decoding.support import encode_avro, frame, record
