@@ -36,8 +36,7 @@ from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.inputs.resending import RESEND_CHECK_INTERVAL_S, Resender, source_of, timestamp_of
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.schedule import MAX_RETRY_DELAY_S
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
 
 POLL_INTERVAL_S = 2.0
 RETRY_DELAY_S = 1.0

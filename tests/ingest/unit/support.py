@@ -11,7 +11,6 @@ from typing import Any
 
 from rayqueue.admin import DeadLetter, SourceFile, StageStatus
 from rayqueue.errors import StageFailed
-from rayqueue.health.stages import status_from
 from rayqueue.ingest import files, kafka_api
 from rayqueue.ingest.deployment import new_spec, prepare_ledger
 from rayqueue.ingest.files.source import FileOptions
@@ -50,7 +49,7 @@ class LocalSource:
     def catch_up(self) -> StageStatus:
         """Waits like `Stage.wait(until_caught_up=True)`, and raises the error of a worker."""
         with closing(SourcePoll(self.spec.connection)) as poll:
-            poll.request(status_from(self.describe()))
+            poll.request(self.describe())
             self.wait_until(poll.is_served, "the source to catch up")
         return self.describe()
 

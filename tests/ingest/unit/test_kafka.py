@@ -18,7 +18,6 @@ from rayqueue import TopicPartition
 from rayqueue._internal.clock import wall_ms
 from rayqueue.cli import ingest as ingest_cli
 from rayqueue.errors import ConfigError, SchemaRegistryUnavailable, StageFailed
-from rayqueue.health.stages import status_from
 from rayqueue.ingest.kafka import source as kafka
 from rayqueue.ingest.kafka import state
 from rayqueue.ingest.kafka import topic as kafka_topic
@@ -164,7 +163,7 @@ def test_position_passes_aborted_records_and_waits_for_an_open_transaction(env, 
     env.fill(topic, 1, start=1)
     source = kafka_source(env, topic)
     with source.running() as worker, closing(SourcePoll(source.spec.connection)) as poll:
-        poll.request(status_from(source.describe()))
+        poll.request(source.describe())
         source.wait_until(lambda: "open transaction" in worker.report().problem, "the report")
         source.wait_until(lambda: source.describe().lag == 2, "the lag")
         assert not poll.is_served()

@@ -21,6 +21,7 @@ from rayqueue.ingest.files import stores
 from rayqueue.ingest.files.stores import BucketFiles, DirectoryFiles, FileChanged, ListedFile, StoreError
 from rayqueue.ingest.formats import UnfitRows
 from rayqueue.ingest.kafka import topic
+from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.ingest.kafka.values import RecordConverter
 from tests.ingest.unit.support import file_source, kafka_source, source_spec
 from tests.support.env import TIMEOUT, Env, unique_name
@@ -155,3 +156,12 @@ def test_restored_target_without_a_ledger_is_rejected(env: Env, monkeypatch: pyt
     monkeypatch.setattr(deployment, "_find_topic", lambda _, name: Mock(is_restored=True) if name == "rows" else None)
     with pytest.raises(ConfigError, match=spec.source):
         deployment.find_target(spec, "input")
+
+
+def test_later_deployment_keeps_the_id_of_a_topic_that_was_created_again(env: Env) -> None:
+    name = env.topic()
+    first = kafka_source(env, name, has_letters=False)
+    env.admin.delete_topic(name)
+    env.admin.create_topic(name)
+    second = prepare_source(first.spec, name, first.spec.source_options["kafka_config"], False, "error")
+    assert second.source_options["topic_id"] == first.spec.source_options["topic_id"] != ""

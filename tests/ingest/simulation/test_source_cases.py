@@ -1,0 +1,90 @@
+"""Single situations of a source, on the models of the simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import replace
+from random import Random
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from rayqueue.ingest import ledger_input
+from rayqueue.ingest.files import read
+from rayqueue.ingest.files import source as file_source
+from rayqueue.ingest.files.source import FileOptions, FileSource
+from rayqueue.ingest.files.stores import DirectoryFiles
+from rayqueue.ingest.source import Step
+from rayqueue.protocol.ledger import FileEntry, RetryRequest, decode_file_entry
+from rayqueue.stage.inputs.interface import InputFailed
+from tests.ingest.simulation.checker import Checker
+from tests.ingest.simulation.cluster import Cluster, Consumer
+from tests.ingest.simulation.simulation import random_spec
+from tests.ingest.simulation.world import Target, World
+
+
+@pytest.fixture
+def world(monkeypatch) -> Iterator[World]:
+    monkeypatch.setattr("rayqueue.ingest.files.stores.SETTLE_S", 0.0)
+    world = World(Random(0), replace(random_spec(Random(0)), dead_letter_topic="letters"), trace=False)
+    world.shards = 1
+    with world.virtual_time(file_source):
+        yield world
+
+
+def test_input_waits_for_open_offsets_after_a_rewind_and_for_the_worker_in_a_rebalance(world, monkeypatch):
+    cluster = Cluster(world, Checker())
+    consumer = Consumer(world, cluster)
+    monkeypatch.setattr(ledger_input, "InternalConsumer", consumer.configure)
+    monkeypatch.setattr(ledger_input, "connect", lambda _: nullcontext((cluster, None)))
+    listener = Mock()
+    ledger = ledger_input.LedgerInput(world.spec, Mock(), 1.0)
+    ledger.start(listener)
+    assert ledger.read(0, (), 0.0).shard_count == 1
+    cluster.pending.append(Mock(offsets=cluster.offsets))
+    ledger.rewind()
+    assert ledger.read(0, (), 0.0).shard_count == 0
+    cluster.targets.clear()
+    consumer.run_callback()
+    listener.on_revoked.assert_called_once_with([0])
+
+
+def read_step(world, directory, entry=None, expectation=None):
+    """Lets a new worker take one step. Returns the entry of the file "a", and the numbers of rows and letters."""
+    options = FileOptions(str(directory), "text", "**", {}, False, False, 0.0, 1)
+    source = FileSource(world.spec, options, DirectoryFiles(options.origin), Target(world, "record"))
+    source.state.acquire(0, {} if entry is None else {b"file/a": msgspec.json.encode(entry)})
+    source.begin_poll(1)
+    world.scheduler.sleep(1_000_000)
+    step = Step()
+    with expectation or nullcontext():
+        source.read(step, 0.0)
+    work = step.to_checkpoint("target", 0)
+    return decode_file_entry(work.ledger_entries[0, b"file/a"]), step.counts[0].records_out, len(work.letters)
+
+
+def test_rows_before_a_failure_of_the_source_have_their_entry(world, tmp_path):
+    world.spec = replace(world.spec, dead_letter_topic=None)
+    world.unfit.add(b"bad")
+    (tmp_path / "a").write_text("good\nbad\n")
+    entry, rows, _ = read_step(world, tmp_path, expectation=pytest.raises(InputFailed))
+    assert (entry.state, entry.rows, rows) == ("waiting", 1, 1)
+
+
+@pytest.mark.parametrize(("content", "state"), [(None, "missing"), ("", "failed"), ("other\nrows\n", "failed")])
+def test_file_that_has_lost_its_committed_rows_gets_a_letter(world, tmp_path, content, state):
+    if content is not None:
+        (tmp_path / "a").write_text(content)
+    entry, rows, letters = read_step(world, tmp_path, FileEntry("waiting", "old", rows=1, checksum=1))
+    assert (entry.state, entry.rows, rows, letters) == (state, 1, 0, 1)
+
+
+def test_repaired_rows_beyond_the_limit_wait_for_the_next_retry(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(read, "MAX_REPAIRED_BYTES", 1)
+    (tmp_path / "a").write_text("0\n1\n")
+    entry, rows, _ = read_step(world, tmp_path, FileEntry("waiting", rows=2, failed_rows=(0, 1)))
+    assert (entry.failed_rows, rows) == ((1,), 1)
+    entry, rows, _ = read_step(world, tmp_path, entry.after(RetryRequest(1, "missing")))
+    assert (entry.reported_state, rows) == ("done", 1)
