@@ -88,3 +88,10 @@ def test_repaired_rows_beyond_the_limit_wait_for_the_next_retry(world, tmp_path,
     assert (entry.failed_rows, rows) == ((1,), 1)
     entry, rows, _ = read_step(world, tmp_path, entry.after(RetryRequest(1, "missing")))
     assert (entry.reported_state, rows) == ("done", 1)
+
+
+def test_failed_row_has_its_letter_in_the_step_of_its_entry(world, tmp_path):
+    world.unfit.add(b"bad")
+    (tmp_path / "a").write_text("first\nbad\nlast\n")
+    entry, rows, letters = read_step(world, tmp_path)
+    assert (entry.failed_rows, rows, letters) == ((1,), 2, 1)

@@ -166,3 +166,11 @@ def test_only_the_owner_of_shard_0_continues_after_the_resent_letters() -> None:
     assert state.resending is None
     state.acquire(0, {RESENT_KEY: encode(("id", 0, 7))})
     assert state.resending.committed == ("id", 0, 7)
+
+
+def test_records_that_were_fetched_before_a_shard_has_left_and_returned_are_discarded() -> None:
+    state = kafka_at(0)
+    (partition,) = state.partitions()
+    state.release(0)
+    state.acquire(0, {})
+    assert not state.owns(partition.shard)
