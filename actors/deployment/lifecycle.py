@@ -309,7 +309,7 @@ def _wait_for_start(
         ready = _wait_for_majority(name) if request.is_unattended and not is_new else _wait_until_ready(name)
         if request.settings.changes:  # The check needs all brokers.
             call_active(name, "check_remote_storage", request.settings.changes)
-        if ready.options.config.backup_uri or request.restore == "copy":  # Release 0.3 has neither.
+        if ready.options.config.backup_uri or request.restore == "copy":
             _wait_for_backup(request, is_fresh=is_new or is_restored)
         call_node_monitor(name, "problem", START_TIMEOUT_S)  # SIGTERM is a clean end once the monitor has started.
         return ready

@@ -213,7 +213,7 @@ def _start_head() -> None:
 
 def _stop_head(head: ProcessId) -> None:
     # After SIGTERM, Ray waits 30 s for the remaining actors to exit, and those of Ray Data never do. SIGINT skips that
-    # wait. A head that release 0.3 has started does not wait, but it may ignore SIGINT.
+    # wait. SIGTERM follows for a head that ignores SIGINT. A head can be older than the cluster's release.
     head.send_signal(signal.SIGINT)
     if wait_for_exits([head], HEAD_STOP_TIMEOUT_S):
         head.send_signal(signal.SIGTERM)

@@ -94,9 +94,6 @@ class NodeMonitor:
                 self._restart()
             return
         reports = ray_actors.call_all(coordinators, "placement", timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
-        if not reports and len(ray_actors.reports(coordinators)) == len(coordinators):
-            self._exit()  # The cluster has gone back to release 0.3, whose coordinators lack the method.
-            return
         is_ending = False
         for report in reports.values():
             if report.is_complete:

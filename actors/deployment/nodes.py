@@ -73,7 +73,7 @@ class NodeReport(RayNode):
         missing_dependencies: The problem of each feature whose extra the node lacks.
         release: The release that a usable node has.
         has_cluster_file: Whether the directory contains `cluster.json`.
-        has_node_monitor: Whether its release has the node monitor, which release 0.3 lacks.
+        has_node_monitor: Whether it can run the node monitor, which needs a compatible release but no usable directory.
         unused_brokers: The brokers whose directories a restore has written, and which have never started.
     """
 
@@ -230,7 +230,7 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
     def probe_node(data_dir: str, ray_cpus: float) -> dict[str, Any]:
         import contextlib
         import fcntl
-        import importlib.util
+        import importlib
         import json
         import os
         import re
@@ -284,7 +284,6 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         result["levels"] = THIS_RELEASE.min_level, THIS_RELEASE.max_level
-        result["has_node_monitor"] = importlib.util.find_spec("rayqueue.actors.deployment.node_monitor") is not None
         result["usable_cpus"] = usable_cpus(ray_cpus)
         result["missing_dependencies"] = find_problems_of_node()
         try:
@@ -320,9 +319,11 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         finding = f"cannot import rayqueue {version}".rstrip() + f" ({import_error})"
     else:
         release = Release(version, *result.pop("levels"))
+        is_compatible = release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level
+        result["has_node_monitor"] = is_compatible
         if unsupported:
             return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
-        if release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level:
+        if is_compatible:
             return dataclasses.replace(node, is_usable=True, release=release, **result)
         finding = f"has rayqueue {version}, which has no feature level in common with this release"
     advice = f"Install rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
@@ -415,8 +416,7 @@ def find_metadata(reports: list[NodeReport], python_path: str) -> list[MetadataR
 def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> bool:
     """Renames the directory of a former coordinator, so that its id is free. Returns False if it is in use.
 
-    The directory is kept, because after a recovery of the quorum it can have metadata that the cluster has lost. The
-    task does not use `coordinator_directory`, because the node may have release 0.3.
+    The directory is kept, because after a recovery of the quorum it can have metadata that the cluster has lost.
     """
 
     def rename_directory(data_dir: str, voter: Voter) -> bool:

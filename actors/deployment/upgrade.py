@@ -27,7 +27,6 @@ from rayqueue.errors import (
     MissingDependency,
     RayQueueError,
     StorageError,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -105,7 +104,6 @@ class _Upgrade:
             raise type(error)(f"{error} Nothing was changed. See 'rayqueue status'.") from error
         THIS_RELEASE.check_level(cluster.controller.feature_level)
         self._check_extras(cluster)
-        self._check_stages()
         self._down = self._replaceable_down_member(cluster)
         members = self._plan(cluster)
         for number, member in enumerate(members, 1):
@@ -137,23 +135,6 @@ class _Upgrade:
                 log.warning("Node %s has no broker, but its clients may need an extra. %s", node, problem)
         if problems:
             raise MissingDependency("\n".join([*problems, "Nothing was changed."]))
-
-    def _check_stages(self) -> None:
-        """Raises `UnsupportedVersion` if a stage runs without an entry. The status could not report its failure."""
-        from rayqueue.admin import AdminClient  # The import would delay the start of every cluster.
-
-        try:
-            with AdminClient(cluster=self._name, request_timeout_ms=extras.REQUEST_TIMEOUT_MS) as admin:
-                stages = admin.list_stages()
-        except RayQueueError as error:  # An upgrade must be able to replace a broker that has failed to start.
-            log.warning("Cannot check the stages of the cluster: %s", error)
-            return
-        outdated = [stage.label for stage in stages if stage.state == "running" and stage.concurrency is None]
-        if outdated:
-            raise UnsupportedVersion(
-                f"Release 0.2 runs these stages, so they could not connect after the upgrade: {', '.join(outdated)}. "
-                "Nothing was changed. Deploy them again with map_topic, and then repeat the upgrade."
-            )
 
     def _node_ids(self, cluster: ClusterOverview) -> dict[str, str]:
         """Returns the node of each member."""

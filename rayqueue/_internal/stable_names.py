@@ -1,7 +1,7 @@
 """Keeps the name under which a class was released after the class has moved to another module.
 
 A pickle names a class by its module. Pickles cross Ray between neighbouring releases, and a queue stores them. The
-*stable name* of a class is therefore its path in the first release that pickled or documented it. Two rules apply:
+*stable name* of a class is therefore its path in the first release that pickled it. Two rules apply:
 
 * This release can import every stable name, although the module may no longer exist.
 * `Portable` and the queue's handles write only stable names, so the previous release can read their pickles.
@@ -22,10 +22,8 @@ from typing import Any
 
 # Each entry contains the module of the stable names, the present module, and the names of the classes.
 _MOVED = [
-    ("rayqueue.client.serve.backlog", "rayqueue.serve.backlog", ["BacklogMonitor"]),
-    ("rayqueue.client.serve.result_store", "rayqueue.serve.result_store", ["TaskStatus"]),
     ("rayqueue.client.share.async_queue", "rayqueue.aio.queue", ["Queue"]),
-    ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle", "Task"]),
+    ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle"]),
     (
         "rayqueue.format.schema_changes",
         "rayqueue.format.schema.schema_changes",
@@ -40,7 +38,6 @@ _MOVED = [
             "WidenField",
         ],
     ),
-    ("rayqueue.registry.schemas", "rayqueue.schema_registry.schemas", ["ResolvedSchema"]),
     ("rayqueue.server.coordination.drains", "rayqueue.server.controller.drains", ["RemoveBroker"]),
     (
         "rayqueue.server.coordination.metadata",

@@ -450,13 +450,11 @@ class BrokerConfig(Config, kind="broker"):
         "Location of the cluster's continuous backup: a directory that all nodes share, `s3://bucket/prefix`, "
         "`gs://bucket/prefix` or `az://container/prefix`. A start on empty disks restores the backup that it finds "
         "there. Each cluster needs a separate location.",
-        level=3,
     )
     backup_interval_ms: int = setting(
         10_000,
         milliseconds(100),
         "Time between two backups. A sudden loss of all disks costs the writes of this time and of one upload.",
-        level=3,
     )
     remote_storage_uri: str | None = setting(
         None,

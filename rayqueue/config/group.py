@@ -34,7 +34,6 @@ DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 SOURCES_SETTING = "errors.deadletterqueue.source.topics"
 # The cluster-wide default of a setting has this prefix before the setting's name, as in Kafka.
 DEFAULT_PREFIX = "group."
-_LEVEL_OF_DEFAULTS = 2  # The feature level that has introduced them.
 # A queue needs the built-in values of these settings. It would otherwise skip items, lose the locks of running tasks,
 # or delete an item after a dead letter without its content.
 _NOT_INHERITED_BY_QUEUES = frozenset(
@@ -91,7 +90,6 @@ class GroupConfig(Config, kind="group"):
         _time_limit,
         "Time after which a delivery fails even if the member renews its lock, in milliseconds. It can be up to a "
         "year, or -1 for no limit.",
-        level=2,
     )
     share_renew_acknowledge_enable: bool = setting(True, boolean, "Whether members can renew their locks (KIP-1222).")
     share_delivery_count_limit: int = setting(
@@ -149,7 +147,6 @@ class GroupConfig(Config, kind="group"):
         "Topics that a group with a dead-letter topic may read, and to which its dead letters may be resent, separated "
         "by commas. If the list is empty, a user who may write to a topic also needs the permission to write to the "
         "dead-letter topic, in order to read that topic with the group. It does not apply to a queue.",
-        level=2,
     )
     errors_deadletterqueue_copy_record_enable: bool = setting(
         True,
@@ -189,8 +186,7 @@ def default_settings() -> dict[str, Setting]:
             doc = f"Default of `{name}` for all share groups. {declared.doc}"
             if name in _NOT_INHERITED_BY_QUEUES:
                 doc += " The default does not apply to queues."
-            level = max(declared.level, _LEVEL_OF_DEFAULTS)
-            declarations[DEFAULT_PREFIX + name] = replace(declared, name=DEFAULT_PREFIX + name, doc=doc, level=level)
+            declarations[DEFAULT_PREFIX + name] = replace(declared, name=DEFAULT_PREFIX + name, doc=doc)
     return declarations
 
 

@@ -252,7 +252,6 @@ class TopicConfig(Config, kind="topic"):
         one_of(*ITEM_FORMATS),
         "Format in which a `Queue` without the argument `format` writes and reads the items: `pickle`, `json` or "
         "`bytes`. Once it has been set, it cannot be changed. It applies only to a queue and its dead letters.",
-        level=2,
     )
     remote_storage_enable: bool = setting(
         False,

@@ -429,7 +429,7 @@ class _Attempt(InternalProducer):
         table, partitions = self._target.split_partitions(topic, table)
         timestamp_column = topic.schema.names.timestamp
         if hasattr(table, "iloc") and timestamp_column in table.index.names:
-            # Release 0.3 ignored this index. With its timestamps, retention would delete an old time series.
+            # With the timestamps of this index, retention would delete an old time series.
             table = table.reset_index(timestamp_column, drop=True)
         # Ray Data pickles the values for which it infers no Arrow type. They come from the caller's own job.
         batch = topic.convert_table(table, self._target.key_column, allow_pickle=True)

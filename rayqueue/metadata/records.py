@@ -296,8 +296,6 @@ class SubjectSettingsRecord(BaseRecord, frozen=True, tag=53):
 class SubjectPolicyRecord(BaseRecord, frozen=True, tag=55):
     """Sets or removes the `compatibilityPolicy` of a subject, or the default one."""
 
-    required_level: ClassVar[int] = 2
-
     subject: str
     policy: CompatibilityPolicy | None
 
@@ -337,7 +335,6 @@ class ReadOnlyRemoteLogRecord(RemoteLogRecord, frozen=True, tag=35):
     has_schemas: bool
 
     is_read_only: ClassVar[bool] = True
-    required_level: ClassVar[int] = 2
 
 
 class RemotePointerRecord(BaseRecord, frozen=True, tag=33):
@@ -527,8 +524,6 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         former_locations: The last value of `reserved` for each earlier value of `uri`.
     """
 
-    required_level: ClassVar[int] = 3
-
     uri: str = ""
     reserved: int = 0
     sequence: int = 0
@@ -611,8 +606,6 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         rewinds: By the directory of a tiered topic, the restores that its Iceberg table may lack, oldest first.
         abandoned: The directories that no longer reserve the names of their topics and their tables.
     """
-
-    required_level: ClassVar[int] = 3
 
     owner: str = ""
     epoch: int = 0

@@ -98,11 +98,11 @@ class UploadResponse(ApiMessage):
     producers: list[tuple[PartitionKey, Extent]] = []
 
 
-PREPARE_CUT = Api(11_000, "PrepareCut", PrepareCutRequest, Empty, members_only=True, min_version=3)
-HOLD_CUT = Api(11_001, "HoldCut", HoldRequest, Empty, members_only=True, min_version=3)
-RELEASE_CUT = Api(11_002, "ReleaseCut", CutRequest, ReleaseResponse, members_only=True, min_version=3)
-UPLOAD_CUT = Api(11_003, "UploadCut", UploadRequest, UploadResponse, members_only=True, min_version=3)
-END_CUT = Api(11_004, "EndCut", CutRequest, Empty, members_only=True, min_version=3)
+PREPARE_CUT = Api(11_000, "PrepareCut", PrepareCutRequest, Empty, members_only=True)
+HOLD_CUT = Api(11_001, "HoldCut", HoldRequest, Empty, members_only=True)
+RELEASE_CUT = Api(11_002, "ReleaseCut", CutRequest, ReleaseResponse, members_only=True)
+UPLOAD_CUT = Api(11_003, "UploadCut", UploadRequest, UploadResponse, members_only=True)
+END_CUT = Api(11_004, "EndCut", CutRequest, Empty, members_only=True)
 
 # From clients to the active coordinator
 
@@ -113,4 +113,4 @@ class CreateBackupRequest(ApiMessage):
     timeout_ms: int
 
 
-CREATE_BACKUP = Api(11_010, "CreateBackup", CreateBackupRequest, BackupReport, min_version=3)
+CREATE_BACKUP = Api(11_010, "CreateBackup", CreateBackupRequest, BackupReport)

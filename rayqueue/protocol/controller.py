@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -142,7 +142,7 @@ class TopicInfo(ApiMessage):
     iceberg_table: str = ""
     is_read_only: bool = False
     queue_format: str = ""
-    is_restored: Annotated[bool, Since(3, ignorable=True)] = False
+    is_restored: bool = False
 
     @property
     def is_queue(self) -> bool:
@@ -179,7 +179,7 @@ class MetadataResponse(ApiMessage):
 
     Attributes:
         forbidden: The requested names that the user may not describe, whether or not those topics exist.
-        feature_level: The level of the cluster, which the clients of release 0.3 read.
+        feature_level: The level of the cluster.
         rollback_epoch: It rises with each restore from a backup that may lack acknowledged writes.
     """
 
@@ -192,7 +192,7 @@ class MetadataResponse(ApiMessage):
     topics: list[TopicInfo]
     forbidden: list[str] = []
     feature_level: int = FIRST_LEVEL
-    rollback_epoch: Annotated[int, Since(3, ignorable=True)] = -1
+    rollback_epoch: int = -1
 
 
 class ChangeResponse(ApiMessage):

@@ -4,8 +4,8 @@ A release supports a range of levels. The cluster's level is in its metadata log
 higher level, so every release that supports the cluster's level can read everything. A new cluster starts at the
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
-This release needs level 2, which release 0.3 has added. A metadata log can still begin at level 1, and everything that
-was written at that level stays readable. This release adds level 3, which the backup needs.
+This release needs level 3, which release 0.4 has added. A metadata log can still begin at a lower level, and everything
+that was written at that level stays readable.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from rayqueue.errors import UnsupportedVersion
 from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
-# The release that can raise a cluster to the lowest level of this one.
-PREVIOUS_RELEASE = "0.3"
+# The release that raises a cluster from each level that is too low to the next level.
+_RAISED_BY = {1: "release 0.3", 2: "release 0.4"}
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -39,13 +39,15 @@ class Release(FrozenApiMessage, frozen=True):
                 "release."
             )
         if level < self.min_level:
+            releases = [_RAISED_BY.get(lower, "the previous release") for lower in range(level, self.min_level)]
             raise UnsupportedVersion(
                 f"The cluster has feature level {level}, but rayqueue {self.version} needs at least level "
-                f"{self.min_level}. Its data was not changed. Install rayqueue {PREVIOUS_RELEASE} on all nodes. Run "
-                "'rayqueue start' with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' "
-                "if it is running. Run 'rayqueue upgrade --finalize', and deploy your applications and stages again. "
-                "Then install this release, and run 'rayqueue upgrade'. See docs/upgrades.md."
+                f"{self.min_level}. Its data was not changed. Follow these steps with "
+                f"{', and then again with '.join(releases)}. Install that release on all nodes. Run 'rayqueue start' "
+                "with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' if it is "
+                "running. Run 'rayqueue upgrade --finalize', and deploy your applications and stages again. Finally, "
+                f"install rayqueue {self.version}, and run 'rayqueue upgrade'. See docs/upgrades.md."
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=2, max_level=3)
+THIS_RELEASE = Release(__version__, min_level=3, max_level=3)

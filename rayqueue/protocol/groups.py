@@ -7,12 +7,11 @@ leads the partition serves the group. An `error` field holds an error code, whic
 from __future__ import annotations
 
 import re
-from typing import Annotated
 
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.stages import DescribedStage
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -82,7 +81,7 @@ class GroupCoordinatorAddress(ApiMessage):
     port: int
     incarnation: str
     leader_epoch: int
-    rollback_epoch: Annotated[int, Since(3, ignorable=True)] = -1  # See `MetadataResponse`.
+    rollback_epoch: int = -1  # See `MetadataResponse`.
 
 
 # Membership

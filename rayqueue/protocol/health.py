@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -162,7 +160,7 @@ class ProcessReport(ApiMessage):
     overdue_transactions: list[OverdueTransaction] = []
     share_problems: list[ShareProblem] = []
     queues: list[QueueReport] = []
-    restarts: Annotated[tuple[Restart, ...], Since(3, ignorable=True)] = ()
+    restarts: tuple[Restart, ...] = ()
 
 
 class BackupReport(ApiMessage):
@@ -210,8 +208,8 @@ class ControllerReport(ApiMessage):
     problems: list[str]
     voters: list[int]
     feature_level: int = FIRST_LEVEL
-    obstacles: Annotated[tuple[str, ...], Since(3, ignorable=True)] = ()
-    backup: Annotated[BackupReport | None, Since(3, ignorable=True)] = None
+    obstacles: tuple[str, ...] = ()
+    backup: BackupReport | None = None
 
 
 class ProcessHealth(ApiMessage):

@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -32,7 +32,7 @@ PING = 0
 
 MAX_COLUMN_MASK_BYTES = 2048  # A topic has fewer field ids than such a mask has bits.
 
-# The `ReplicaAck.probe` of a follower whose release cannot confirm its leader.
+# Stands for the probe of a follower that has not acknowledged one.
 NO_PROBE = -1
 
 # The decoder rejects numbers that do not fit into the stored batch header.
@@ -176,7 +176,7 @@ class FetchPartition(ApiMessage):
     end: int = -1
     read_committed: bool = False
     last_epoch: int = -1
-    column_mask: Annotated[bytes, msgspec.Meta(max_length=MAX_COLUMN_MASK_BYTES), Since(3, ignorable=True)] = b""
+    column_mask: Annotated[bytes, msgspec.Meta(max_length=MAX_COLUMN_MASK_BYTES)] = b""
 
 
 class MappedReads(ApiMessage):
@@ -229,7 +229,7 @@ class FetchPart(ApiMessage, gc=False):
     message: str = ""
     cost: int = 0
     aborted: Sequence[tuple[int, int, int]] | None = None
-    column_mask: Annotated[bytes, Since(3)] = b""
+    column_mask: bytes = b""
 
 
 class FetchResponse(ApiMessage, gc=False):
@@ -305,7 +305,7 @@ class ReplicaAck(ApiMessage, gc=False):
     end_offset: int
     start_offset: int
     has_consumers: bool
-    probe: Annotated[int, Since(3, ignorable=True)] = NO_PROBE
+    probe: int = NO_PROBE
 
 
 class ReplicateRequest(ApiMessage, gc=False):
@@ -355,7 +355,7 @@ class ReplicatePart(ApiMessage, gc=False):
     error: int = 0
     message: str = ""
     finished: Sequence[tuple[int, int]] | None = None
-    probe: Annotated[int, Since(3, ignorable=True)] = 0
+    probe: int = 0
 
 
 class ReplicateResponse(ApiMessage, gc=False):
@@ -632,4 +632,4 @@ LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)
 FIND_GAPS = Api(10_114, "FindGaps", FindGapsRequest, IntervalsResponse)
-CONFIRM_OWNER = Api(10_115, "ConfirmOwner", ConfirmOwnerRequest, ConfirmOwnerResponse, members_only=True, min_version=3)
+CONFIRM_OWNER = Api(10_115, "ConfirmOwner", ConfirmOwnerRequest, ConfirmOwnerResponse, members_only=True)

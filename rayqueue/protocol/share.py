@@ -69,7 +69,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
         delivery_count: The delivery that is meant, or 0 for any. It protects a lock that the member has acquired again.
         error: The reason for a release or a rejection, or "". See `dead_letters.error_report`.
         delay_ms: The time after which a released or returned item of a queue is delivered again, or `RETRY_DELAY`. A
-            returned item has no retry delay. Release 0.3 ignores this field for it.
+            returned item has no retry delay.
     """
 
     first_offset: Offset
@@ -142,7 +142,7 @@ class ShareFetchResponse(ApiMessage, gc=False):
         throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
             ignored the request.
         time_limit_ms: The time after which these deliveries fail even if their locks are renewed, or -1.
-        feature_level: The level of the cluster. A client of release 0.3 checks it before it sends a delay.
+        feature_level: Unused. It keeps its position, because release 0.4 sends it.
     """
 
     parts: list[SharePart]

@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.protocol.api import Api, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
@@ -43,7 +43,7 @@ class Deployment(FrozenApiMessage, frozen=True):
     Attributes:
         deployment_id: A random string that identifies the call.
         name: The name of the stage, or "".
-        target: The result of `join_targets`. Release 0.3 stored one topic here, which is the same text.
+        target: The result of `join_targets`.
         dead_letter_topic: The topic for the failed records, or "".
     """
 
@@ -127,7 +127,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
 
     entry: StageEntry
     since_report_ms: int
-    activity: Annotated[StageActivity | None, Since(3, ignorable=True)] = None
+    activity: StageActivity | None = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -135,7 +135,7 @@ class UpdateStageRequest(ApiMessage):
 
     Attributes:
         deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
-        only_if_missing: Whether to ignore `deployment` if the group has a stage. Only release 0.3 sets it.
+        only_if_missing: Unused. It keeps its position, because release 0.4 sends it with the value False.
         deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
             if another deployment has replaced it.
         report: The supervisor's periodic report.
@@ -156,7 +156,7 @@ class UpdateStageRequest(ApiMessage):
     stop_timeout_ms: int | None = None
     concurrency: tuple[WorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
-    activity: Annotated[StageActivity | None, Since(3, ignorable=True)] = None
+    activity: StageActivity | None = None
 
 
 class UpdateStageResponse(ApiMessage):

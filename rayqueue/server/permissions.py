@@ -361,7 +361,7 @@ def _offset_reset(request: groups.OffsetCommitRequest) -> str | None:
 
 def _stage_change(request: stages.UpdateStageRequest) -> str | None:
     """Describes a user's change of a stage. Returns None for the requests of the stage's own actors."""
-    if request.deployment is not None and not request.only_if_missing:
+    if request.deployment is not None:
         change = f"deploy source={request.deployment.source!r} target={request.deployment.target!r}"
     elif request.stop_timeout_ms is not None:
         change = "stop"

@@ -178,10 +178,22 @@ class Application:
             cluster=self._cluster,
         )
 
+    def start_source(self, name: str, installation: str, directory: str) -> None:
+        """Starts a source that loads the files of a directory into the topic `name`."""
+        rayqueue.ingest_files(
+            directory,
+            name,
+            name=name,
+            format="jsonl",
+            poll_interval=1,
+            num_cpus=0,
+            ray_remote_args={"runtime_env": {"env_vars": {"PYTHONPATH": installation}}},
+            cluster=self._cluster,
+        )
+
     def stage_status(self, name: str) -> dict[str, Any]:
-        """Asks the cluster, because `get_stage` does not work between releases 0.3 and 0.4."""
-        with rayqueue.AdminClient(cluster=self._cluster) as admin:
-            return admin.describe_stage(name).to_dict()
+        """Returns the status from the stage's supervisor, which can run the other release."""
+        return rayqueue.get_stage(name).status().to_dict()
 
     def stop_stage(self, name: str) -> dict[str, Any]:
         with rayqueue.AdminClient(cluster=self._cluster) as admin:

@@ -7,10 +7,12 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
+import pyarrow as pa
 import pytest
 import ray
 
@@ -21,6 +23,7 @@ from rayqueue.ray_api import named_actors, private
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.testing import wait_until
 from tests.deployment import application
+from tests.deployment.acceptance.test_data_directory import contents
 from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, previous_release
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
@@ -38,8 +41,11 @@ SMALL = [
     "broker.heartbeat.interval.ms=2s",
     "broker.session.timeout.ms=8s",
 ]
-# The stages that the previous release and the checkout deploy. Each writes the topic of its name.
+# The stages and the sources that the previous release and the checkout deploy. Each writes the topic of its name.
 OLD_STAGE, NEW_STAGE = "old-stage", "new-stage"
+OLD_SOURCE, NEW_SOURCE = "old-source", "new-source"
+STAGES = (OLD_STAGE, OLD_SOURCE, NEW_STAGE, NEW_SOURCE)
+ROWS_PER_FILE = 10
 
 
 class Process(NamedTuple):
@@ -105,10 +111,8 @@ def new(tmp_path_factory) -> Build:
 def data_dir(tmp_path, ray_address, monkeypatch) -> Iterator[Path]:
     monkeypatch.setenv("RAY_ADDRESS", ray_address)  # The builds run in subprocesses.
     yield tmp_path / "data"
-    for name in supervisor_handle.actor_names():
-        if any(stage in name for stage in (OLD_STAGE, NEW_STAGE)):
-            with private.ignoring_missing_actor_classes():
-                ray.kill(ray.get_actor(name, supervisor_handle.NAMESPACE))
+    for supervisor in supervisor_handle.find_supervisors(lambda name: name.name in STAGES):
+        supervisor.kill()
     rayqueue.shutdown(NAME)
 
 
@@ -133,9 +137,22 @@ def process_of(actor: Any, installation: Installation) -> Process:
     return Process(pid, release)
 
 
-def legacy_supervisors(stage: str) -> list[private.ActorEntry]:
-    """Returns the supervisor that release 0.3 has created for a stage, unless it has ended."""
-    return [actor for actor in private.actor_table() if actor.name == stage and actor.state != "DEAD"]
+def supervisor_of(stage: str, installation: Installation) -> Process | None:
+    """Returns the process of a stage's only supervisor, or None while Ray restarts it or another one replaces it."""
+    found = supervisor_handle.find_supervisors(lambda name: name.name == stage)
+    if len(found) != 1:
+        return None
+    try:
+        return process_of(ray.get_actor(found[0].name.actor_name, supervisor_handle.NAMESPACE), installation)
+    except ray.exceptions.ActorUnavailableError:
+        return None
+
+
+def worker_of(stage: str) -> int | None:
+    """Returns the pid of the live worker in a stage's group, if there is one."""
+    with rayqueue.AdminClient(cluster=NAME) as admin:
+        actor_ids = {member.ray_actor_id for member in admin.describe_group(stage).members}
+    return next((one.pid for one in private.actor_table() if one.actor_id in actor_ids and one.state == "ALIVE"), None)
 
 
 def read_topic(topic: str) -> list[rayqueue.Message]:
@@ -143,64 +160,87 @@ def read_topic(topic: str) -> list[rayqueue.Message]:
         return list(consumer)
 
 
-def wait_for_result(stage: str, other_than: Process | None = None) -> Process:
+def wait_for_result(stage: str) -> Process:
     """Waits until a worker of a stage commits a further result, and returns that worker."""
     with rayqueue.Consumer(stage, cluster=NAME, auto_offset_reset="latest") as consumer:
-
-        def poll() -> Process | None:
-            if message := consumer.poll(1.0):
-                pid, release = message.key.decode().split()
-                worker = Process(int(pid), release)
-                if worker != other_than:
-                    return worker
-            return None
-
-        return wait_until(poll, RAY_TIMEOUT, f"a result of {stage}")
-
-
-def replace_worker(stage: str) -> Process:
-    """Kills the worker of a stage, and returns its successor when that has committed a result."""
-    worker = wait_for_result(stage)
-    os.kill(worker.pid, signal.SIGKILL)
-    return wait_for_result(stage, other_than=worker)
+        message = wait_until(lambda: consumer.poll(1.0), RAY_TIMEOUT, f"a result of {stage}")
+    pid, release = message.key.decode().split()
+    return Process(int(pid), release)
 
 
 class Workload:
-    """The applications of both releases, and their stages."""
+    """The applications of both releases, and their stages and sources."""
 
     def __init__(self, old: RunningApplication, new: RunningApplication, installation: Installation) -> None:
         self._old, self._new = old, new
         self._applications = (old, new)
         self._installation = installation
-        self._stages: list[str] = []
+        self._landing = installation.directory.with_name("landing")
+        self._rows = 0  # The number of rows in all files of `_landing`.
 
     def start(self) -> None:
         with rayqueue.AdminClient(cluster=NAME) as admin:
             admin.create_topic(application.TOPIC, partitions=application.PARTITIONS, replication_factor=3)
+            for stage in (OLD_STAGE, NEW_STAGE):
+                admin.create_topic(stage, partitions=1, replication_factor=3)
+            for source in (OLD_SOURCE, NEW_SOURCE):
+                admin.create_topic(source, partitions=1, replication_factor=3, schema=pa.schema({"n": pa.int64()}))
+        self._landing.mkdir()
+        self._add_file()
         for program in self._applications:
             program.call("start_load")
 
-    def start_stage(self, program: RunningApplication, stage: str) -> None:
-        with rayqueue.AdminClient(cluster=NAME) as admin:
-            admin.create_topic(stage, partitions=1, replication_factor=3)
+    def deploy(self, program: RunningApplication, stage: str, source: str) -> None:
         program.call("start_stage", stage, str(self._installation.directory))
-        self._stages.append(stage)
+        program.call("start_source", source, str(self._installation.directory), str(self._landing))
+
+    def _add_file(self) -> None:
+        path = self._landing / f"{self._rows}.tmp"
+        path.write_text("".join(f'{{"n": {self._rows + row}}}\n' for row in range(ROWS_PER_FILE)))
+        path.rename(path.with_suffix(".jsonl"))
+        self._rows += ROWS_PER_FILE
+
+    def supervisor(self, stage: str) -> Process:
+        return wait_until(lambda: supervisor_of(stage, self._installation), RAY_TIMEOUT, f"the supervisor of {stage}")
+
+    def workers(self, *stages: str) -> list[int]:
+        return [wait_until(partial(worker_of, stage), RAY_TIMEOUT, f"the worker of {stage}") for stage in stages]
+
+    def kill(self, role: Literal["supervisor", "worker"], *stages: str) -> None:
+        """Kills one actor of each stage, and waits for the new workers. New processes run the installed release."""
+        self._add_file()
+        workers = self.workers(*stages)
+        for stage, worker in zip(stages, workers, strict=True):
+            os.kill(worker if role == "worker" else self.supervisor(stage).pid, signal.SIGKILL)
+        wait_until(lambda: set(workers).isdisjoint(self.workers(*stages)), RAY_TIMEOUT, "the new workers")
+
+    def check_releases(self, stage: str, source: str, supervisors: Build, worker: Build) -> None:
+        assert self.supervisor(stage).release == self.supervisor(source).release == supervisors.version
+        assert wait_for_result(stage).release == worker.version
 
     def check_phase(self, release: str, level: int) -> None:
         """Checks that the cluster runs a release, and that every client and every stage makes progress with it."""
+        self._add_file()
         wait_until_healthy(rayqueue.connect(NAME))
         for name, actor in named_actors.find_each(named_actors.actor_names(NAME)).items():
             assert process_of(actor, self._installation).release == release, name
 
-        for stage in self._stages:
+        for stage in (OLD_STAGE, NEW_STAGE):
             wait_for_result(stage)
+        for source in (OLD_SOURCE, NEW_SOURCE):
+            self._check_rows(source)
         for program, other in (self._applications, self._applications[::-1]):
             program.call("wait_for_progress")
             self._wait_for_status(program, {"healthy": True, "releases": [release], "feature_level": level})
-            for stage in self._stages:
+            for stage in STAGES:
                 self._wait_for_running_stage(program, stage)
             pickled = program.call("pickle_queues", "handles")
             assert other.call("pass_through_queues", pickled, release) == release
+
+    def _check_rows(self, source: str) -> None:
+        """Waits until a source has loaded all files, and checks that its target has each row once."""
+        wait_until(lambda: len(read_topic(source)) >= self._rows, RAY_TIMEOUT, f"the rows of {source}")
+        assert sorted(record.value["n"] for record in read_topic(source)) == list(range(self._rows))
 
     def _wait_for_status(self, program: RunningApplication, expected: dict[str, Any]) -> None:
         wait_until(lambda: program.call("cluster_status") == expected, RAY_TIMEOUT, f"the status {expected}")
@@ -243,6 +283,10 @@ class Workload:
             assert status["records_in"] == status["records_out"] == len(stored)
             results = [record.value.decode() for record in read_topic(stage)]
             assert sorted(results) == sorted(value for _, _, value in stored)
+        for source, program in ((OLD_SOURCE, self._new), (NEW_SOURCE, self._old)):
+            status = program.call("stop_stage", source)
+            assert (status["state"], status["records_out"]) == ("stopped", self._rows)
+            self._check_rows(source)
 
 
 @pytest.mark.slow
@@ -252,32 +296,41 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
         start_cluster(installation.install(old), data_dir, brokers=3)
         workload = Workload(old_application, new_application, installation)
         workload.start()
-        workload.start_stage(old_application, OLD_STAGE)
-        old_worker = wait_for_result(OLD_STAGE)
-        assert old_worker.release == old.version
+        workload.deploy(old_application, OLD_STAGE, OLD_SOURCE)
+        first_workers = workload.workers(OLD_STAGE, OLD_SOURCE)
 
-        # The new release is installed, so the checkout can deploy a stage. The cluster still runs the old release.
+        # The new release is installed, so the checkout can deploy. The cluster still runs the old release.
         installed = installation.install(new)
-        workload.start_stage(new_application, NEW_STAGE)
+        workload.deploy(new_application, NEW_STAGE, NEW_SOURCE)
         workload.check_phase(old.version, PREVIOUS_LEVEL)
 
+        # The old actors keep running through the upgrade, although their files have been replaced.
         installed.command("upgrade", "--name", NAME)
-        assert replace_worker(NEW_STAGE).release == new.version
         workload.check_phase(new.version, PREVIOUS_LEVEL)
+        assert workload.workers(OLD_STAGE, OLD_SOURCE) == first_workers
+        workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=old, worker=old)
+        workload.kill("worker", OLD_STAGE, OLD_SOURCE)
+        workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=old, worker=new)
 
+        # The operator goes back. The old release must run what the checkout has deployed.
         installation.install(old).command("upgrade", "--name", NAME)
+        workload.kill("worker", NEW_STAGE, NEW_SOURCE)
+        workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=old)
+        workload.kill("supervisor", NEW_STAGE, NEW_SOURCE)
+        workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=old, worker=old)
         workload.check_phase(old.version, PREVIOUS_LEVEL)
 
+        # Ray restarts the supervisors with the arguments that the old release has pickled.
         installation.install(new).command("upgrade", "--name", NAME)
-        workload.check_phase(new.version, PREVIOUS_LEVEL)
-        assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
+        workload.kill("supervisor", OLD_STAGE, OLD_SOURCE)
+        workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=new, worker=new)
+        assert rayqueue.status(NAME).feature_level == PREVIOUS_LEVEL
+        assert finalize_upgrade(NAME) == THIS_RELEASE.max_level  # This changes nothing if the checkout adds no level.
 
-        # The stage of the old release has kept running, and is now deployed again.
-        assert wait_for_result(OLD_STAGE) == old_worker
-        new_application.call("start_stage", OLD_STAGE, str(installation.directory))
-        assert wait_for_result(OLD_STAGE, other_than=old_worker).release == new.version
-        assert legacy_supervisors(OLD_STAGE) == []
+        # A deployment of the checkout replaces actors that run the old release.
+        workload.deploy(new_application, NEW_STAGE, NEW_SOURCE)
         workload.check_phase(new.version, THIS_RELEASE.max_level)
+        workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=new)
         workload.finish()
 
     processes = rayqueue.status(NAME).processes
@@ -326,60 +379,38 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
     assert [record.value for record in read_topic("kept")] == [b"before"]
 
 
+@pytest.mark.slow
+def test_directory_that_was_never_finalized_is_rejected_until_the_previous_release_finalizes_it(
+    old, data_dir, tmp_path
+):
+    lower = previous_release(tmp_path / "lower")
+    lower.replace("protocol/features.py", r"max_level=\d+", f"max_level={PREVIOUS_LEVEL - 1}")
+    lower.python("-c", f"import rayqueue\nwith rayqueue.testing.InProcessCluster({str(data_dir)!r}): pass")
+    before = contents(data_dir)
+    with pytest.raises(rayqueue.errors.UnsupportedVersion):
+        rayqueue.start(NAME, data_dir=data_dir)
+    assert (contents(data_dir), named_actors.actor_names(NAME)) == (before, [])
+
+    # These are the steps in the error.
+    start_cluster(old, data_dir, brokers=1)
+    with pytest.raises(rayqueue.errors.UnsupportedVersion):
+        rayqueue.start(NAME, data_dir=data_dir)
+    old.command("upgrade", "--finalize", "--name", NAME)
+    assert rayqueue.start(NAME, data_dir=data_dir).status().feature_level == THIS_RELEASE.min_level
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    "event", ["none", "worker dies", "supervisor dies", "supervisor hangs", "lack of CPUs", "deletion"]
-)
-def test_stage_of_the_previous_release_is_managed_and_deployed_again(old, new, data_dir, tmp_path, event):
+def test_stage_of_the_previous_release_frees_its_cpus_for_a_deployment_of_the_checkout(old, new, data_dir, tmp_path):
     installation = Installation(tmp_path / "installed")
     start_cluster(installation.install(old), data_dir, brokers=1)
-    num_cpus = ray.cluster_resources()["CPU"] if event == "lack of CPUs" else 0
-    with (
-        rayqueue.AdminClient(cluster=NAME) as admin,
-        rayqueue.Producer(cluster=NAME) as producer,
-        running_application(old) as old_application,
-        running_application(new) as new_application,
-    ):
-        admin.create_topic(application.TOPIC)
-        admin.create_topic(OLD_STAGE)
-        producer.produce(application.TOPIC, b"before").result()
-        old_application.call("start_stage", OLD_STAGE, str(installation.directory), num_cpus)
-        (result,) = wait_until(lambda: read_topic(OLD_STAGE), RAY_TIMEOUT, "the result of the stage")
-        (supervisor,) = legacy_supervisors(OLD_STAGE)
-        installation.install(new)
-        with pytest.raises(rayqueue.errors.StageNotFound, match="deploy the stage again"):
-            rayqueue.get_stage(OLD_STAGE)
-
-        def wait_for_state(state: str) -> None:
-            wait_until(lambda: admin.describe_stage(OLD_STAGE).state == state, RAY_TIMEOUT, f"the state {state}")
-
-        expected = [b"before", b"after"]
-        if event == "worker dies":
-            os.kill(int(result.key.split()[0]), signal.SIGKILL)
-            wait_for_state("failed")
-            assert "deploy the stage again" in admin.describe_stage(OLD_STAGE).reason
-        elif event == "supervisor dies":
-            os.kill(supervisor.pid, signal.SIGKILL)
-            wait_for_state("not running")
-        elif event == "supervisor hangs":
-            os.kill(supervisor.pid, signal.SIGSTOP)
-        elif event == "deletion":
-            assert admin.stop_stage(OLD_STAGE).state == "stopped"
-            admin.delete_stage(OLD_STAGE)
-            wait_until(lambda: not legacy_supervisors(OLD_STAGE), RAY_TIMEOUT, "the end of the supervisor")
-            expected.insert(0, b"before")
-
-        try:
-            new_application.call("start_stage", OLD_STAGE, str(installation.directory), num_cpus)
-        finally:
-            if event == "supervisor hangs":
-                with suppress(ProcessLookupError):
-                    os.kill(supervisor.pid, signal.SIGCONT)
-        wait_until(lambda: not legacy_supervisors(OLD_STAGE), RAY_TIMEOUT, "the end of the supervisor")
-
-        # The new deployment keeps running when the user goes back, and the previous release can stop it.
-        installation.install(old)
-        producer.produce(application.TOPIC, b"after").result()
-        rayqueue.get_stage(OLD_STAGE).wait(RAY_TIMEOUT, until_caught_up=True)
-        assert old_application.call("stop_stage", OLD_STAGE)["state"] == "stopped"
-    assert [record.value for record in read_topic(OLD_STAGE)] == expected
+    with rayqueue.AdminClient(cluster=NAME) as admin:
+        admin.create_topic(application.TOPIC, partitions=1)
+        admin.create_topic(OLD_STAGE, partitions=1)
+    for build in (old, new):
+        installation.install(build)
+        with running_application(build) as program, rayqueue.Producer(cluster=NAME) as producer:
+            program.call("start_stage", OLD_STAGE, str(installation.directory), ray.cluster_resources()["CPU"])
+            producer.produce(application.TOPIC, build.version.encode()).result()
+            rayqueue.get_stage(OLD_STAGE).wait(RAY_TIMEOUT, until_caught_up=True)
+    results = [(record.key.decode().split()[1], record.value.decode()) for record in read_topic(OLD_STAGE)]
+    assert results == [(old.version, old.version), (new.version, new.version)]

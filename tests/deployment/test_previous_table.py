@@ -65,8 +65,9 @@ def test_releases_continue_each_others_table(tmp_path: Path):
 
     assert count_files("day = '2026-01-02'") == 2
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, "2", "3"], check=True)
-    assert (count_files("day = '2026-01-02'"), count_files("fare < 1.0"), count_files("fare > 0.5")) == (1, 1, 3)
-    old.python("-c", PROGRAM, tmp_path, 4)
+    # A reader cannot skip the two files without statistics.
+    assert (count_files("day = '2026-01-03'"), count_files("fare < 1.0"), count_files("fare > 2.5")) == (3, 2, 3)
+    old.python("-c", WITHOUT_STATISTICS + PROGRAM, tmp_path, 4)
     subprocess.run([sys.executable, "-c", PROGRAM, tmp_path, *map(str, range(5, 10))], check=True)
     assert reader.read(8) == list(range(2, 10))
     assert set(operations_of(reader.table)) == {"append", "replace"}

@@ -175,8 +175,10 @@ def _portable_fields(kind: type) -> dict[str, bool]:
         for field in dataclasses.fields(kind)
     }
     if issubclass(kind, Config):
-        # `portable.rebuild` gives every setting its default. The layouts of release 0.3 list its settings as required.
-        fields |= {setting.attribute: True for setting in kind.settings().values() if setting.level > 2}
+        # `portable.rebuild` gives every setting its default. Release 0.4 has published most settings as required.
+        for name, setting in kind.settings().items():
+            if setting.level > 3 or name.startswith("backup."):
+                fields[setting.attribute] = True
     return fields
 
 

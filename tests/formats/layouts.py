@@ -35,7 +35,6 @@ from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
-from rayqueue.client.queue.handle import Task
 from rayqueue.config import names
 from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.group import GroupConfig
@@ -61,7 +60,6 @@ from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics,
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
 from rayqueue.ray_api import named_actors
-from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.delegation import Delegation
 from rayqueue.serve import messages as serve_messages
 from rayqueue.serve import result_store
@@ -338,7 +336,7 @@ def _cluster_on_ray() -> Layouts:
 def _stages_on_ray() -> Layouts:
     yield from _constants("names of stages", supervisor_handle, "NAMESPACE")
     yield "name of a stage's supervisor", supervisor_handle.SupervisorName("name", "group", "cluster", "id").actor_name
-    yield from describe.plain_pickle(StageStatus)  # A supervisor of release 0.3 returns it.
+    yield f"class {describe.stable_path(StageStatus)}", "importable"
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
     # loads that pickle to restart the actor, and in each process that looks the actor up.
     for actor in (StageSupervisor, StageWorkerActor):
@@ -371,9 +369,7 @@ def _pickled_clients() -> Layouts:
     for kind in (rayqueue.serve.QueueAdapter, rayqueue.serve.QueueAdapterConfig):
         yield f"class {describe.present_path(kind)}", "importable"
     yield f"class {describe.stable_path(BacklogMonitor)}", "importable"
-    # The reference of an earlier release has documented the former paths of these classes.
-    for kind in (QuorumRecovery, ResolvedSchema, Task, result_store.TaskStatus):
-        yield f"class {describe.stable_path(kind)}", "importable"
+    yield f"class {describe.stable_path(QuorumRecovery)}", "importable"
 
 
 def current_layouts() -> dict[str, str]:

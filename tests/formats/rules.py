@@ -19,26 +19,27 @@ from typing import Any, NamedTuple
 import msgspec
 
 from rayqueue.protocol.api import HANDSHAKE, Api
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
 from tests.formats.describe import FIELD, OPTIONAL, stable_path
 
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
-    "0.2.0": "eccd514787bd215edef8f4625f7eb3f7f82363bfc3eb12ed4f305eef853f62c6",
-    "0.3.0": "d46f0dbc7e48a6217b910100bd9ecaca0c6b6c9f900ac4f04ffe1880f51c50d1",
     "0.4.0": "c17f3e84e490e2de94db2ff8fce54f1dc456f9a0497f3497a81ec992767c04fa",
 }
-# No process serves both of these RPCs, and release 0.2.0 has published their key.
+# No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
 # No supported release depends on these layouts. A layout of stored data never belongs here.
-# Each entry is the start of their names. A stage of release 0.3 must be deployed again, so its actors cannot be loaded.
+# Each entry is the start of their names. Release 0.4 can load these pickles of earlier releases, but never writes them.
 RETIRED = (
-    "method rayqueue.stage.control.supervisor:",
-    "pickle rayqueue.stage.spec:StageSpec",
-    "pickle rayqueue.stage.worker.threads:WorkerReport",
+    "class rayqueue.client.serve.",
+    "class rayqueue.client.share.queue_handle:Task",
+    "class rayqueue.registry.schemas:ResolvedSchema",
+    "pickle rayqueue.stage.status:StageStatus",
 )
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
+_LEVEL = re.compile(r"level (\d+):")
 _DEFAULT = re.compile(r" = [^,)]+")
 # The path of a class or a function, as `pkgutil.resolve_name` accepts it.
 _PATH = re.compile(r"\b(?:rayqueue|tests)[\w.]*:[\w.]+")
@@ -121,6 +122,10 @@ def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str])
 def _rule_broken_by_change(name: str, published: str, current: str | None, previous_rpc_version: int) -> Rule | None:
     if current == published or name.startswith(RETIRED):
         return None
+    # Every cluster has reached the lowest level of this release, so the code no longer has to declare such a level.
+    level = _LEVEL.match(published)
+    if level and int(level[1]) <= THIS_RELEASE.min_level and current == _LEVEL.sub(f"level {FIRST_LEVEL}:", published):
+        return None
     # Only neighbouring releases exchange messages, so the versions before that of the previous release can go.
     if message := _RPC_MESSAGE.fullmatch(name):
         version = int(message[1])
@@ -133,7 +138,7 @@ def _rule_broken_by_change(name: str, published: str, current: str | None, previ
 
 
 def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) -> Rule | None:
-    level = re.match(r"level (\d+):", text)
+    level = _LEVEL.match(text)
     if level and int(level[1]) <= release.feature_level:
         return Rule.OLD_LEVEL
     version = re.fullmatch(r"request \d+ \w+, version (\d+)", name)

@@ -18,9 +18,9 @@ from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns
 from rayqueue.protocol import share
 from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import ApiMessage, Since
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.status import StageStatus
 from tests.formats import describe, rules
 from tests.formats.__main__ import refresh
 from tests.formats.layouts import current_layouts, native_apis
@@ -114,6 +114,13 @@ def test_new_record_needs_a_level_that_is_not_published():
     assert broken_rules([], [("record", "level 2: ()")]) == set()
 
 
+def test_only_a_level_that_every_cluster_has_reached_can_be_omitted():
+    lowest = THIS_RELEASE.min_level
+    assert broken_rules([("record", f"level {lowest}: ()")], [("record", "level 1: ()")]) == set()
+    assert broken_rules([("record", f"level {lowest}: ()")], [("record", "level 1: (int)")]) == {Rule.CHANGED}
+    assert broken_rules([("record", f"level {lowest + 1}: ()")], [("record", "level 1: ()")]) == {Rule.CHANGED}
+
+
 def test_new_rpc_needs_a_version_that_is_not_published():
     assert broken_rules([], request(NAME)) == {Rule.OLD_RPC_VERSION}
     assert broken_rules([], request(NAME)[1:]) == set()
@@ -188,7 +195,6 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
     monkeypatch.setattr(share, "DEAD_LETTER_TOPIC", "source")
     monkeypatch.setattr(parquet_columns, "_FIRST_RAW_FIELD_ID", 5)
     monkeypatch.setattr(StageSpec, "transactional_id", lambda spec, slot: spec.group_id)
-    monkeypatch.delattr(StageStatus, "is_blocked")
     monkeypatch.setattr(stable_names, "_MOVED", [entry for entry in stable_names._MOVED if "Voter" not in entry[2]])
     reduce = QueueHandle.__reduce__
     monkeypatch.setattr(QueueHandle, "__reduce__", lambda self: (*reduce(self)[:2], reduce(self)[2] | {"added": 0}))
@@ -197,7 +203,6 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),
         ("object store, version 1: typed Parquet columns", Rule.CHANGED),
         ("transactional id of a stage's worker", Rule.CHANGED),
-        ("pickle rayqueue.stage.status:StageStatus, field is_blocked", Rule.CHANGED),
         ("portable rayqueue.server.raft.messages:Voter", Rule.REMOVED),
         ("pickle rayqueue.client.share.queue_handle:QueueHandle, field added", Rule.NO_DEFAULT),
     }

@@ -46,7 +46,6 @@ from tests.support.env import TIMEOUT, Env
 SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
 SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
 SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
-FEATURE_LEVELS = {SAMPLE_0_3: 2, SAMPLE_0_4: 3}
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
@@ -73,12 +72,12 @@ def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
-def finalize_level_2(data_dir: Path) -> None:
-    """Appends the record that `rayqueue upgrade --finalize` of release 0.3 writes. All other data stays as it is."""
+def finalize_level_3(data_dir: Path) -> None:
+    """Appends the record that `rayqueue upgrade --finalize` of release 0.4 writes. All other data stays as it is."""
     path = data_dir / "coordinator-0" / "metadata"
     log = RaftLog(read_state(OsFiles(), path))
     state = replay_log(log).state
-    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=2)])
+    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=3)])
     with closing(RaftStorage(OsFiles(), path)) as storage:
         storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
 
@@ -86,8 +85,8 @@ def finalize_level_2(data_dir: Path) -> None:
 def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
-    if sample == SAMPLE_0_2:
-        finalize_level_2(directory / "cluster")
+    if sample in (SAMPLE_0_2, SAMPLE_0_3):
+        finalize_level_3(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(obstore.store, "from_url", lambda uri, **_: obstore.store.LocalStore(directory / BUCKETS[uri]))
         with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
@@ -314,7 +313,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_4], ids=lambda path: path.name)
 def test_descriptions_from_ray_can_be_loaded(sample):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -323,7 +322,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
     assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
     assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (FEATURE_LEVELS[sample], [])
+    assert (overview.controller.feature_level, overview.placement.problems) == (3, [])
     (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
     changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
@@ -335,7 +334,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_4], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

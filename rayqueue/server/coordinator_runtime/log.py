@@ -33,7 +33,6 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
     RequestTimeout,
-    UnsupportedVersion,
     from_code,
 )
 from rayqueue.format.codec import write_message
@@ -266,10 +265,7 @@ class ShardLog:
         """Returns whether the leader confirms that this owner has not been fenced."""
         leader = self._leader
         request = rpc.ConfirmOwnerRequest(leader.topic_id, leader.partition, leader.leader_epoch, *self._producer)
-        try:
-            response = await self._connection.call(rpc.CONFIRM_OWNER, request, timeout_s)
-        except UnsupportedVersion:  # The leader has release 0.3.
-            return False
+        response = await self._connection.call(rpc.CONFIRM_OWNER, request, timeout_s)
         return response.is_confirmed
 
     async def _produce(

@@ -36,7 +36,7 @@ def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms
     Raises:
         ConfigError: The request deploys the stage with another source, or its limits for the workers are invalid.
     """
-    if request.deployment is not None and (entry is None or not request.only_if_missing):
+    if request.deployment is not None:
         entry = _deploy(entry, request.group_id, request.deployment, wall_ms)
     if entry is None:
         return None

@@ -156,7 +156,7 @@ class IsrTracker:
         """Returns the last probe that every possible member of the ISR has acknowledged.
 
         The result is `NO_PROBE` if waiting is useless. That is the case while the ISR is too small to commit, or while
-        a member is disconnected or has an older release.
+        a member is disconnected.
         """
         if not self._can_commit(min_insync_replicas):
             return NO_PROBE

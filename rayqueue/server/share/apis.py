@@ -74,7 +74,6 @@ class ShareApis:
         config = self._manager.group_config(request.group_id)
         response = rpc.ShareFetchResponse(parts, errors, result.has_records, config.share_record_lock_duration_ms)
         response.time_limit_ms = config.share_record_time_limit_ms
-        response.feature_level = self._manager.feature_level
         native.respond(rpc.SHARE_FETCH, correlation_id, response, [one.data.data for one in result.deliveries])
         self._fetch_durations.observe(perf_counter() - started_s)
 

@@ -299,10 +299,6 @@ class SharePartitionManager:
                 if affects_all or share.group_id in changed:
                     share.set_config(state.group_config(share.group_id))
 
-    @property
-    def feature_level(self) -> int:
-        return self._state.feature_level
-
     def group_config(self, group_id: str) -> GroupConfig:
         return self._state.group_config(group_id)
 

@@ -337,12 +337,10 @@ class _AvroManifest:
     Attributes:
         listed: Its entry in a manifest list.
         files: The files that it adds or keeps.
-        lacks_statistics: Whether release 0.2 has written the entry of such a file.
     """
 
     listed: avro.ManifestFile
     files: frozenset[TableFile]
-    lacks_statistics: bool
 
     @property
     def is_small(self) -> bool:
@@ -367,7 +365,7 @@ class _AvroReader:
             if location not in self._manifests:
                 entries = [entry.data_file for entry in listed.fetch_manifest_entry(self.io)]
                 files = frozenset(map(_to_table_file, entries))
-                self._manifests[location] = _AvroManifest(listed, files, any(map(_lacks_statistics, entries)))
+                self._manifests[location] = _AvroManifest(listed, files)
             self._used.add(location)
             manifests.append(self._manifests[location])
         return manifests
@@ -430,7 +428,7 @@ class _SnapshotWriter:
     def needs_rewrite(self) -> bool:
         """Returns whether the Avro manifests should be rewritten, which every snapshot except an append does."""
         small_manifests = sum(manifest.is_small for manifest in self._manifests)
-        return small_manifests >= SMALL_AVRO_MANIFESTS or any(one.lacks_statistics for one in self._manifests)
+        return small_manifests >= SMALL_AVRO_MANIFESTS
 
     def write(self, change: Change, numbers: Sequence[int]) -> None:
         """Writes the next snapshot. Its summary gets the given numbers of manifests."""
@@ -439,7 +437,7 @@ class _SnapshotWriter:
         reused: list[avro.ManifestFile] = []
         rewritten: list[avro.ManifestEntry] = []
         for old in self._manifests:
-            is_final = not (old.is_small or old.lacks_statistics) and removed.isdisjoint(old.files)
+            is_final = not old.is_small and removed.isdisjoint(old.files)
             if change.operation == "append" or is_final:
                 reused.append(old.listed)
             else:
@@ -476,10 +474,6 @@ class _SnapshotWriter:
             else:
                 entry.status = avro.ManifestEntryStatus.EXISTING
                 kept.append(entry)
-        incomplete = [entry for entry in kept if _lacks_statistics(entry.data_file)]
-        completed = self._entries_of([_to_table_file(entry.data_file) for entry in incomplete])
-        for entry, data_file in zip(incomplete, completed, strict=True):
-            entry.data_file = data_file
         return kept, deleted
 
     def _new_entries(self, files: Sequence[TableFile]) -> list[avro.ManifestEntry]:
@@ -528,11 +522,6 @@ def _to_table_file(entry: avro.DataFile) -> TableFile:
         size=entry.file_size_in_bytes,
         name=entry.file_path.rpartition("/")[2],
     )
-
-
-def _lacks_statistics(entry: avro.DataFile) -> bool:
-    """Returns whether release 0.2 has written an entry. Later entries have a map of NaN counts, which can be empty."""
-    return entry.nan_value_counts is None
 
 
 def _location(topic: RemoteTopic, key: str) -> str:

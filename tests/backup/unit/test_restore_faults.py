@@ -40,7 +40,7 @@ def env(tmp_path: Path) -> Iterator[Generations]:
 
 @pytest.fixture
 def unaware_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes the clients ignore a rollback, as those of release 0.3 do, so that only the servers can stop them."""
+    """Makes the clients ignore a rollback, as Kafka's clients do, so that only the servers can stop them."""
     monkeypatch.setattr(ClusterMetadata, "check_rollback", lambda *_: None)
 
 

@@ -12,7 +12,7 @@ from rayqueue.cli import doctor
 
 @pytest.mark.parametrize(
     ("release", "through_ray", "warns"),
-    [("0.3.0", True, True), ("0.3.0", False, False), (rayqueue.__version__, True, False)],
+    [("0.4.0", True, True), ("0.4.0", False, False), (rayqueue.__version__, True, False)],
 )
 def test_release_that_is_installed_but_not_running_is_reported(release, through_ray, warns):
     status = SimpleNamespace(releases=[release], release_summary=release, upgrade_advice="")

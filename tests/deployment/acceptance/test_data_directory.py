@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -69,26 +70,19 @@ def test_start_rejects_the_directory(unsupported):
 
 
 @pytest.fixture
-def at_level_1(tmp_path):
-    """Yields a directory that release 0.2 has written, and checks afterwards that it is unchanged."""
-    data_dir = shutil.copytree(Path(__file__).parents[2] / "formats" / "data-0.2" / "cluster", tmp_path / "data")
+def too_old(sample, tmp_path):
+    """Yields a copy of the sample of an old release, and checks afterwards that it is unchanged."""
+    data_dir = shutil.copytree(Path(__file__).parents[2] / "formats" / sample / "cluster", tmp_path / "data")
     before = contents(data_dir)
     yield data_dir
     assert contents(data_dir) == before
 
 
-def test_directory_at_level_1_is_rejected_with_the_steps_to_upgrade_it(at_level_1):
-    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
-        InProcessCluster(at_level_1).start()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("ray_connection")
-def test_directory_at_level_1_is_rejected_on_ray(at_level_1):
-    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize"):
-        rayqueue.start("level-1", data_dir=at_level_1)
-    with pytest.raises(errors.ClusterNotRunning):
-        rayqueue.status("level-1")
+@pytest.mark.parametrize(("sample", "releases"), [("data-0.2", ["0.3", "0.4"]), ("data-0.3", ["0.4"])])
+def test_directory_at_a_low_level_is_rejected_with_the_releases_that_upgrade_it(too_old, releases):
+    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize") as raised:
+        InProcessCluster(too_old).start()
+    assert re.findall(r"release (\d+\.\d+)", str(raised.value)) == releases
 
 
 @pytest.mark.slow

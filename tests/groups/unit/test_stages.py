@@ -48,7 +48,7 @@ def test_only_a_deployment_creates_an_entry():
     )
     with pytest.raises(GroupNotFound):
         shard.describe()
-    entry = deploy(shard, "first", only_if_missing=True)
+    entry = deploy(shard, "first")
     assert (entry.report.state, entry.deployed_ms) == ("starting", shard.wall_ms)
     assert shard.describe().stage.entry == entry
 
@@ -66,7 +66,7 @@ def test_new_deployment_keeps_only_the_resent_letters(shard: Shard):
 def test_repeated_requests_store_nothing(shard: Shard):
     entry = update(shard, "first", report=RUNNING, concurrency=(3, 4))
     records = stored_records(shard)
-    assert deploy(shard, "first") == deploy(shard, "other", only_if_missing=True) == entry
+    assert deploy(shard, "first") == entry
     assert update(shard, "first", report=RUNNING) == entry
     assert stored_records(shard) == records
 
