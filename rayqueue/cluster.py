@@ -395,6 +395,8 @@ def start(
     level = os.environ.get("RAYQUEUE_LOG", "INFO")
     settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
     settings.check_restore(restore)
+    for loss in private.lost_guarantees():
+        log.warning("%s %s", loss, private.ADVICE)
     if min_nodes is not None:
         local_ray.wait_for_ray(WaitLog().report)
     started_ray = local_ray.attach_or_start(stay)

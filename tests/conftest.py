@@ -14,6 +14,7 @@ import random
 import re
 import signal
 import sys
+import warnings
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -120,6 +121,19 @@ def pytest_configure(config: pytest.Config) -> None:
     if os.environ.get("CI"):
         for category in ("DeprecationWarning", "FutureWarning", "RuntimeWarning", "UserWarning"):
             config.addinivalue_line("filterwarnings", rf"error::{category}:(rayqueue|tests)(\.|$)")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_call() -> None:
+    """Makes Ray's deprecation warnings about the calls of rayqueue fail a test, also outside of CI.
+
+    A filter in the configuration would import Ray for every test. Ray also puts its own filter before the configured
+    ones when a fixture imports it. pytest restores the filters after each test.
+    """
+    if ray_annotations := sys.modules.get("ray.util.annotations"):
+        # Ray attributes some of its warnings to the wrappers that it puts around its public functions.
+        callers = r"rayqueue(\.|$)|ray\._private\.(auto_init|client_mode)_hook"
+        warnings.filterwarnings("error", category=ray_annotations.RayDeprecationWarning, module=callers)
 
 
 @functools.cache

@@ -216,6 +216,7 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
         if level < THIS_RELEASE.min_level:  # A program may join the cluster of the next release, whatever its level.
             THIS_RELEASE.check_level(level)
         return _wait_for_start(request, None, is_new=False)
+    # The cluster has lost its nodes, and its monitor waits for them. This start must continue that same cluster.
     if last := call_node_monitor(request.name, "start_options"):
         _check_same_deployment(last, request)
         request = request.continuing(last)
@@ -228,7 +229,7 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     """Waits for the nodes, and starts a cluster that has no active coordinator. `on_wait` receives the reasons."""
     settings = replace(request.settings, on_network=not local_ray.is_private())
     survey, is_restored = _wait_for_disks(request, data_dir, settings, on_wait)
-    if survey is None:
+    if survey is None:  # Another caller has started the cluster during the wait.
         return _wait_for_start(request, None, is_new=False)
     _check_not_original(survey.settings.config(), request)
     reports = survey.reports
@@ -237,6 +238,7 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     is_new = not plans[0].cluster_id
     log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
     created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
+    # This call has won the race to create the cluster, and no disk has a broker yet.
     if created is not None and not any(report.has_data for report in reports):
         try:
             request = replace(request, brokers=_start_first_brokers(plans[0], survey, request.brokers))
@@ -300,15 +302,18 @@ def _wait_for_start(
         # A caller that joins also formats, because the creator may have died before it could.
         if is_new and (len(named_actors.find_all(name, "coordinator")) == 1 or not _is_active(name)):
             ray_actors.call(first, "format", timeout_s=START_TIMEOUT_S)
+        # Another caller has created the coordinator, so the arguments of this call have not been applied.
         if created is None:
             _check_same_deployment(overview(name, START_TIMEOUT_S).options, request)
             _apply_to_running_cluster(request)
         has_controller = True
         log.info("Waiting for the brokers...")
         call_active(name, "ensure_brokers", request.brokers)
+        # At a boot, one broken disk must not fail the start of an existing cluster.
         ready = _wait_for_majority(name) if request.is_unattended and not is_new else _wait_until_ready(name)
         if request.settings.changes:  # The check needs all brokers.
             call_active(name, "check_remote_storage", request.settings.changes)
+        # A cluster with a backup rejects writes until it has checked its store. A copy must be confirmed as one.
         if ready.options.config.backup_uri or request.restore == "copy":
             _wait_for_backup(request, is_fresh=is_new or is_restored)
         call_node_monitor(name, "problem", START_TIMEOUT_S)  # SIGTERM is a clean end once the monitor has started.
@@ -319,7 +324,9 @@ def _wait_for_start(
         if may_recover and not is_new and not isinstance(error, ClusterNotRunning):
             message = f"{str(error).rstrip('.')}. The cluster keeps running. See 'rayqueue status'."
             raise type(error)(message) from error
+        # After a concurrent shutdown and start, the name can belong to a cluster that this call must not stop.
         if created is not None and created in named_actors.find_all(name, "coordinator").values():
+            log.info("Shutting down cluster %r, because its start has failed", name)
             shut_down_cluster(name, keeps_monitor=request.has_monitor)
         raise
 
@@ -330,10 +337,12 @@ def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
     try:
         final_uploads.wait_for_store(partial(complete, False), STORE_TIMEOUT_S, log.info)
     except RemoteStorageError as error:
+        # At a boot, the store may come up later than the cluster, which keeps trying to reach it.
         if not request.is_unattended:
             raise
         log.warning("%s", error)
         return
+    # A new cluster still needs its first backup, and a restored one must spread its leaders.
     if is_fresh:
         complete(True, STORE_TIMEOUT_S)
 
@@ -364,6 +373,7 @@ def _check_same_deployment(running: CoordinatorOptions, request: StartRequest) -
 def _apply_to_running_cluster(request: StartRequest) -> None:
     name = request.name
     settings = request.settings
+    # The caller only joins. It neither changes a setting nor turns the token off.
     if not settings.changes and settings.has_token is not False:
         return
     try:
@@ -421,7 +431,7 @@ def _stored_or_new_token(stored: Iterable[str]) -> str:
     return counts.most_common(1)[0][0] if counts else new_token()
 
 
-class _StartMonitor:
+class _FailureDetector:
     """Turns the reports of starting actors into errors."""
 
     def __init__(self) -> None:
@@ -449,7 +459,7 @@ def _existing_coordinators(name: str, first: Any | None) -> dict[str, Any]:
 def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
     """Waits until a coordinator is active, or until the first coordinator of a new cluster can be formatted."""
     deadline = time.monotonic() + START_TIMEOUT_S
-    monitor = _StartMonitor()
+    detector = _FailureDetector()
     while True:
         coordinators = _existing_coordinators(name, first)
         reports = ray_actors.reports(coordinators)
@@ -462,7 +472,8 @@ def _wait_for_coordinator(name: str, first: Any | None, is_new: bool) -> None:
         addresses = {ActorName.parse(actor).member_id: (one.host, one.port) for actor, one in listening.items()}
         handles = {actor: coordinators[actor] for actor in listening}
         ray_actors.call_all(handles, "introduce", addresses, timeout_s=REPORT_TIMEOUT_S, level=logging.DEBUG)
-        errors = [error for actor, report in reports.items() if (error := monitor.error(actor, report))]
+        errors = [error for actor, report in reports.items() if (error := detector.error(actor, report))]
+        # While one coordinator is still starting, the wait continues.
         if errors and len(errors) == len(reports):
             raise errors[0]
         if time.monotonic() > deadline:
@@ -479,7 +490,7 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
         return parsed.role == "coordinator" or broker_id in (None, parsed.member_id)
 
     deadline = time.monotonic() + START_TIMEOUT_S
-    monitor = _StartMonitor()
+    detector = _FailureDetector()
     while True:
         cluster = overview(name, START_TIMEOUT_S)
         missing = {actor: reason for actor, reason in cluster.missing.items() if is_awaited(actor)}
@@ -491,7 +502,7 @@ def _wait_until_ready(name: str, broker_id: int | None = None) -> ClusterOvervie
         if not missing:
             return cluster
         for actor in missing.keys() & reports.keys():
-            if error := monitor.error(actor, reports[actor]):
+            if error := detector.error(actor, reports[actor]):
                 raise error
         if time.monotonic() > deadline:
             reasons = "; ".join(f"{actor} {reason}" for actor, reason in missing.items())
@@ -522,13 +533,13 @@ def _wait_for_majority(name: str) -> ClusterOverview:
 def wait_for_console(name: str, timeout_s: float = START_TIMEOUT_S) -> str | None:
     """Waits until the console is running and returns its URL. Returns None if the console is disabled."""
     deadline = time.monotonic() + timeout_s
-    monitor = _StartMonitor()
+    detector = _FailureDetector()
     while (cluster := overview(name)).console_broker is not None:
         actor = console_name(name, cluster.console_broker)
         report = ray_actors.reports(named_actors.find_each([actor])).get(actor)
         if report and report.state == "running":
             return console_url(cluster.options.config, report.host, report.port)
-        if report and (error := monitor.error(actor, report)):
+        if report and (error := detector.error(actor, report)):
             raise error
         if time.monotonic() > deadline:
             raise RequestTimeout(f"The console is not running after {timeout_s:g} s. See 'rayqueue status'.")
@@ -640,6 +651,7 @@ def shut_down_cluster(name: str, keeps_monitor: bool = False) -> bool:
     coordinators = named_actors.find_all(name, "coordinator")
     ray_actors.call_all(coordinators, "stop_placing", timeout_s=REPORT_TIMEOUT_S, level=logging.WARNING)
     had_monitor = not keeps_monitor and ray_actors.stop_node_monitor(name)
+    # The cluster is already down. Its monitor may have been waiting for the nodes.
     if not named_actors.actor_names(name):
         return had_monitor
     processes = named_actors.actor_pids(name)
@@ -694,6 +706,7 @@ def recover_quorum(
     log.info("Stopping the remaining processes...")
     shut_down_cluster(name)
     recover(False)
+    # No process knew the options of the last start, so the operator must start the cluster.
     if running is None:
         return plan, None
     return plan, start_cluster(StartRequest.repeating(running))

@@ -85,6 +85,7 @@ def attach_or_start(stay: bool) -> bool:
             ray_session.attach(shows_output=True)
             return False
         except ClusterNotRunning as error:
+            # The user has named a Ray cluster. A local instance would hide that it is down.
             if os.environ.get("RAY_ADDRESS", "local") != "local":
                 raise
             if isinstance(error, ray_session.RayAuthenticationFailed):
@@ -115,6 +116,7 @@ def stop_if_started() -> None:
         ray.shutdown()
         return
     path = _head_file()
+    # The user has started this Ray, so it keeps running.
     if path is None or not path.exists():
         return
     head = json.loads(path.read_text())

@@ -252,6 +252,7 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
                 identity = json.loads(path.read_bytes())
                 cluster_ids.add(identity["cluster_id"])
                 (coordinators if match[1] else brokers)[int(match[2])] = identity["directory_id"]
+        # The caller holds this lock. If this node gets it too, two processes could write the same log.
         if locked and locked in coordinators.items():
             lock_path = root / f"coordinator-{locked[0]}" / "lock"
             with contextlib.suppress(BlockingIOError, FileNotFoundError), open(lock_path, "r+") as lock:
@@ -351,6 +352,7 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
     paths = {report.package_path for report in reports if report.address == own_address and report.data_dir}
     if all(path == package_path() or is_in_runtime_env_cache(path) for path in paths):
         return reports, ""
+    # The caller has a copy that Ray's workers do not find, such as a checkout that is not installed.
     return probe(package_path()), package_path()
 
 
@@ -431,6 +433,7 @@ def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> b
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return False
+            # The report can be outdated, and the directory may already belong to the new coordinator.
             if json.loads((path / "identity.json").read_bytes())["directory_id"] == voter.directory_id:
                 path.rename(path.with_name(f"former-{path.name}-{voter.directory_id}"))
         return True
@@ -516,6 +519,7 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
         import importlib.util
         import sys
 
+        # The actors got rayqueue through `python_path`, and this task runs without their runtime environment.
         if importlib.util.find_spec("rayqueue") is None:
             sys.path.append(python_path)
         from rayqueue.actors.process import wait_for_ray_workers

@@ -81,7 +81,7 @@ class RayPlacer:
         self._coordinator = coordinator
         self._options = coordinator.options
         self._actors = actors
-        self._epoch = -1
+        self._epoch: int | None = None  # The last epoch in which this coordinator was active.
         self._planner = self._new_planner()
         self._stopped_brokers: set[int] = set()
         # The last coordinator that has retired with each id. Its directory can be newer than its node's report.
@@ -90,10 +90,10 @@ class RayPlacer:
         self._reports = {node.node_id: node for node in nodes}
         self._probes: dict[str, Any] = {}
         # Until the nodes that exist at the start of an epoch are probed, a missing directory may only be unseen.
-        self._unseen_nodes: set[str] = set()
-        self._unseen_until_s = 0.0
+        self._unprobed_nodes: set[str] = set()
+        self._probe_deadline_s = time.monotonic() + probes.PROBE_TIMEOUT_S
         self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
-        self._next_monitor_check_s = 0.0
+        self._next_monitor_check_s = time.monotonic()
         self._round_lock = threading.Lock()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="placer", daemon=True)
@@ -127,6 +127,7 @@ class RayPlacer:
                     # The next round probes the node again, because its report may be older than the directory.
                     self._reports.pop(cluster.brokers[broker_id].node_id, None)
             else:
+                # The broker has never registered, so the controller has nothing to remove.
                 self._actors.stop_broker(self._options.name, broker_id)
                 if report := self._reports.pop(node.node_id, None):
                     probes.delete_broker_identity(report, broker_id)
@@ -157,8 +158,9 @@ class RayPlacer:
             if view is None or view.cluster is None or self._stopping.is_set():
                 raise NotController(f"Coordinator {self._options.coordinator_id} is not active.")
             nodes = self._update_planner(view, view.cluster, INTERVAL_S if candidates else 0)
+            # A node whose probe is still running may be the best choice, or may already have a broker's directory.
             if candidates and (
-                self._unseen_nodes
+                self._unprobed_nodes
                 or any(not (one.is_usable or one.error or one.is_draining) for one in candidates(nodes))
             ):
                 raise NotController("The coordinator is still inspecting the nodes.")
@@ -188,6 +190,7 @@ class RayPlacer:
             nodes = self._update_planner(view, view.cluster, 0 if self.report.is_complete else INTERVAL_S)
             self._execute(view, view.cluster, nodes)
         elif view is not None and view.quorum.leader is None:
+            # No coordinator is active, and none can be elected until a majority of the voters runs again.
             self._restart_voters(view)
 
     def _view(self) -> _CoordinatorView | None:
@@ -200,6 +203,7 @@ class RayPlacer:
         state = node.image.state
         cluster = None
         own = state.coordinators.get(quorum.me.coordinator_id)
+        # A new leader waits for its own registration. Until then, the state describes its previous process.
         if node.controller is not None and own is not None and own.incarnation == coordinator.incarnation:
             cluster = ClusterView.of(state, node.controller.state.sessions, quorum)
         return _CoordinatorView(
@@ -215,21 +219,25 @@ class RayPlacer:
         if view.quorum.epoch != self._epoch:
             # Another coordinator may have created directories since the nodes were probed. With outdated reports, a
             # broker that is restarting would be started a second time on another node.
-            if self._epoch >= 0 or cluster.brokers:
+            if self._epoch is not None or cluster.brokers:
                 self._reports = {}
                 self._probes = {}
-            self._unseen_nodes = {node.node_id for node in probes.list_nodes()}
-            self._unseen_until_s = time.monotonic() + probes.PROBE_TIMEOUT_S
+            self._unprobed_nodes = {node.node_id for node in probes.list_nodes()}
+            self._probe_deadline_s = time.monotonic() + probes.PROBE_TIMEOUT_S
             self._epoch = view.quorum.epoch
             self._planner = self._new_planner()
             self.report = PlacementReport()
             self._stopped_brokers = set()
         nodes = self._refresh_nodes(view, wait_s)
-        self._unseen_nodes &= self._probes.keys()
-        if time.monotonic() >= self._unseen_until_s:
-            self._unseen_nodes.clear()
+        self._unprobed_nodes &= self._probes.keys()
+        # A node that hangs must not block the placement on the others forever.
+        if self._unprobed_nodes and time.monotonic() >= self._probe_deadline_s:
+            log.warning(
+                "Placing without the nodes %s, because their probes have timed out", sorted(self._unprobed_nodes)
+            )
+            self._unprobed_nodes.clear()
         self._planner.replacement_timeout_ms = self._options.config.broker_replacement_timeout_ms
-        self._planner.update(cluster, nodes, boot_ms(), knows_disks=not self._unseen_nodes)
+        self._planner.update(cluster, nodes, boot_ms(), knows_disks=not self._unprobed_nodes)
         return nodes
 
     def _execute(self, view: _CoordinatorView, cluster: ClusterView, nodes: list[NodeReport]) -> None:
@@ -245,6 +253,7 @@ class RayPlacer:
             self._submit(request)
         for coordinator_id, node in sorted(plan.start_coordinators.items()):
             report = reports[node.node_id]
+            # A registered coordinator returns to its directory. A new one must start with an empty log.
             if coordinator_id in cluster.coordinators or self._clear_directory(coordinator_id, report):
                 self._start_coordinator(view, coordinator_id, report)
         for broker_id, node in sorted(plan.start_brokers.items()):
@@ -253,17 +262,22 @@ class RayPlacer:
             log.info("Retiring the coordinators %s", ", ".join(str(voter.coordinator_id) for voter in plan.retire))
             self._submit(RetireCoordinators(plan.retire))
         for voter in plan.stop_coordinators:
+            log.info("Deleting coordinator %d, because it has left the quorum", voter.coordinator_id)
             self._retired[voter.coordinator_id] = voter
             self._actors.delete_coordinator(name, voter)
             self._submit(RetireCoordinators([voter], have_left=True))
         for broker_id in plan.stop_brokers:
+            # The plan repeats a stopped broker in every round. It is stopped again only if it still has a session.
             if broker_id not in self._stopped_brokers or broker_id in cluster.running:
+                log.info("Stopping broker %d, because it is out of service and no longer needed", broker_id)
                 self._actors.stop_broker(name, broker_id)
         self._stopped_brokers = set(plan.stop_brokers)
+        # A move takes a broker offline, so each round moves at most one.
         if plan.move_brokers:
             broker_id = min(plan.move_brokers)
             self._move_broker(broker_id, plan.move_brokers[broker_id])
-        if not self._unseen_nodes:
+        # A start and the node monitor act on the report, so it must not describe only a part of the nodes.
+        if not self._unprobed_nodes:
             self._start_node_monitor(view, nodes)
             self._publish(cluster, nodes, plan)
 
@@ -279,6 +293,7 @@ class RayPlacer:
         brokers = {number: node for number, node in self._planner.brokers.items() if number not in plan.stop_brokers}
         staying = [node for number, node in brokers.items() if number not in cluster.removed]
         in_use = (cluster.brokers.keys() - cluster.drains.keys()) | cluster.with_replicas
+        # A node that has just joined has no report yet, and may still take over from the draining nodes.
         may_get_replacement = any(node.node_id not in self._reports for node in self._eligible(nodes))
         self.report = PlacementReport(
             is_complete=True,
@@ -319,6 +334,7 @@ class RayPlacer:
         data_dir = self._options.requested_data_dir
         for node_id in staying.keys() - self._probes.keys():
             report = self._reports.get(node_id)
+            # The node is new, or it did not respond, or an operator may have repaired it since its last probe.
             if report is None or (
                 report.error and (report.error.retriable or (is_due and (report.has_data or node_id in wanted)))
             ):
@@ -396,6 +412,8 @@ class RayPlacer:
         if len(nodes) == 1 and self._ray_belongs_to_program:  # The program shuts the cluster down when it exits.
             return
         head = next((node for node in nodes if node.is_head), None)
+        # The head is being replaced, or its probe has no result yet. A monitor on this node would be lost together with
+        # the brokers, so the placer waits.
         if head is None or head.node_id in self._probes or head.is_draining or (head.error and head.error.retriable):
             return
         self._next_monitor_check_s = time.monotonic() + MONITOR_INTERVAL_S

@@ -292,6 +292,7 @@ def _ray_class(methods: type) -> Any:
             self._methods = methods(*args)
 
         def invoke(self, method: str, *args: Any) -> Portable:
+            # The caller runs a newer release.
             if not hasattr(self._methods, method):
                 raise UnsupportedVersion(f"The cluster's release does not support {method}. Run 'rayqueue upgrade'.")
             return Portable(getattr(self._methods, method)(*args))
@@ -340,7 +341,7 @@ def _try_lock(name: str, **options: Any) -> Any | None:
     remote: Any = ray.remote(MaintenanceLock)
     try:
         return remote.options(num_cpus=0, name=name, namespace=NAMESPACE, **options).remote()
-    except ray.exceptions.ActorAlreadyExistsError:
+    except ray.exceptions.ActorAlreadyExistsError:  # Another caller has taken the name since the lookup.
         return None
 
 
@@ -403,7 +404,7 @@ def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> A
     )
     try:
         return configured.remote(*map(Portable, (options, *args)))
-    except ray.exceptions.ActorAlreadyExistsError:
+    except ray.exceptions.ActorAlreadyExistsError:  # Another caller has taken the name since the lookup.
         return None
 
 

@@ -42,6 +42,7 @@ class RayRestore:
         survey = self._survey
         chosen = self._find_backup(mode) if survey.backup_uri else None
         for node in survey.reports:
+            # An earlier restore was interrupted before these brokers could start.
             if node.unused_brokers:
                 self._run([(node.node_id, partial(discard_unused, node.data_dir))])
         if chosen is None:
@@ -58,6 +59,7 @@ class RayRestore:
         nodes.check_usable(node.at_feature_level(THIS_RELEASE.max_level) for node in broker_nodes)
         self._show(f"Looking for a backup in {uri}...")
         (chosen,) = self._run([(broker_nodes[0].node_id, partial(find_backup, uri, mode))])
+        # The node monitor remembers a cluster, whose disks can still return.
         if chosen and survey.cluster_id and (mode == "copy" or chosen.entry.cluster_id != survey.cluster_id):
             raise ClusterMismatch(
                 f"Cluster {survey.cluster_id} is waiting for its nodes, and the restore of {uri} would put another "
@@ -70,6 +72,7 @@ class RayRestore:
     ) -> list[NewBroker]:
         settings = restored_settings(chosen, request, mode == "copy")
         config = settings.config()
+        # The original cluster had an explicit number of brokers, and the caller has chosen no other one.
         if count is None and settings.has_broker_count:
             count = chosen.state().size
         placed = self._survey.place_brokers(count, is_loopback(config, request.on_network))

@@ -56,7 +56,7 @@ def read_restarts(member: str, store: Callable[[tuple[Restart, ...]], None]) -> 
         restarts = []
         for name, handle in handles.items():
             for time_ms, exit_type, detail in private.former_processes(handle):
-                if not exit_type.startswith("INTENDED"):
+                if not exit_type.startswith("INTENDED"):  # A rolling restart is no problem to report.
                     cause = OUT_OF_MEMORY if exit_type == "NODE_OUT_OF_MEMORY" else CRASH
                     # The rest of Ray's message has the command lines of other jobs.
                     summary = detail.partition("\n")[0].partition(". ")[0][:MAX_DETAIL_LENGTH]

@@ -26,7 +26,7 @@ PROGRESS_INTERVAL_S = 10.0
 MAX_LISTED_PROBLEMS = 5
 
 
-class Obstacle(NamedTuple):
+class MemberProblem(NamedTuple):
     """A reason not to stop another broker or coordinator.
 
     Attributes:
@@ -99,6 +99,7 @@ def shut_down_broker(name: str, broker_id: int) -> None:
 
 def _restart_coordinator(actor: str, timeout_s: float) -> None:
     handles = named_actors.find_each([actor])
+    # The coordinator has retired or has lost its node since the restart began.
     if not handles:
         return
     before = ray_actors.reports(handles).get(actor)
@@ -109,6 +110,7 @@ def _restart_coordinator(actor: str, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while True:
         report = ray_actors.reports(handles).get(actor)
+        # The old process can still respond for a moment after the kill.
         if report and report.state == "running" and (before is None or report.incarnation != before.incarnation):
             return
         if time.monotonic() > deadline:
@@ -121,22 +123,22 @@ def member_of(actor: str) -> str:
     return "/".join(actor.split("/")[:2])
 
 
-def problems(cluster: ClusterOverview) -> Iterator[Obstacle]:
+def problems(cluster: ClusterOverview) -> Iterator[MemberProblem]:
     """Yields a problem for each actor that is not ready and for each replica that is not in sync."""
     name = cluster.options.name
     for actor, reason in cluster.missing.items():
-        yield Obstacle(member_of(actor), f"{actor} {reason}")
+        yield MemberProblem(member_of(actor), f"{actor} {reason}")
     # While one voter is missing, stopping another one could cost the majority.
     for number, description, is_down in cluster.quorum.lagging_voters(UNRESPONSIVE_MS):
-        yield Obstacle(coordinator_name(name, number), description, is_down)
+        yield MemberProblem(coordinator_name(name, number), description, is_down)
     for number, description, is_down in lagging_brokers(cluster.metadata):
-        yield Obstacle(broker_name(name, number), description, is_down)
+        yield MemberProblem(broker_name(name, number), description, is_down)
 
 
-def not_restarted(member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Obstacle]:
+def not_restarted(member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[MemberProblem]:
     """Yields a problem while a broker or coordinator is still registered with the process that it had before."""
     if member in _incarnations(now) and _incarnations(now)[member] == _incarnations(before).get(member):
-        yield Obstacle(member, f"{member} has not registered again yet")
+        yield MemberProblem(member, f"{member} has not registered again yet")
 
 
 def _incarnations(cluster: ClusterOverview) -> dict[str, str]:
@@ -148,7 +150,7 @@ def _incarnations(cluster: ClusterOverview) -> dict[str, str]:
 def wait_until(
     name: str,
     timeout_s: float,
-    find_problems: Callable[[ClusterOverview], Iterable[Obstacle]] = problems,
+    find_problems: Callable[[ClusterOverview], Iterable[MemberProblem]] = problems,
     check: Callable[[], None] = lambda: None,
 ) -> ClusterOverview:
     """Waits until the cluster has an active coordinator and no problems, and returns its overview.

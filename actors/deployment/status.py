@@ -46,6 +46,7 @@ def collect_status(name: str) -> ClusterStatus:
     try:
         cluster = overview(name, OVERVIEW_TIMEOUT_S)
     except ClusterNotRunning:
+        # A cluster that has lost its nodes still has its monitor, which knows what the restart waits for.
         if problem := call_node_monitor(name, "problem"):
             raise ClusterNotRunning(f"Cluster {name!r} starts again when its nodes return. {problem}") from None
         raise
@@ -104,10 +105,12 @@ def _collect_reports(
         name = ActorName.parse(actor)
         report = reports.get(actor)
         slots = range(brokers[name.member_id].pool_size if name.member_id in brokers else 1)
+        # Any replica actor can take any slot. One without a slot is missing only if its broker has a vacant slot.
         is_spare = name.number not in slots or all((name.member_id, slot) in served for slot in slots)
         is_standby = name.role == "replica" and is_spare and (report is None or report.slot < 0)
         if report is None:
             record = (coordinators if name.role == "coordinator" else brokers).get(name.member_id)
+            # A broker starts the console after itself, so a console without an actor has not failed.
             is_starting = actor in pending or (name.role == "console" and actor not in handles)
             state, problem = ("starting", "") if is_starting else ("gone", "the process is not responding")
             report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")

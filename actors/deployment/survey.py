@@ -115,6 +115,7 @@ class Survey:
             errors = [str(node.error) for node in self.broker_nodes() if node.error]
             return StorageError(" ".join([problem, *errors]))
         count = len(self.broker_nodes())
+        # One broken node must not keep an existing cluster down. A new or a restored cluster needs all nodes.
         needed = math.ceil(min_nodes / 2) if self.cluster_id and self.replicas and is_overdue else min_nodes
         if count >= needed:
             return None
@@ -128,6 +129,7 @@ class Survey:
         if self.replicas:
             membership = self.replicas[0].membership
             present = sum(replica.voter in membership.voters for replica in self.replicas)
+            # A log without voters is empty or unreadable. Its coordinator reports that more precisely when it starts.
             if not membership.voters or present >= membership.majority:
                 return ""
             advice = _RESTORE_ADVICE if self.settings.config().backup_uri else ""
@@ -142,6 +144,7 @@ class Survey:
                 signs.append(f"{node.data_dir} on node {node}")
             elif node.has_cluster_file:
                 signs.append(f"{node.data_dir}/{CLUSTER_FILE} on node {node}")
+        # The start will either restore the metadata, or create the first cluster in this directory.
         if self.backup_uri or not (signs or self.cluster_id):
             return ""
         return (
@@ -174,6 +177,7 @@ class Survey:
     def place_brokers(self, count: int | None, loopback: bool) -> list[NodeReport]:
         """Returns the node of each broker of a new or a restored cluster."""
         reports = self.reports
+        # A broker on another machine could not reach the coordinator.
         if loopback:
             address = self.place_coordinators()[0].address
             reports = [node if node.address == address else replace(node, is_usable=False) for node in reports]
@@ -205,6 +209,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
 
     reports, python_path = nodes.probe_all(data_dir)
     is_empty = all(not node.coordinators and node.brokers.keys() <= node.unused_brokers for node in reports)
+    # An interrupted restore can have left directories that no broker has used. They are not a cluster.
     if is_empty:
         reports = [replace(node, brokers={}, cluster_ids=frozenset()) for node in reports]
     # A head that knows a cluster and is still alone shows nothing about the disks of the workers.
@@ -223,6 +228,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
         try:
             settings = read(request)
         except ConfigError as error:
+            # A boot script repeats its settings at every boot, and no operator is there to correct one of them.
             if not is_unattended:
                 raise
             settings = read(replace(request, changes={}))
@@ -248,17 +254,17 @@ def wait_for_nodes(
     """
     survey = take()
     taken_s = time.monotonic()
-    overdue_s = math.inf
-    while obstacle := survey.obstacle(min_nodes or 1, is_overdue=time.monotonic() >= overdue_s):
+    late_nodes_deadline_s = taken_s + LATE_NODES_S
+    is_overdue = False
+    while obstacle := survey.obstacle(min_nodes or 1, is_overdue):
         if is_running():
             return None
         if min_nodes is None:
             raise type(obstacle)(f"{obstacle} To wait for the nodes, pass min_nodes or --min-nodes.")
-        if survey.obstacle(min_nodes, is_overdue=True):
-            overdue_s = math.inf
+        lacks_required_nodes = survey.obstacle(min_nodes, is_overdue=True) is not None
+        if lacks_required_nodes:
             report(f"Waiting for nodes. {obstacle}")
         else:
-            overdue_s = min(overdue_s, time.monotonic() + LATE_NODES_S)
             report(f"Waiting up to {LATE_NODES_S:g} s for the remaining nodes. {obstacle}")
         time.sleep(POLL_INTERVAL_S)
         # A probe keeps the autoscaler from removing an idle node, so it is not repeated without a reason.
@@ -268,6 +274,9 @@ def wait_for_nodes(
         if has_changed or (has_errors and time.monotonic() - taken_s > REPROBE_INTERVAL_S):
             survey = take()
             taken_s = time.monotonic()
+        if lacks_required_nodes:  # The time for the late nodes counts only while the cluster could start without them.
+            late_nodes_deadline_s = time.monotonic() + LATE_NODES_S
+        is_overdue = time.monotonic() >= late_nodes_deadline_s
     if min_nodes and (count := len(survey.broker_nodes())) < min_nodes:
         log.warning("Starting with %d of %d nodes. The others get their brokers when they join.", count, min_nodes)
     return survey

@@ -19,7 +19,7 @@ from typing import Any
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import extras, lifecycle, nodes, ray_actors, rolling
 from rayqueue.actors.deployment.jobs import in_clean_job
-from rayqueue.actors.deployment.rolling import Obstacle, member_of
+from rayqueue.actors.deployment.rolling import MemberProblem, member_of
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -91,20 +91,20 @@ class _Upgrade:
                 )
         self._nodes = {report.node_id: report for report in reports if report.is_usable}
         # The one member that may be down, for example because a release failed to start. Replacing it costs nothing.
-        self._down: str | None = None
+        self._down_member: str | None = None
 
     def run(self) -> list[str]:
         """Replaces the members one at a time, and returns their names."""
         try:
             timeout_s = min(self._timeout_s, PRECONDITION_TIMEOUT_S)
-            cluster = rolling.wait_until(self._name, timeout_s, self._obstacles)
+            cluster = rolling.wait_until(self._name, timeout_s, self._problems_before_upgrade)
         except ClusterNotRunning:
             raise
         except RayQueueError as error:
             raise type(error)(f"{error} Nothing was changed. See 'rayqueue status'.") from error
         THIS_RELEASE.check_level(cluster.controller.feature_level)
         self._check_extras(cluster)
-        self._down = self._replaceable_down_member(cluster)
+        self._down_member = self._replaceable_down_member(cluster)
         members = self._plan(cluster)
         for number, member in enumerate(members, 1):
             log.info("[%d/%d] Recreating %s with rayqueue %s...", number, len(members), member, THIS_RELEASE.version)
@@ -149,24 +149,25 @@ class _Upgrade:
         (member,) = down
         return member if self._node_ids(cluster).get(member) in self._nodes else None
 
-    def _obstacles(self, cluster: ClusterOverview) -> list[Obstacle]:
+    def _problems_before_upgrade(self, cluster: ClusterOverview) -> list[MemberProblem]:
         down = self._replaceable_down_member(cluster)
         return [problem for problem in rolling.problems(cluster) if problem.member != down]
 
-    def _problems(self, cluster: ClusterOverview) -> list[Obstacle]:
-        return [problem for problem in rolling.problems(cluster) if problem.member != self._down]
+    def _problems(self, cluster: ClusterOverview) -> list[MemberProblem]:
+        return [problem for problem in rolling.problems(cluster) if problem.member != self._down_member]
 
     def _plan(self, cluster: ClusterOverview) -> list[str]:
         """Returns the members with an actor of another release, in order. If there is none, it returns all members."""
         members = list(self._node_ids(cluster))
         reports = ray_actors.reports(named_actors.find_each(named_actors.actor_names(self._name)))
         outdated = {member_of(actor) for actor, report in reports.items() if report.release != THIS_RELEASE}
-        outdated |= {member for member in members if member not in reports or member == self._down}
+        # The release of a member that does not respond is unknown.
+        outdated |= {member for member in members if member not in reports or member == self._down_member}
         active = coordinator_name(self._name, cluster.options.coordinator_id)
 
         def order(member: str) -> tuple[bool, bool, bool]:
             # The active coordinator is the last one, so that there is only one election.
-            return ActorName.parse(member).role == "broker", member != self._down, member == active
+            return ActorName.parse(member).role == "broker", member != self._down_member, member == active
 
         return sorted([member for member in members if member in outdated] or members, key=order)
 
@@ -176,9 +177,10 @@ class _Upgrade:
         cluster = rolling.wait_until(self._name, self._timeout_s, self._problems)
         if member not in self._node_ids(cluster):  # It has been removed in the meantime.
             return
-        is_down = member == self._down
+        is_down = member == self._down_member
+        # From now on, the waits include this member, so that it is healthy before the next one stops.
         if is_down:
-            self._down = None
+            self._down_member = None
         if ActorName.parse(member).role == "coordinator":
             self._replace_coordinator(member, cluster)
         else:
@@ -204,6 +206,7 @@ class _Upgrade:
             timeout_s = min(self._timeout_s, lifecycle.START_TIMEOUT_S)
             rolling.wait_until(self._name, timeout_s, partial(self._not_started, member, before), check)
         except RayQueueError:
+            # The new release cannot run this coordinator. The quorum gets its voter back before the upgrade stops.
             with deferred_interrupts():
                 named_actors.kill(created)
                 self._restore_coordinator(member, options)
@@ -231,6 +234,7 @@ class _Upgrade:
     def _recreate_coordinator(self, member: str, options: CoordinatorOptions) -> Any:
         ray_actors.stop(named_actors.find_each([member]))
         for _ in range(CREATE_ATTEMPTS):
+            # This is the stopped coordinator, or one that a placer has just started with the old release.
             if (previous := named_actors.find(member)) is not None:
                 named_actors.kill(previous)
             if (created := ray_actors.start_coordinator(options, [])) is not None:
@@ -249,7 +253,7 @@ class _Upgrade:
                 return
         log.warning("%s is not running. Run 'rayqueue start' with the previous release.", member)
 
-    def _not_started(self, member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[Obstacle]:
+    def _not_started(self, member: str, before: ClusterOverview, now: ClusterOverview) -> Iterator[MemberProblem]:
         yield from rolling.not_restarted(member, before, now)
         yield from (problem for problem in rolling.problems(now) if problem.member == member and problem.is_down)
 
@@ -269,6 +273,7 @@ class _Upgrade:
             for actor, report in ray_actors.reports(named_actors.find_each(filter(is_needed, started))).items():
                 if report.state == "failed":
                     raise RayQueueError(f"Failed to start {actor}: {report.problem}")
+                # The actor has inherited another runtime environment, or its node has another installation by now.
                 if report.release is not None and report.release != THIS_RELEASE:
                     raise RayQueueError(f"{actor} has started with rayqueue {report.release.version} instead.")
 

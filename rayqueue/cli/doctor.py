@@ -12,6 +12,7 @@ import ssl
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -120,6 +121,8 @@ def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterato
         ray_checks = list(_check_ray(connection.cluster))
         ray_available = ray_checks[0].result != FAIL
         yield from ray_checks
+        if not RAY.problem():
+            yield from _check_private_api()
 
     cluster_running = False
     if ray_available:
@@ -178,6 +181,17 @@ def _check_ray(name: str) -> Iterator[Check]:
                 "The cluster does not depend on this, but clients on the node do.",
             )
     yield from _check_extras_of_nodes(name, nodes)
+
+
+def _check_private_api() -> list[Check]:
+    """Check that the installed Ray has the private names that rayqueue uses. Ray does not have to be running."""
+    from rayqueue.ray_api import private
+
+    for library in private.LIBRARIES:
+        with suppress(ImportError):  # A library whose extra is not installed has no guarantee to lose.
+            importlib.import_module(library)
+    losses = [Check("Ray's private API", WARN, loss, private.ADVICE) for loss in private.lost_guarantees()]
+    return losses or [Check("Ray's private API", OK, "no name that rayqueue needs is missing")]
 
 
 def _check_extras_of_nodes(name: str, nodes: list[NodeReport]) -> Iterator[Check]:

@@ -161,7 +161,8 @@ def stream_topic(
             records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
         override_num_blocks: The number of read tasks for each dataset.
         concurrency: The maximum number of concurrent read tasks.
-        ray_remote_args: Options for the read tasks.
+        ray_remote_args: Options for the read tasks, such as `num_cpus` and `label_selector`. Ray has deprecated those
+            that are not parameters of `ray.data.read_datasource`.
         **settings: Consumer settings, such as `cluster`, `token`, `allow_pickle` and `group_instance_id`.
             `rayqueue status` reports a dataset that takes longer than `max_poll_interval_ms`, by default one hour.
 

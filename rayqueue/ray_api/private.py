@@ -1,7 +1,8 @@
 """Every use of Ray's private API. Any release of Ray can change or remove these functions.
 
 Each function imports what it needs when it is called. If that is missing, the function logs once what no longer works,
-and returns a safe default. `make lint` rejects Ray's private modules everywhere else.
+and returns a safe default. Its decorator also declares the names that it needs, so that a start and `rayqueue doctor`
+can report a loss before it matters. `make lint` rejects Ray's private modules everywhere else.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import pkgutil
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -24,12 +27,25 @@ T = TypeVar("T")
 # The errors that a missing module, attribute, key or parameter causes.
 _API_CHANGES = (ImportError, AttributeError, KeyError, TypeError)
 
+ADVICE = "Upgrade rayqueue, or use an earlier version of Ray."
+# These libraries take seconds to import, and Serve is an extra.
+LIBRARIES = ("ray.data", "ray.serve")
+
+# The private names that each function needs, and the consequence if one of them is missing.
+_requirements: list[tuple[Sequence[str], str]] = []
 # The functions whose failure this process has logged.
 _reported: set[str] = set()
 
 
-def _if_missing(default: Any, consequence: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Makes a function return `default` if Ray lacks the private API that it uses."""
+def _if_missing(default: Any, consequence: str, *names: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Makes a function return `default` if Ray lacks the private API that it uses.
+
+    Args:
+        default: The result in that case.
+        consequence: The guarantee that the user then loses, as a sentence.
+        names: The private names that the function uses, in the form `module:attribute` or `module:Class.attribute`.
+    """
+    _requirements.append((names, consequence))
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
@@ -40,18 +56,41 @@ def _if_missing(default: Any, consequence: str) -> Callable[[Callable[P, T]], Ca
                 if function.__name__ not in _reported:
                     _reported.add(function.__name__)
                     log.warning(
-                        "Ray %s lacks a private API that rayqueue uses (%s: %s). %s Upgrade rayqueue, or use an "
-                        "earlier version of Ray.",
+                        "Ray %s lacks a private API that rayqueue uses (%s: %s). %s %s",
                         ray.__version__,
                         type(error).__name__,
                         error,
                         consequence,
+                        ADVICE,
                     )
                 return default
 
         return wrapper
 
     return decorate
+
+
+def lost_guarantees() -> Iterator[str]:
+    """Yields a description of each guarantee that is lost because the installed Ray lacks a private name.
+
+    The check omits the `LIBRARIES` that this process has not imported. It calls nothing, so a function whose arguments
+    or result have changed is reported only when it is used.
+    """
+    skipped = tuple(library for library in LIBRARIES if library not in sys.modules)
+    for names, consequence in _requirements:
+        if missing := [name for name in names if not name.startswith(skipped) and not _exists(name)]:
+            yield f"Ray {ray.__version__} lacks {', '.join(missing)}. {consequence}"
+
+
+def _exists(name: str) -> bool:
+    module, _, path = name.partition(":")
+    owner_path, _, attribute = path.rpartition(".")
+    try:
+        owner = pkgutil.resolve_name(f"{module}:{owner_path}")
+        # A class does not have the attributes of its instances, but the code of its constructor names them.
+        return hasattr(owner, attribute) or attribute in owner.__init__.__code__.co_names
+    except _API_CHANGES:
+        return False
 
 
 # Actors, nodes and jobs
@@ -79,6 +118,7 @@ class ActorEntry(NamedTuple):
     (),
     "A shutdown does not wait until the processes have exited, the status does not show which actors are pending, and "
     "an upgrade reports an actor that cannot start only after its timeout.",
+    "ray._private.state:actors",
 )
 def actor_table() -> tuple[ActorEntry, ...]:
     """Returns the actors of all jobs."""
@@ -108,7 +148,17 @@ def _start_error(cause: Any) -> str:
     return ""
 
 
-@_if_missing((), "The status does not report the servers that Ray has restarted.")
+@_if_missing(
+    (),
+    "The status does not report the servers that Ray has restarted.",
+    "ray._private.state:state._connect_and_get_accessor",
+    "ray._raylet:GlobalStateAccessor.get_actor_info",
+    "ray._raylet:GlobalStateAccessor.get_worker_info",
+    "ray.core.generated.common_pb2:WorkerExitType",
+    "ray.core.generated.gcs_pb2:ActorTableData",
+    "ray.core.generated.gcs_pb2:WorkerTableData",
+    "ray.actor:ActorHandle._ray_actor_id",
+)
 def former_processes(handle: Any) -> Sequence[tuple[int, str, str]]:
     """Returns the time in milliseconds, the type and the message of each exit of an actor. Ray keeps the last ten."""
     from ray._private.state import state
@@ -125,7 +175,12 @@ def former_processes(handle: Any) -> Sequence[tuple[int, str, str]]:
     return exits
 
 
-@_if_missing(False, "The first call to an actor that has been replaced can fail.")
+@_if_missing(
+    False,
+    "The first call to an actor that has been replaced can fail.",
+    "ray._private.state:actors",
+    "ray.actor:ActorHandle._ray_actor_id",
+)
 def is_dead(handle: Any) -> bool:
     """Returns whether the actor of a handle has died and will not be restarted."""
     from ray._private.state import actors
@@ -133,13 +188,22 @@ def is_dead(handle: Any) -> bool:
     return actors(handle._ray_actor_id.hex()).get("State") == "DEAD"
 
 
-@_if_missing("", "A worker of a stage loses its partitions during a long call that holds the GIL.")
+@_if_missing(
+    "",
+    "A worker of a stage loses its partitions during a long call that holds the GIL.",
+    "ray.actor:ActorHandle._ray_actor_id",
+)
 def actor_id_of(handle: Any) -> str:
     """Returns the id of a handle's actor, in the form of `job_and_actor_ids`."""
     return handle._ray_actor_id.hex()
 
 
-@_if_missing(False, "A stage can report a lack of resources while a worker imports its modules.")
+@_if_missing(
+    False,
+    "A stage can report a lack of resources while a worker imports its modules.",
+    "ray._private.state:actors",
+    "ray.actor:ActorHandle._ray_actor_id",
+)
 def has_process(handle: Any) -> bool:
     """Returns whether Ray has given an actor its resources and a process. Its constructor can still be running."""
     from ray._private.state import actors
@@ -147,7 +211,11 @@ def has_process(handle: Any) -> bool:
     return bool(actors(handle._ray_actor_id.hex()).get("Pid"))
 
 
-@_if_missing((), "A stage does not notice that the free resources for a worker are spread over several nodes.")
+@_if_missing(
+    (),
+    "A stage does not notice that the free resources for a worker are spread over several nodes.",
+    "ray._private.state:available_resources_per_node",
+)
 def available_resources_by_node() -> Sequence[dict[str, float]]:
     """Returns the free resources of each node."""
     from ray._private.state import available_resources_per_node
@@ -170,7 +238,11 @@ def ignoring_missing_actor_classes() -> Iterator[None]:
         logger.removeFilter(is_other_message)
 
 
-@_if_missing({}, "A broker does not move its replicas away while Ray drains its node, and SIGTERM is no clean end.")
+@_if_missing(
+    {},
+    "A broker does not move its replicas away while Ray drains its node, and SIGTERM is no clean end.",
+    "ray._private.state:state.get_draining_nodes",
+)
 def draining_nodes() -> dict[str, int]:
     """Returns the deadline of each draining node by its id, in milliseconds since the epoch. 0 is no deadline."""
     from ray._private.state import state
@@ -178,7 +250,11 @@ def draining_nodes() -> dict[str, int]:
     return state.get_draining_nodes()
 
 
-@_if_missing(True, "The cluster does not shut down cleanly if only Ray's head gets SIGTERM.")
+@_if_missing(
+    True,
+    "The cluster does not shut down cleanly if only Ray's head gets SIGTERM.",
+    "ray._private.state:state.get_system_config",
+)
 def has_persistent_gcs() -> bool:
     """Returns whether Ray survives a restart of its head. The caller must run on the head."""
     from ray._private.state import state
@@ -187,7 +263,11 @@ def has_persistent_gcs() -> bool:
     return storage != "memory" or bool(os.environ.get("RAY_REDIS_ADDRESS"))
 
 
-@_if_missing(frozenset(), "A cluster in a local Ray instance listens on the network and requires a token.")
+@_if_missing(
+    frozenset(),
+    "A cluster in a local Ray instance listens on the network and requires a token.",
+    "ray._private.state:jobs",
+)
 def driver_pids() -> frozenset[int]:
     """Returns the process ids of the drivers of all jobs."""
     from ray._private.state import jobs
@@ -198,7 +278,7 @@ def driver_pids() -> frozenset[int]:
 # The connection of this process
 
 
-@_if_missing(False, "rayqueue does not work through Ray Client.")
+@_if_missing(False, "rayqueue does not work through Ray Client.", "ray.util.client:ray.is_connected")
 def uses_ray_client() -> bool:
     """Returns whether this process is connected through Ray Client."""
     from ray.util.client import ray as client
@@ -206,7 +286,13 @@ def uses_ray_client() -> bool:
     return client.is_connected()
 
 
-@_if_missing(None, "The end of a program that has started Ray does not shut the cluster down cleanly.")
+@_if_missing(
+    None,
+    "The end of a program that has started Ray does not shut the cluster down cleanly.",
+    "ray._private.worker:_global_node",
+    "ray._private.worker:disconnect",
+    "ray._private.node:Node.is_head",
+)
 def call_before_own_ray_stops(function: Callable[[], None]) -> None:
     """Makes `ray.shutdown` call a function first, if this process has started the connected Ray instance.
 
@@ -232,7 +318,11 @@ def call_before_own_ray_stops(function: Callable[[], None]) -> None:
         worker.disconnect = call_and_disconnect
 
 
-@_if_missing(None, "A connection to a Ray instance that has been killed fails only after several minutes.")
+@_if_missing(
+    None,
+    "A connection to a Ray instance that has been killed fails only after several minutes.",
+    "ray._private.services:canonicalize_bootstrap_address",
+)
 def default_address() -> str | None:
     """Returns the address to which `ray.init("auto")` connects. Raises `ConnectionError` if there is none."""
     from ray._private.services import canonicalize_bootstrap_address
@@ -240,7 +330,12 @@ def default_address() -> str | None:
     return canonicalize_bootstrap_address("auto")
 
 
-@_if_missing("", "A client in a forked child finds only a cluster that its parent has found before the fork.")
+@_if_missing(
+    "",
+    "A client in a forked child finds only a cluster that its parent has found before the fork.",
+    "ray._private.worker:_global_node",
+    "ray._private.node:Node.gcs_address",
+)
 def connected_address() -> str:
     """Returns the address of the connected Ray cluster, or "" with Ray Client. It also works in a forked child."""
     from ray._private.worker import _global_node
@@ -248,7 +343,12 @@ def connected_address() -> str:
     return "" if _global_node is None else _global_node.gcs_address
 
 
-@_if_missing(None, "A connection to Ray replaces the application's handler of SIGTERM.")
+@_if_missing(
+    None,
+    "A connection to Ray replaces the application's handler of SIGTERM.",
+    "ray._private.ray_constants:RAY_DISABLE_FAILURE_SIGNAL_HANDLER",
+    "ray._private.utils:set_sigterm_handler",
+)
 def disable_signal_handlers(restore: ExitStack) -> None:
     """Keeps `ray.init` from installing its handlers in Python and in C++, until the stack is closed."""
     from ray._private import ray_constants, utils
@@ -261,7 +361,11 @@ def disable_signal_handlers(restore: ExitStack) -> None:
         setattr(module, name, replacement)
 
 
-@_if_missing(None, "'rayqueue start' cannot create Ray's authentication token. Run 'ray get-auth-token --generate'.")
+@_if_missing(
+    None,
+    "'rayqueue start' cannot create Ray's authentication token. Run 'ray get-auth-token --generate'.",
+    "ray._private.authentication.authentication_token_setup:ensure_token_if_auth_enabled",
+)
 def ensure_auth_token() -> None:
     """Creates ~/.ray/auth_token if Ray requires a token and the user has none.
 
@@ -277,6 +381,8 @@ def ensure_auth_token() -> None:
     None,
     "A cluster in a local Ray instance listens on the network and requires a token, and 'rayqueue shutdown' leaves "
     "that instance running.",
+    "ray._private.worker:_global_node",
+    "ray._private.node:Node.get_session_dir_path",
 )
 def session_directory() -> Path | None:
     """Returns the directory of the connected Ray instance on this node, or None if this process has none."""
@@ -285,7 +391,13 @@ def session_directory() -> Path | None:
     return None if _global_node is None else Path(_global_node.get_session_dir_path())
 
 
-@_if_missing(("", ""), "The description of a group does not show the Ray jobs and actors of its members.")
+@_if_missing(
+    ("", ""),
+    "The description of a group does not show the Ray jobs and actors of its members.",
+    "ray._private.worker:global_worker.connected",
+    "ray._private.worker:Worker.actor_id",
+    "ray._private.worker:Worker.current_job_id",
+)
 def job_and_actor_ids() -> tuple[str, str]:
     """Returns the ids of this process's job and actor. Each is "" if there is none, or if Ray Client is in use."""
     from ray._private.worker import global_worker
@@ -296,7 +408,7 @@ def job_and_actor_ids() -> tuple[str, str]:
     return global_worker.current_job_id.hex(), actor_id
 
 
-@_if_missing("", "The console has no links to Ray's dashboard.")
+@_if_missing("", "The console has no links to Ray's dashboard.", "ray._private.worker:get_dashboard_url")
 def dashboard_url() -> str:
     """Returns the URL of Ray's dashboard, or "" if it does not run."""
     from ray._private.worker import get_dashboard_url
@@ -308,7 +420,12 @@ def dashboard_url() -> str:
 # Ray's key-value store, which lives as long as the Ray cluster
 
 
-@_if_missing(None, "Ray cannot restart the supervisor of a stage whose function or arguments are large.")
+@_if_missing(
+    None,
+    "Ray cannot restart the supervisor of a stage whose function or arguments are large.",
+    "ray.experimental.internal_kv:_internal_kv_get",
+    "ray.experimental.internal_kv:_internal_kv_put",
+)
 def store_value(key: bytes, value: bytes) -> Callable[[bytes], bytes | None] | None:
     """Stores a value, and returns the function of Ray that reads it, so that a pickle can refer to that function."""
     from ray.experimental.internal_kv import _internal_kv_get, _internal_kv_put
@@ -317,7 +434,11 @@ def store_value(key: bytes, value: bytes) -> Callable[[bytes], bytes | None] | N
     return _internal_kv_get
 
 
-@_if_missing(None, "The large arguments of a stage stay in Ray's memory after the stage has ended.")
+@_if_missing(
+    None,
+    "The large arguments of a stage stay in Ray's memory after the stage has ended.",
+    "ray.experimental.internal_kv:_internal_kv_del",
+)
 def delete_value(key: bytes) -> None:
     """Deletes a value if it exists."""
     from ray.experimental.internal_kv import _internal_kv_del
@@ -328,13 +449,19 @@ def delete_value(key: bytes) -> None:
 # Ray Serve
 
 
-@_if_missing(False, "A replica of Serve takes tasks before `reconfigure` has applied its user_config.")
+@_if_missing(
+    False,
+    "A replica of Serve takes tasks before `reconfigure` has applied its user_config.",
+    "ray.serve.context:ReplicaContext._deployment_config",
+)
 def has_user_config(replica_context: Any) -> bool:
     """Returns whether the deployment of a replica has a `user_config`."""
     return replica_context._deployment_config.user_config is not None
 
 
-@_if_missing(False, "A replica of Serve takes tasks before it is ready.")
+@_if_missing(
+    False, "A replica of Serve takes tasks before it is ready.", "ray.serve._private.task_consumer:TaskConsumerWrapper"
+)
 def is_adapter_of(owner: Any, adapter: Any) -> bool:
     """Returns whether `@task_consumer` has created an adapter for a deployment's object."""
     from ray.serve._private.task_consumer import TaskConsumerWrapper
@@ -345,7 +472,12 @@ def is_adapter_of(owner: Any, adapter: Any) -> bool:
 # Ray Data
 
 
-@_if_missing(False, "An error of read_topic fails its task as a whole, so Ray Data cannot retry or skip it.")
+@_if_missing(
+    False,
+    "An error of read_topic fails its task as a whole, so Ray Data cannot retry or skip it.",
+    "ray._private.worker:global_worker.connected",
+    "ray._raylet:CoreWorker.get_current_task_attempt_number",
+)
 def is_first_attempt() -> bool:
     """Returns whether this process is connected to Ray, and Ray runs the current task for the first time."""
     from ray._private.worker import global_worker
@@ -354,14 +486,26 @@ def is_first_attempt() -> bool:
     return worker.connected and worker.core_worker.get_current_task_attempt_number() == 0
 
 
-@_if_missing(None, "Dataset.count() reads the whole topic.")
+@_if_missing(
+    None,
+    "Dataset.count() reads the whole topic.",
+    "ray.data:Dataset._cache",
+    "ray.data:Dataset._logical_plan",
+    "ray.data.dataset:_ExecutionCache.set_num_rows",
+    "ray.data.dataset:_ExecutionCache.set_size_bytes",
+)
 def declare_size(dataset: Any, rows: int, size_bytes: int) -> None:
     """Stores the size of a dataset whose size Ray Data would find only by executing it."""
     dataset._cache.set_num_rows(dataset._logical_plan.dag, rows)
     dataset._cache.set_size_bytes(dataset._logical_plan.dag, size_bytes)
 
 
-@_if_missing(None, "Executing a dataset through Ray Client fails with Ray's own error, which gives no advice.")
+@_if_missing(
+    None,
+    "Executing a dataset through Ray Client fails with Ray's own error, which gives no advice.",
+    "ray.data._internal.execution.execution_callback:ExecutionCallback",
+    "ray.data:DataContext.custom_execution_callback_classes",
+)
 def check_before_execution(dataset: Any, check: Callable[[], None]) -> None:
     """Makes Ray Data call a function before it executes a dataset. An exception ends the execution."""
     from ray.data._internal.execution.execution_callback import ExecutionCallback
@@ -374,13 +518,24 @@ def check_before_execution(dataset: Any, check: Callable[[], None]) -> None:
     context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, Check]
 
 
-@_if_missing((), "A write does not reject a list in retry_exceptions, with which Ray can lose rows.")
+@_if_missing(
+    (),
+    "A write does not reject a list in retry_exceptions, with which Ray can lose rows.",
+    "ray.data:Dataset._logical_plan",
+    "ray.data._internal.logical.operators.map_operator:AbstractUDFMap",
+    "ray.data._internal.logical.operators.map_operator:Project.post_order_iter",
+)
 def operators_with_retry_lists(dataset: Any) -> Sequence[str]:
     """Returns the names of a dataset's transformations whose `retry_exceptions` is a list of the user's exceptions."""
     return _with_retry_lists(dataset._logical_plan.dag.post_order_iter())
 
 
-@_if_missing(None, "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.")
+@_if_missing(
+    None,
+    "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.",
+    "ray.data._internal.execution.execution_callback:ExecutionCallback.on_execution_step",
+    "ray.data:DataContext.custom_execution_callback_classes",
+)
 def check_retries_of_executions(dataset: Any, check: Callable[[Any, Sequence[str]], None]) -> None:
     """Makes Ray Data call a function when it starts to execute a dataset, or one that is derived from it.
 
@@ -402,7 +557,15 @@ def check_retries_of_executions(dataset: Any, check: Callable[[Any, Sequence[str
     context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, Check]
 
 
-@_if_missing(None, "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.")
+@_if_missing(
+    None,
+    "A stream does not reject a list in retry_exceptions, with which Ray can lose rows.",
+    "ray.data._internal.execution.streaming_executor:StreamingExecutor._topology",
+    "ray.data._internal.execution.streaming_executor:StreamingExecutor._data_context",
+    "ray.data._internal.execution.interfaces:PhysicalOperator._logical_operators",
+    "ray.data._internal.logical.operators.map_operator:AbstractUDFMap",
+    "ray.data._internal.logical.operators.map_operator:Project",
+)
 def _check_execution(executor: Any, check: Callable[[Any, Sequence[str]], None]) -> None:
     operators = []
     for fused in executor._topology:

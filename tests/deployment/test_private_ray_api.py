@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import builtins
 import logging
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +13,7 @@ import ray
 import ray.data
 
 import rayqueue
+from rayqueue.cli import doctor
 from rayqueue.ray_api import private
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -86,3 +89,37 @@ def test_cluster_starts_and_topic_is_read_without_any_private_function(ray_conne
     messages = [record.getMessage() for record in warnings]
     assert messages and all(ray.__version__ in message for message in messages)
     assert len(messages) == len(set(messages))
+
+
+def test_installed_ray_has_every_declared_name():
+    assert all(names for names, _ in private._requirements)
+    assert [check.found for check in doctor._check_private_api() if check.result != doctor.OK] == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["ray.gone:name", "ray.actor:gone", "ray.actor:Gone.name", "ray.actor:ActorHandle._gone", "ray.serve.context:gone"],
+)
+def test_doctor_reports_the_guarantee_of_a_missing_name(monkeypatch, name):
+    monkeypatch.setattr(private, "_requirements", [(["ray:init", name], "A guarantee is lost.")])
+    (check,) = doctor._check_private_api()
+    assert check.result == doctor.WARN
+    assert name in check.found and "A guarantee is lost." in check.found and "ray:init" not in check.found
+
+
+START_WITHOUT_A_NAME = """
+import sys
+import ray._private.state
+import rayqueue
+from rayqueue.actors.deployment import local_ray
+
+del ray._private.state.GlobalState.get_draining_nodes
+local_ray.attach_or_start = lambda stay: sys.exit(len({"ray.data", "ray.serve", "ray.train"} & sys.modules.keys()))
+rayqueue.start()
+"""
+
+
+def test_start_reports_a_lost_guarantee_without_importing_the_libraries():
+    process = subprocess.run([sys.executable, "-c", START_WITHOUT_A_NAME], capture_output=True, text=True, check=True)
+    (warning,) = [line for line in process.stderr.splitlines() if private.ADVICE in line]
+    assert "get_draining_nodes" in warning and "SIGTERM" in warning

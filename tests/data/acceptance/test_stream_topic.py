@@ -356,3 +356,10 @@ def test_dotted_consumer_settings_are_accepted(env: Env, group):
     env.fill(topic, 1)
     stream = open_stream(env, topic, group, **{"group.instance.id": "mine"})
     assert [env.admin.describe_group(group).members[0].instance_id for _ in stream] == ["mine"]
+
+
+def test_remote_args_cause_no_deprecation_warning(env: Env, group: str):
+    topic = env.topic()
+    env.fill(topic, 3)
+    remote_args = {"num_cpus": 0.5}
+    assert [len(dataset.take_all()) for dataset in open_stream(env, topic, group, ray_remote_args=remote_args)] == [3]
