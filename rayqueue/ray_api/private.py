@@ -13,7 +13,7 @@ import os
 import pkgutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
@@ -223,19 +223,17 @@ def available_resources_by_node() -> Sequence[dict[str, float]]:
     return list(available_resources_per_node().values())
 
 
-@contextmanager
-def ignoring_missing_actor_classes() -> Iterator[None]:
-    """Keeps `ray.get_actor` from logging a traceback for a class that cannot be loaded. The handle works anyway."""
+@_if_missing(
+    None,
+    "The supervisor of a stage does not log its decisions.",
+    "ray._private.worker:global_worker.node",
+    "ray._private.node:Node.get_logs_dir_path",
+)
+def log_directory() -> Path | None:
+    """Returns the directory of Ray's log files on this node."""
+    from ray._private.worker import global_worker
 
-    def is_other_message(record: logging.LogRecord) -> bool:
-        return not record.getMessage().startswith("Failed to load actor class")
-
-    logger = logging.getLogger("ray._private.function_manager")
-    logger.addFilter(is_other_message)
-    try:
-        yield
-    finally:
-        logger.removeFilter(is_other_message)
+    return Path(global_worker.node.get_logs_dir_path())
 
 
 @_if_missing(

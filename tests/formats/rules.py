@@ -35,7 +35,6 @@ RETIRED = (
     "class rayqueue.client.serve.",
     "class rayqueue.client.share.queue_handle:Task",
     "class rayqueue.registry.schemas:ResolvedSchema",
-    "pickle rayqueue.stage.status:StageStatus",
 )
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")

@@ -12,10 +12,11 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import pytest
 
-from rayqueue import errors
+from rayqueue import StageStatus, errors
 from rayqueue._internal import stable_names
 from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns
+from rayqueue.health.stages import StageStatus
 from rayqueue.protocol import share
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import THIS_RELEASE
@@ -195,6 +196,7 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
     monkeypatch.setattr(share, "DEAD_LETTER_TOPIC", "source")
     monkeypatch.setattr(parquet_columns, "_FIRST_RAW_FIELD_ID", 5)
     monkeypatch.setattr(StageSpec, "transactional_id", lambda spec, slot: spec.group_id)
+    monkeypatch.delattr(StageStatus, "is_blocked")
     monkeypatch.setattr(stable_names, "_MOVED", [entry for entry in stable_names._MOVED if "Voter" not in entry[2]])
     reduce = QueueHandle.__reduce__
     monkeypatch.setattr(QueueHandle, "__reduce__", lambda self: (*reduce(self)[:2], reduce(self)[2] | {"added": 0}))
@@ -203,6 +205,7 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),
         ("object store, version 1: typed Parquet columns", Rule.CHANGED),
         ("transactional id of a stage's worker", Rule.CHANGED),
+        ("pickle rayqueue.stage.status:StageStatus, field is_blocked", Rule.CHANGED),
         ("portable rayqueue.server.raft.messages:Voter", Rule.REMOVED),
         ("pickle rayqueue.client.share.queue_handle:QueueHandle, field added", Rule.NO_DEFAULT),
     }
