@@ -269,14 +269,14 @@ def test_new_workers_join_only_after_the_old_ones_have_committed(cluster, worker
     seen = []
 
     def stop_slowly(_: float) -> None:
-        asyncio.run(pass_rounds(cluster))
+        asyncio.run(asyncio.wait_for(pass_rounds(cluster), TIMEOUT))
         seen.append((cluster.entry.deployment.deployment_id, workers.may_join))
 
     old = other_supervisor(has_stored=True)
     old.stop = stop_slowly
     candidate = other_supervisor(has_stored=False)
     monkeypatch.setattr(supervisor, "find_others", lambda _: [old, candidate])
-    run_until(lambda: workers.may_join)
+    run_until(lambda: seen and workers.may_join)
     assert seen == [(SPEC.deployment_id, False)]
     assert not candidate.stop.called and not candidate.kill.called
 
