@@ -1,0 +1,73 @@
+"""Simulated sources write each row once under faults and always finish, and planted bugs are detected."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.ingest.simulation.files import Files
+from tests.ingest.simulation.kafka import Kafka
+from tests.ingest.simulation.mutants import FILE_MUTANTS, KAFKA_MUTANTS
+from tests.ingest.simulation.simulation import Simulation
+from tests.simulation.framework import planted, slow_but
+
+SEEDS_PER_TEST = 6
+SEEDS_PER_MUTANT = 200
+HANDOVERS = ["rebalance", "zombie", "slow commits"]
+
+# The source, the anomaly that each bug causes, the faults that expose it, and the seed at which the search starts.
+EXPECTED = {
+    "the ledger is read uncommitted": (Kafka, "lost row", ["zombie"], 0),
+    "loading ends at the last stable offset": (Kafka, "duplicate", ["crash", *HANDOVERS], 7),
+    "loading ends at the group's offset": (Files, "duplicate", ["rebalance", "stop"], 10),
+    "a released shard is not loaded again": (Kafka, "lost row", ["zombie"], 5),
+    "an entry is written without an offset": (Files, "unfenced entry", ["appended file", "needless retry"], 0),
+    "work is kept after a lost session": (Files, "duplicate", HANDOVERS, 6),
+    "an unknown commit is repeated": (Files, "duplicate", ["unknown commits"], 0),
+    "the checksum is ignored": (Files, "mixed versions", ["replaced file", "appended file", "retry"], 2),
+    "an old listing applies to a returned shard": (
+        Files,
+        "stale listing",
+        ["rebalance", "slow polls", "appended file"],
+        18,
+    ),
+    "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"], 0),
+    "the topic id is ignored": (Kafka, "foreign row", ["other topic"], 0),
+    "a fetch outlives its shard": (Kafka, "duplicate", ["rebalance", "slow polls"], 3),
+    "letters are resent before the last ones are committed": (Kafka, "duplicate", ["unfit rows", "repair", "stop"], 1),
+    "a poll does not wait for its records": (Kafka, "early catch-up", ["failed polls", "failed reads"], 0),
+}
+MUTANTS = {**FILE_MUTANTS, **KAFKA_MUTANTS}
+
+
+@pytest.mark.parametrize("origin", [Files, Kafka])
+@pytest.mark.parametrize("first", slow_but([0], range(0, 60, SEEDS_PER_TEST)))
+def test_rows_are_exact_and_the_source_finishes(origin: Any, first: int) -> None:
+    for seed in range(first, first + SEEDS_PER_TEST):
+        result = Simulation(origin, seed).run()
+        assert not result.problem, result.describe()
+        assert result.counts["rows"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("origin", [Files, Kafka])
+def test_run_is_deterministic_with_and_without_trace(origin: Any) -> None:
+    first = Simulation(origin, 7, trace=True).run()
+    untraced = Simulation(origin, 7).run()
+    assert first == Simulation(origin, 7, trace=True).run() and first.faults
+    assert (untraced.events, untraced.faults) == (first.events, first.faults)
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_planted_bug_is_detected(name: str) -> None:
+    """The run that exposes a bug must pass without it, so the test also fails if the product gets that bug."""
+    origin, anomaly, kinds, first = EXPECTED[name]
+
+    def problem(seed: int) -> str:
+        return Simulation(origin, seed, kinds=kinds).run().problem
+
+    with planted(MUTANTS, name):
+        failing = next((seed for seed in range(first, first + SEEDS_PER_MUTANT) if anomaly in problem(seed)), None)
+    assert failing is not None
+    assert not problem(failing)
