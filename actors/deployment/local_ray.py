@@ -85,6 +85,7 @@ def attach_or_start(stay: bool) -> bool:
             ray_session.attach(shows_output=True)
             return False
         except ClusterNotRunning as error:
+            # The user has named a Ray cluster. A local instance would hide that it is down.
             if os.environ.get("RAY_ADDRESS", "local") != "local":
                 raise
             if isinstance(error, ray_session.RayAuthenticationFailed):
@@ -115,6 +116,7 @@ def stop_if_started() -> None:
         ray.shutdown()
         return
     path = _head_file()
+    # The user has started this Ray, so it keeps running.
     if path is None or not path.exists():
         return
     head = json.loads(path.read_text())
@@ -213,7 +215,7 @@ def _start_head() -> None:
 
 def _stop_head(head: ProcessId) -> None:
     # After SIGTERM, Ray waits 30 s for the remaining actors to exit, and those of Ray Data never do. SIGINT skips that
-    # wait. A head that release 0.3 has started does not wait, but it may ignore SIGINT.
+    # wait. SIGTERM follows for a head that ignores SIGINT. A head can be older than the cluster's release.
     head.send_signal(signal.SIGINT)
     if wait_for_exits([head], HEAD_STOP_TIMEOUT_S):
         head.send_signal(signal.SIGTERM)

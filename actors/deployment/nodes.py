@@ -73,7 +73,7 @@ class NodeReport(RayNode):
         missing_dependencies: The problem of each feature whose extra the node lacks.
         release: The release that a usable node has.
         has_cluster_file: Whether the directory contains `cluster.json`.
-        has_node_monitor: Whether its release has the node monitor, which release 0.3 lacks.
+        has_node_monitor: Whether it can run the node monitor, which needs a compatible release but no usable directory.
         unused_brokers: The brokers whose directories a restore has written, and which have never started.
     """
 
@@ -230,7 +230,7 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
     def probe_node(data_dir: str, ray_cpus: float) -> dict[str, Any]:
         import contextlib
         import fcntl
-        import importlib.util
+        import importlib
         import json
         import os
         import re
@@ -252,6 +252,7 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
                 identity = json.loads(path.read_bytes())
                 cluster_ids.add(identity["cluster_id"])
                 (coordinators if match[1] else brokers)[int(match[2])] = identity["directory_id"]
+        # The caller holds this lock. If this node gets it too, two processes could write the same log.
         if locked and locked in coordinators.items():
             lock_path = root / f"coordinator-{locked[0]}" / "lock"
             with contextlib.suppress(BlockingIOError, FileNotFoundError), open(lock_path, "r+") as lock:
@@ -284,7 +285,6 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         result["levels"] = THIS_RELEASE.min_level, THIS_RELEASE.max_level
-        result["has_node_monitor"] = importlib.util.find_spec("rayqueue.actors.deployment.node_monitor") is not None
         result["usable_cpus"] = usable_cpus(ray_cpus)
         result["missing_dependencies"] = find_problems_of_node()
         try:
@@ -320,9 +320,11 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         finding = f"cannot import rayqueue {version}".rstrip() + f" ({import_error})"
     else:
         release = Release(version, *result.pop("levels"))
+        is_compatible = release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level
+        result["has_node_monitor"] = is_compatible
         if unsupported:
             return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
-        if release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level:
+        if is_compatible:
             return dataclasses.replace(node, is_usable=True, release=release, **result)
         finding = f"has rayqueue {version}, which has no feature level in common with this release"
     advice = f"Install rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
@@ -350,6 +352,7 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
     paths = {report.package_path for report in reports if report.address == own_address and report.data_dir}
     if all(path == package_path() or is_in_runtime_env_cache(path) for path in paths):
         return reports, ""
+    # The caller has a copy that Ray's workers do not find, such as a checkout that is not installed.
     return probe(package_path()), package_path()
 
 
@@ -415,8 +418,7 @@ def find_metadata(reports: list[NodeReport], python_path: str) -> list[MetadataR
 def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> bool:
     """Renames the directory of a former coordinator, so that its id is free. Returns False if it is in use.
 
-    The directory is kept, because after a recovery of the quorum it can have metadata that the cluster has lost. The
-    task does not use `coordinator_directory`, because the node may have release 0.3.
+    The directory is kept, because after a recovery of the quorum it can have metadata that the cluster has lost.
     """
 
     def rename_directory(data_dir: str, voter: Voter) -> bool:
@@ -431,6 +433,7 @@ def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> b
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return False
+            # The report can be outdated, and the directory may already belong to the new coordinator.
             if json.loads((path / "identity.json").read_bytes())["directory_id"] == voter.directory_id:
                 path.rename(path.with_name(f"former-{path.name}-{voter.directory_id}"))
         return True
@@ -516,6 +519,7 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
         import importlib.util
         import sys
 
+        # The actors got rayqueue through `python_path`, and this task runs without their runtime environment.
         if importlib.util.find_spec("rayqueue") is None:
             sys.path.append(python_path)
         from rayqueue.actors.process import wait_for_ray_workers

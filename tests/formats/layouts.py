@@ -35,7 +35,6 @@ from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
-from rayqueue.client.queue.handle import Task
 from rayqueue.config import names
 from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.group import GroupConfig
@@ -62,7 +61,6 @@ from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics,
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
 from rayqueue.ray_api import named_actors
-from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.delegation import Delegation
 from rayqueue.serve import messages as serve_messages
 from rayqueue.serve import result_store
@@ -373,9 +371,7 @@ def _pickled_clients() -> Layouts:
     for kind in (rayqueue.serve.QueueAdapter, rayqueue.serve.QueueAdapterConfig):
         yield f"class {describe.present_path(kind)}", "importable"
     yield f"class {describe.stable_path(BacklogMonitor)}", "importable"
-    # The reference of an earlier release has documented the former paths of these classes.
-    for kind in (QuorumRecovery, ResolvedSchema, Task, result_store.TaskStatus):
-        yield f"class {describe.stable_path(kind)}", "importable"
+    yield f"class {describe.stable_path(QuorumRecovery)}", "importable"
 
 
 def current_layouts() -> dict[str, str]:

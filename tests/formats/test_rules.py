@@ -12,13 +12,13 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import pytest
 
-from rayqueue import errors
 from rayqueue._internal import stable_names
 from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns
 from rayqueue.health.stages import StageStatus
 from rayqueue.protocol import share
 from rayqueue.protocol.api import Api, Empty
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import ApiMessage, Since
 from rayqueue.stage.spec import StageSpec
 from tests.formats import describe, rules
@@ -112,6 +112,13 @@ def test_published_layout_cannot_be_removed_or_renamed():
 def test_new_record_needs_a_level_that_is_not_published():
     assert broken_rules([], [("record", "level 1: ()")]) == {Rule.OLD_LEVEL}
     assert broken_rules([], [("record", "level 2: ()")]) == set()
+
+
+def test_only_a_level_that_every_cluster_has_reached_can_be_omitted():
+    lowest = THIS_RELEASE.min_level
+    assert broken_rules([("record", f"level {lowest}: ()")], [("record", "level 1: ()")]) == set()
+    assert broken_rules([("record", f"level {lowest}: ()")], [("record", "level 1: (int)")]) == {Rule.CHANGED}
+    assert broken_rules([("record", f"level {lowest + 1}: ()")], [("record", "level 1: ()")]) == {Rule.CHANGED}
 
 
 def test_new_rpc_needs_a_version_that_is_not_published():
