@@ -23,7 +23,6 @@ from tests.support.env import TIMEOUT, Env
 from tests.wire.listener_support import free_first_port
 from tests.wire.test_certificates import node_files
 
-pytestmark = pytest.mark.slow
 
 TOPIC = "events"
 PARTITION = TopicPartition(TOPIC, 0)
@@ -85,6 +84,7 @@ def take(consumer: Any, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("is_cut_inside", [True, False])
+@pytest.mark.slow
 def test_kafka_producer_cannot_commit_after_a_rollback(env: Generations, is_cut_inside: bool) -> None:
     """With version 1 of the protocol, the commit looks like a retry of the previous one."""
     producer = confluent_kafka.Producer(
@@ -109,6 +109,7 @@ def test_kafka_producer_cannot_commit_after_a_rollback(env: Generations, is_cut_
     assert read(env.cluster) == ([b"saved"] if is_cut_inside else [b"saved", b"first"])
 
 
+@pytest.mark.slow
 def test_restart_after_a_rollback_keeps_the_new_transactions_and_members(env: Generations) -> None:
     back_up(env.cluster)
     env.restore()
@@ -125,6 +126,7 @@ def test_restart_after_a_rollback_keeps_the_new_transactions_and_members(env: Ge
 # Clients that outlive a restore
 
 
+@pytest.mark.slow
 def test_clients_continue_after_a_clean_end(env: Generations) -> None:
     back_up(env.cluster)
     env.restore()  # An earlier rollback does not concern the clients.
@@ -196,6 +198,7 @@ def test_consumers_end_at_a_rollback_and_commit_nothing(env: Generations) -> Non
     assert env.admin.list_groups() == []
 
 
+@pytest.mark.slow
 def test_clients_do_not_use_a_lost_schema_version(env: Generations) -> None:
     topic = env.topic(schema={"id": int})
     back_up(env.cluster)
@@ -220,6 +223,7 @@ def test_clients_do_not_use_a_lost_schema_version(env: Generations) -> None:
     assert read(env.cluster, topic) == [{"id": 2, "weight": 7}]
 
 
+@pytest.mark.slow
 def test_transactional_producer_ends_at_a_rollback(env: Generations) -> None:
     producer = env.transactional()
     with producer.transaction():
@@ -234,6 +238,7 @@ def test_transactional_producer_ends_at_a_rollback(env: Generations) -> None:
         producer.begin_transaction()
 
 
+@pytest.mark.slow
 def test_queue_continues_after_a_rollback_without_its_lost_tasks(env: Generations) -> None:
     queue = env.jobs()
     back_up(env.cluster)
@@ -252,6 +257,7 @@ def test_queue_continues_after_a_rollback_without_its_lost_tasks(env: Generation
     assert queue.get(timeout=TIMEOUT) == "new"
 
 
+@pytest.mark.slow
 def test_idle_queue_handles_continue_after_a_rollback(env: Generations) -> None:
     writer = env.jobs(client_id="writer")
     reader = env.jobs(client_id="reader")
@@ -278,6 +284,7 @@ def kafka_consumer(env: Generations, protocol: str) -> Iterator[confluent_kafka.
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
+@pytest.mark.slow
 def test_kafka_member_cannot_commit_a_lost_offset(env: Generations, protocol: str) -> None:
     with kafka_consumer(env, protocol) as consumer:
         consumer.subscribe([TOPIC])
@@ -314,6 +321,7 @@ def test_lost_offset_that_is_committed_with_its_epoch_skips_nothing(env: Generat
     assert 0 < added.leader_epoch <= restored.leader_epoch
 
 
+@pytest.mark.slow
 def test_new_member_does_not_wait_for_a_static_one_after_a_rollback(env: Generations) -> None:
     static = env.consumer(TOPIC, group_id=GROUP, group_instance_id="dead", session_timeout_ms=LONG_MS)
     assert take(static, 1) == [b"saved"]
@@ -335,6 +343,7 @@ def register(cluster: InProcessCluster, avro_type: str) -> int:
 
 
 @both_ends
+@pytest.mark.slow
 def test_restore_returns_queues_offsets_and_schemas(env: Generations, is_clean: bool) -> None:
     queue = env.jobs(max_deliveries=3)
     queue.put_nowait_batch(["done", "dead", "postponed", "failed once"])
@@ -366,6 +375,7 @@ def test_restore_returns_queues_offsets_and_schemas(env: Generations, is_clean: 
     assert register(env.cluster, "string") == saved_id
 
 
+@pytest.mark.slow
 def test_restore_keeps_users_settings_and_protections(tmp_path: Path) -> None:
     site = Site(tmp_path)
     tls = node_files(tmp_path, trustme.CA())
@@ -399,6 +409,7 @@ def test_restore_keeps_users_settings_and_protections(tmp_path: Path) -> None:
             admin.list_topics()
 
 
+@pytest.mark.slow
 def test_restore_generates_a_new_token_and_drops_an_old_address(tmp_path: Path) -> None:
     site = Site(tmp_path)
     with site.cluster(config={"advertised.host": "127.0.0.1"}) as old, admin_of(old) as admin:

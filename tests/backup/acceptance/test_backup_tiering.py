@@ -24,7 +24,7 @@ from tests.support.tiering_support import (
     wait_until_only_remote,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 TOPIC = "events"
 
@@ -71,6 +71,7 @@ def in_table(env: Env, rows: int) -> list[int]:
 # Retention
 
 
+@pytest.mark.slow
 def test_stalled_backup_keeps_its_files_and_lets_the_uploads_continue(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         create(old, TIERED, 0, 1)
@@ -97,6 +98,7 @@ def test_previous_backup_keeps_its_files_too(site: TieredSite) -> None:
         assert new.read_numbers(TOPIC) == [0]
 
 
+@pytest.mark.slow
 def test_deleted_topic_frees_its_names_at_once_and_returns_with_a_restore(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         create(old, WITH_TABLE, 0, 1)
@@ -128,6 +130,7 @@ def test_files_outlive_the_tiering_until_the_backup_is_turned_off(site: TieredSi
 # Owning restores
 
 
+@pytest.mark.slow
 def test_table_continues_after_a_clean_end(site: TieredSite) -> None:
     with site.run(brokers=3) as old:
         create(old, WITH_TABLE, 0)
@@ -139,6 +142,7 @@ def test_table_continues_after_a_clean_end(site: TieredSite) -> None:
         assert reader.read(2) == [1, 2]
 
 
+@pytest.mark.slow
 def test_rollback_returns_the_topic_its_table_and_its_groups_to_the_cut(site: TieredSite) -> None:
     def consume(env: Env, count: int) -> list[int]:
         with env.consumer(TOPIC, group_id="readers") as consumer:
@@ -170,6 +174,7 @@ def test_rollback_returns_the_topic_its_table_and_its_groups_to_the_cut(site: Ti
             assert scan(before).num_rows == 5
 
 
+@pytest.mark.slow
 def test_partitions_that_were_added_after_the_cut_can_be_added_again(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         create(old, WITH_TABLE, 0)
@@ -187,6 +192,7 @@ def test_partitions_that_were_added_after_the_cut_can_be_added_again(site: Tiere
         assert scan(before).num_rows == 3
 
 
+@pytest.mark.slow
 def test_topic_that_was_created_after_the_cut_frees_its_name_and_keeps_its_files(
     site: TieredSite, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -203,6 +209,7 @@ def test_topic_that_was_created_after_the_cut_frees_its_name_and_keeps_its_files
         assert new.read_numbers("later") == [100, 101]
 
 
+@pytest.mark.slow
 def test_topic_that_another_cluster_has_taken_stays_with_that_cluster(site: TieredSite) -> None:
     with site.run() as old:
         create(old, TIERED, 0)
@@ -214,6 +221,7 @@ def test_topic_that_another_cluster_has_taken_stays_with_that_cluster(site: Tier
                 wait_until(lambda last=value: new.read_numbers(TOPIC) == list(range(last + 1)), TIMEOUT)
 
 
+@pytest.mark.slow
 def test_one_backup_can_be_restored_twice(site: TieredSite) -> None:
     with site.run() as old:
         create(old, WITH_TABLE, 0)
@@ -226,6 +234,7 @@ def test_one_backup_can_be_restored_twice(site: TieredSite) -> None:
         assert second.read_numbers(TOPIC) == in_table(second, 2) == [0, 1]
 
 
+@pytest.mark.slow
 def test_topic_that_was_created_and_deleted_after_the_cut_leaves_no_files(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         old.admin.create_backup()
@@ -254,6 +263,7 @@ def test_fenced_cluster_does_not_upload(site: TieredSite) -> None:
 # Copies
 
 
+@pytest.mark.slow
 def test_copy_follows_the_original(site: TieredSite) -> None:
     with site.run() as original:
         create(original, WITH_TABLE, 0)
@@ -265,6 +275,7 @@ def test_copy_follows_the_original(site: TieredSite) -> None:
                 copy.fill(TOPIC, 1)
 
 
+@pytest.mark.slow
 def test_copy_changes_neither_the_objects_nor_the_tables_of_the_original(site: TieredSite) -> None:
     config = {"remote.storage.uri": str(site.history), "iceberg.catalog.uri": f"sqlite:///{site.history}/catalog.db"}
     with site.run(config=config) as original:

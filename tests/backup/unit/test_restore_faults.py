@@ -29,7 +29,6 @@ from tests.backup.acceptance.test_backup_clients import GROUP, PARTITION, TOKEN,
 from tests.stage.unit import support as stages
 from tests.support.env import TIMEOUT
 
-pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -46,6 +45,7 @@ def unaware_clients(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @both_ends
 @pytest.mark.parametrize("is_decided", [True, False])
+@pytest.mark.slow
 def test_restore_completes_a_decided_transaction_and_aborts_another(
     env: Generations, is_clean: bool, is_decided: bool
 ) -> None:
@@ -74,6 +74,7 @@ def test_restore_completes_a_decided_transaction_and_aborts_another(
 
 @pytest.mark.usefixtures("unaware_clients")
 @pytest.mark.parametrize("cut", ["before the id", "between transactions", "in an earlier transaction", "in this one"])
+@pytest.mark.slow
 def test_no_producer_continues_after_a_rollback(env: Generations, cut: str) -> None:
     def reach(moment: str) -> None:
         if moment == cut:
@@ -106,6 +107,7 @@ def test_no_producer_continues_after_a_rollback(env: Generations, cut: str) -> N
 
 
 @pytest.mark.usefixtures("unaware_clients")
+@pytest.mark.slow
 def test_records_of_a_writer_cannot_be_committed_after_a_rollback(env: Generations) -> None:
     connection = {"bootstrap_servers": env.servers}
     with InternalProducer({**connection, "transactional_id": "driver"}) as driver, connect(connection) as (task, _):
@@ -155,6 +157,7 @@ def test_rollback_is_not_forgotten(env: Generations, history: str) -> None:
 
 
 @both_ends
+@pytest.mark.slow
 def test_retried_batch_is_a_duplicate_although_its_records_were_deleted(env: Generations, is_clean: bool) -> None:
     def send() -> int:
         with InternalProducer({"bootstrap_servers": env.servers}, FixedIdentity(WRITER_PRODUCER_BASE, {})) as producer:
@@ -187,6 +190,7 @@ def test_stage_worker_asks_for_a_successor_after_a_rollback(env: Generations) ->
 
 @pytest.mark.soak
 @pytest.mark.timeout(240)
+@pytest.mark.slow
 def test_sealed_minute_uses_no_attempts(env: Generations, caplog: pytest.LogCaptureFixture) -> None:
     queue = env.jobs(max_deliveries=1, lock_timeout=2)
     queue.put_nowait_batch(["held", "finished", "waiting"])

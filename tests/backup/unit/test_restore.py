@@ -1,0 +1,239 @@
+"""The steps of a restore, on a backup that the test builds. No server runs."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import google_crc32c
+import pytest
+from msgspec.structs import astuple, replace
+
+from rayqueue import errors
+from rayqueue.actors import restore as directories
+from rayqueue.format.backup import Extent, StoredLog
+from rayqueue.format.log.batches import gap_batch
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.metadata.records import BackupRecord, ConfigRecord
+from rayqueue.server.backup import restore
+from rayqueue.server.controller.backup import UpdateBackup, check_writable, update_backup
+from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.storage.log import Log
+from tests.backup.unit.support import COUNTERS, StoredCluster
+from tests.storage.unit.harness import batch, contents, expected, flip_bit, log_directory, open_log, read_all
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> StoredCluster:
+    return StoredCluster(tmp_path)
+
+
+def restored_log(old: StoredCluster, broker_id: int = 0) -> closing[Log]:
+    return closing(open_log(Path(partition_directory(str(old.disks / str(broker_id)), old.topic.name, *old.key))))
+
+
+def fill(old: StoredCluster, stored: StoredLog) -> dict[int, Any]:
+    with closing(open_log(log_directory(old.disks))) as log:
+        restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0)
+        return read_all(log)
+
+
+# The logs
+
+
+@pytest.mark.parametrize("start", [3, 6], ids=["within a batch", "without records"])
+def test_every_replica_gets_the_records_the_producers_and_the_horizon(old: StoredCluster, start: int) -> None:
+    pieces = old.piece(batch(0, 2), batch(2, 2)), old.piece(batch(4, 2))
+    old.back_up(StoredLog(*old.key, 0, start, 6, 5, pieces, old.extent(b"producers")))
+
+    image = old.restore("force", brokers=2)
+
+    for broker_id in (0, 1):
+        with restored_log(old, broker_id) as log:
+            assert read_all(log) == expected(start, 6)
+            assert log.latest_snapshot() == (start, b"producers")
+            assert (log.high_watermark, log.tombstone_horizon, log.loss_epoch) == (6, 5, image.state.restore.epoch)
+            assert log.compacted_offset <= start
+
+
+def test_gap_batch_that_overlaps_the_previous_piece_is_shortened(old: StoredCluster) -> None:
+    layout = batch(0).header.layout
+    gap = gap_batch(SchemaHistory().stored(layout), layout, 1, 3, 0, 1000)
+    pieces = old.piece(batch(0), batch(1)), old.piece(gap), old.piece(batch(3), batch(4))
+
+    assert sorted(fill(old, StoredLog(*old.key, 0, 0, 5, 0, pieces))) == [0, 1, 4]
+
+
+@pytest.mark.parametrize("offsets", [(0, 1), (1, 2), (0, 2), (0, 1, 2, 3)])
+def test_pieces_must_cover_exactly_the_log(old: StoredCluster, offsets: tuple[int, ...]) -> None:
+    pieces = tuple(old.piece(batch(offset)) for offset in offsets)
+
+    with pytest.raises((errors.CorruptRemoteObject, errors.OffsetOutOfRange)):
+        fill(old, StoredLog(*old.key, 0, 0, 3, 0, pieces))
+
+
+# The metadata
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_restored_cluster_starts_sealed_and_above_all_counters(old: StoredCluster, is_clean: bool) -> None:
+    old.state.replay(replace(old.state.restore, owner="earlier", epoch=4, rollback_epoch=4, rollback_producer_id=7))
+    old.back_up(is_clean=is_clean)
+
+    image = old.restore("force")
+
+    state = image.state
+    claim = old.store.newest()
+    counters = claim.counters
+    partition = state.partition(*old.key)
+    assert (claim.sequence, claim.generation, claim.has_shut_down) == (2, 2, is_clean)
+    assert claim.owner == state.backup_owner != "earlier"
+    assert state.backup.seal and state.backup.reserved == 2
+    gaps = [new - used for new, used in zip(astuple(counters), astuple(COUNTERS), strict=True)]
+    assert [gap >= 1000 for gap in gaps] == [True, True, True, not is_clean]
+    assert (state.restore.epoch, state.next_producer_id, image.end, state.registry.next_id) == astuple(counters)
+    assert partition.leader_epoch == partition.partition_epoch == counters.epoch
+    rollback = state.restore.rollback_epoch, state.restore.rollback_producer_id, partition.unclean_epoch
+    assert rollback == ((4, 7, -1) if is_clean else (counters.epoch, counters.producer_id, counters.epoch))
+
+
+def test_copy_leaves_the_store_alone(old: StoredCluster) -> None:
+    old.back_up()
+    before = old.objects()
+
+    state = old.restore("copy").state
+
+    assert old.objects() == before
+    assert state.cluster_id != old.state.cluster_id and not state.backup.uri
+
+
+def test_backup_record_changes_only_from_the_expected_value(old: StoredCluster) -> None:
+    outdated = BackupRecord("s3://former")
+
+    with pytest.raises(errors.BrokerNotAvailable):
+        update_backup(old.state, UpdateBackup(outdated, replace(outdated, reserved=1)))
+
+
+def test_sealed_controller_accepts_elections_but_no_change_of_content(old: StoredCluster) -> None:
+    old.state.replay(replace(old.state.backup, seal="seal"))
+    election = old.state.partition(*old.key)
+    check_writable(old.state, [election])
+
+    for record in (replace(election, partition=1), ConfigRecord(old.key[0], "retention.ms", "1"), old.state.settings):
+        with pytest.raises(errors.BrokerNotAvailable):
+            check_writable(old.state, [election, record])
+
+
+# The store
+
+
+def test_backup_without_the_mark_needs_force(old: StoredCluster) -> None:
+    old.back_up(is_clean=True)
+    download = directories._download_objects
+
+    def restart_the_owner(*args: Any) -> None:
+        download(*args)
+        old.back_up(is_clean=False)
+
+    with patch.object(directories, "_download_objects", restart_the_owner), pytest.raises(errors.ConfigError):
+        old.restore()
+
+
+@pytest.mark.parametrize("pattern", ["objects/*.data", "objects/*.index", "backups/*.json"])
+def test_damage_changes_nothing_and_the_previous_backup_is_a_rollback(old: StoredCluster, pattern: str) -> None:
+    old.back_up(old.log_with(1), is_clean=True)
+    old.back_up(old.log_with(2), is_clean=True)
+    flip_bit(max(Path(old.store.uri).glob(pattern)), 20)
+    before = old.objects()
+
+    with pytest.raises(errors.CorruptRemoteObject):
+        old.restore()
+    assert old.objects() == before
+
+    gaps = 2 if pattern.endswith("json") else 1  # The damaged entry may have been a claim.
+    assert old.restore("previous").state.restore.rollback_epoch == COUNTERS.epoch + gaps * restore.GAPS.epoch
+    with restored_log(old) as log:
+        assert log.end_offset == 1
+
+
+def test_store_that_has_lost_its_journal_does_not_look_empty(old: StoredCluster) -> None:
+    old.back_up()
+    old.back_up()
+    for path in Path(old.store.uri).glob("backups/*"):
+        path.unlink()
+
+    with pytest.raises(errors.CorruptRemoteObject):
+        restore.choose_backup(old.store, None)
+
+
+def test_extent_cannot_name_a_foreign_file(old: StoredCluster) -> None:
+    old.store.create("foreign", b"x")
+
+    with pytest.raises(errors.CorruptRemoteObject):
+        old.store.read([Extent("foreign", 1, 0, 1, google_crc32c.value(b"x"))])
+
+
+def test_restore_uses_a_backup_that_the_owner_commits_just_before_the_claim(old: StoredCluster) -> None:
+    old.back_up(old.log_with(1))
+    journal = type(old.store.journal)
+
+    def append_late(self: Any, entry: Any) -> None:
+        patcher.undo()
+        old.back_up(old.log_with(2))
+        self.append(entry)
+
+    with pytest.MonkeyPatch.context() as patcher:
+        patcher.setattr(journal, "append", append_late)
+        state = old.restore("force").state
+
+    assert old.store.newest().owner == state.backup_owner
+    with restored_log(old) as log:
+        assert log.end_offset == 2
+
+
+def test_restore_that_has_lost_its_claim_installs_nothing(old: StoredCluster) -> None:
+    old.back_up()
+
+    with (
+        patch.object(directories, "_write_logs", lambda *_: restore.claim(old.store, "force", "rival")),
+        pytest.raises(errors.RemoteLogFenced),
+    ):
+        old.restore("force")
+
+    assert not directories.has_used_directory(old.disks)
+
+
+# The directories
+
+
+@pytest.mark.parametrize("step", ["_write_logs", "_install_broker", "_install_coordinator"])
+def test_interrupted_restore_leaves_no_cluster_and_can_be_repeated(old: StoredCluster, step: str) -> None:
+    old.back_up(is_clean=True)
+    with patch.object(directories, step, side_effect=InterruptedError), pytest.raises(InterruptedError):
+        old.restore()
+    assert not directories.has_used_directory(old.disks)
+    for downloaded in old.disks.glob("restore-0/pieces/*"):  # The downloads are not durable.
+        downloaded.write_bytes(b"")
+
+    directories.discard_unused(str(old.disks))
+    old.restore()
+
+    assert directories.has_used_directory(old.disks)
+    with restored_log(old) as log:
+        assert read_all(log) == expected(0, 1)
+
+
+@pytest.mark.parametrize("name", ["0", "coordinator-0"])
+def test_restore_into_a_directory_with_files_changes_nothing(old: StoredCluster, name: str) -> None:
+    old.back_up(is_clean=True)
+    (old.disks / name).mkdir(parents=True)
+    (old.disks / name / "notes").write_text("important")
+    before = old.objects(), contents(old.disks)
+
+    directories.discard_unused(str(old.disks))
+    with pytest.raises(errors.StorageError):
+        old.restore()
+
+    assert (old.objects(), contents(old.disks)) == before

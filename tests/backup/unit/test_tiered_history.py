@@ -1,0 +1,152 @@
+"""What a backup needs of a tiered topic, and how a restore takes the topic. No server runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from rayqueue import errors
+from rayqueue.format.tiered.manifests import (
+    UNDONE_PARTITION_EPOCH,
+    DataFile,
+    GroupOffsets,
+    Manifest,
+    RemoteTopic,
+    ShutdownMark,
+    data_file_name,
+)
+from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, RemotePointerRecord
+from rayqueue.server.backup import restore, tiered
+from rayqueue.server.tiering.iceberg_changes import rewound_numbers, without_undone_files
+from rayqueue.server.tiering.publisher import first_descriptor
+from tests.backup.unit.support import StoredCluster
+from tests.storage.unit.harness import contents
+
+
+class TieredCluster(StoredCluster):
+    """The metadata points to manifest 1 of the topic. The store also has manifest 2, with another file."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.history = root / "history"
+        self.history.mkdir()
+        self.remote = RemoteTopic.open(f"{self.history}/{self.topic.name}-{self.topic.topic_id.hex()}")
+        self.state.replay(RemoteLogRecord(self.topic.topic_id, self.remote.uri, 1))
+        self.point_to(1)
+        group = GroupOffsets(group_id="readers", is_share_group=False, offsets={0: 2})
+        self.remote.descriptors.append(replace(first_descriptor(self.state, self.topic), groups=(group,)))
+        self.saved = self.upload(1)
+        self.undone = self.upload(2)
+
+    def point_to(self, manifest: int) -> None:
+        self.state.replay(RemotePointerRecord(*self.key, manifest, 0, manifest, 1, -1, 0))
+
+    def upload(self, number: int, partition: int = 0) -> DataFile:
+        """Adds a manifest that has only a new file with one record."""
+        name = data_file_name(number - 1, number, 0)
+        blank = DataFile(**dict.fromkeys(DataFile.__struct_fields__, 1))
+        file = replace(blank, name=name, start_offset=number - 1, end_offset=number, has_raw_times=False)
+        self.remote.store.create(self.remote.data_key(partition, name), b"x")
+        manifest = Manifest(sequence=number, generation=1, start_offset=number - 1, end_offset=number, files=(file,))
+        self.remote.manifests(partition).append(manifest)
+        return file
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> TieredCluster:
+    return TieredCluster(tmp_path)
+
+
+def test_oldest_retained_backup_decides_which_manifests_and_topics_stay(old: TieredCluster) -> None:
+    uri = old.remote.uri
+    first = tiered.needs_of(old.index())
+    old.point_to(2)
+    second = tiered.needs_of(old.index())
+    deleted = tiered.TieredNeeds({}, frozenset([uri]))
+
+    assert tiered.combined_needs([second, first]).oldest_manifests == {uri: {0: 1}}
+    assert not tiered.combined_needs([deleted, second]).released_deletions
+    assert tiered.combined_needs([deleted, deleted]).released_deletions == {uri}
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_restore_fences_the_old_owner_and_only_a_clean_end_keeps_the_groups(old: TieredCluster, is_clean: bool) -> None:
+    old.remote.shutdown_marks.create(ShutdownMark(sequence=1, descriptor=1, end_offsets=(2,)))
+    old.back_up(is_clean=is_clean)
+
+    state = old.restore("force").state
+
+    with pytest.raises(errors.RemoteLogFenced):
+        old.remote.check_owner(1)
+    descriptor = old.remote.check_owner(state.remote_logs[old.topic.topic_id].generation)
+    assert descriptor.groups[0].offsets == ({0: 2} if is_clean else {})
+    assert not old.remote.shutdown_marks.sequences()
+
+
+def test_rollback_publishes_the_files_of_the_cut_and_undoes_the_later_ones(old: TieredCluster) -> None:
+    old.back_up()
+    old.upload(1, partition=1)
+
+    state = old.restore("force").state
+
+    manifest = old.remote.manifests(0).newest()
+    assert manifest.sequence == state.topics[old.topic.name].remote_pointer(0).sequence == 3
+    assert (manifest.files, [file.name for file in manifest.retired]) == ((old.saved,), [old.undone.name])
+    added_later = old.remote.manifests(1).newest()
+    assert (added_later.files, added_later.leader_epoch) == ((), UNDONE_PARTITION_EPOCH)
+    rewinds = state.restore.rewinds[old.remote.uri]
+    assert (rewound_numbers([1], rewinds), rewound_numbers([2, 1], rewinds)) == ([1], [3])
+    assert not without_undone_files([manifest], rewinds)[0].retired
+
+
+def test_missing_file_stops_the_restore_before_its_claim(old: TieredCluster) -> None:
+    old.back_up()
+    old.remote.store.delete(old.remote.data_key(0, old.saved.name))
+    before = old.objects()
+
+    with pytest.raises(errors.CorruptRemoteObject):
+        old.restore("force")
+    assert old.objects() == before
+
+
+@pytest.mark.parametrize("step", ["_start_generation", "_publish"])
+def test_restore_writes_nothing_after_a_later_claim(old: TieredCluster, step: str) -> None:
+    old.back_up()
+    original = getattr(tiered._Takeover, step)
+    at_the_claim = {}
+
+    def lose_the_claim(*args: object) -> object:
+        restore.claim(old.store, "force", "rival")
+        at_the_claim.update(contents(old.history))
+        return original(*args)
+
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(errors.RemoteLogFenced):
+        patch.setattr(tiered._Takeover, step, lose_the_claim)
+        old.restore("force")
+    assert contents(old.history) == at_the_claim
+
+    state = old.restore("force").state  # The next restore recognizes a generation of its own cluster.
+    old.remote.check_owner(state.remote_logs[old.topic.topic_id].generation)
+
+
+def test_restore_leaves_a_topic_that_another_cluster_has_taken(old: TieredCluster) -> None:
+    old.back_up(replace(old.log_with(1), start_offset=1, pieces=()))
+    old.remote.descriptors.append(replace(old.remote.descriptors.newest(), sequence=2, generation=2))
+    before = contents(old.history)
+
+    assert old.restore("force").state.is_read_only(old.topic.topic_id)
+    assert contents(old.history) == before
+
+
+def test_copy_neither_owns_nor_deletes_the_topics_of_the_original(old: TieredCluster) -> None:
+    old.state.replay(RemoteDeletionRecord(f"{old.history}/deleted", 1))
+    old.back_up()
+    before = contents(old.history)
+
+    state = old.restore("copy").state
+
+    assert state.is_read_only(old.topic.topic_id) and not state.remote_deletions
+    assert state.restore.original_stores == (str(old.history),)
+    assert contents(old.history) == before
