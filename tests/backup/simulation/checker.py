@@ -109,6 +109,8 @@ class BackupChecker:
         files.lose_power()
         log = Log.open(*arguments, unclean=False)
         assert (log.start_offset, log.end_offset) == (stored.start_offset, stored.end_offset)
+        if stored.producers is not None:
+            assert log.latest_snapshot() == (stored.start_offset, *self._store.read([stored.producers]))
         return log
 
     def _check_transactions(self, expected: Replica, log: Log) -> None:

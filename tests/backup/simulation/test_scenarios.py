@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine, Iterator
+from pathlib import Path
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -11,13 +12,14 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue import errors
-from rayqueue.format.backup import Counters, extents_by_object, object_name
+from rayqueue.format.backup import BackupStore, Counters, extents_by_object, object_name
 from rayqueue.metadata.records import DeploymentRecord, ProducerIdsRecord, decode_record
 from rayqueue.protocol.backup import ReleaseResponse
 from rayqueue.server.backup import participant, restore
 from rayqueue.server.backup.cut import Cut, CutTaker
 from rayqueue.server.backup.ownership import Ownership
 from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.backup.tiered import TieredNeeds
 from tests.backup.simulation.scripted import KEY, TIMEOUT_S, ScriptedCluster, ScriptedServices
 from tests.replication.simulation.world import World
 
@@ -232,7 +234,55 @@ def test_corrupt_batch_is_uploaded_from_another_replica(cluster: ScriptedCluster
     assert b"p0:0001" in cluster.store.read(cluster.stored_log.extents())[0]
 
 
+def test_ranges_of_lost_objects_are_uploaded_again(owner: ScriptedCluster) -> None:
+    owner.write()
+    owner.back_up()
+    owner.write()
+    lost = owner.stored_log.pieces[0].extent.name
+    owner.store.delete(lost)
+
+    with patch.object(owner.checker, "check_store"):  # It would report the loss.
+        owner.back_up()
+
+    assert [(piece.start_offset, piece.end_offset) for piece in owner.stored_log.pieces] == [(0, 1), (1, 2), (2, 3)]
+    assert lost not in extents_by_object([owner.stored_log])
+
+
+def test_leader_does_not_upload_to_an_empty_mount_point(owner: ScriptedCluster, tmp_path: Path) -> None:
+    owner.write()
+    owner.store = BackupStore.open(str(tmp_path))  # The coordinator keeps the store that it has opened.
+
+    with pytest.raises(errors.RemoteStorageError):
+        owner.world.complete(owner.manager.create(0.3))
+    assert not list(tmp_path.iterdir())
+
+
 # The journal and its garbage
+
+
+def test_pieces_in_a_former_location_are_not_reused(owner: ScriptedCluster) -> None:
+    ownership = Ownership(ScriptedServices(owner))
+    ownership.record = owner.record.moved_to("").moved_to(owner.record.uri)
+
+    owner.world.complete(ownership.refresh())
+
+    assert ownership.retained and not ownership.logs
+
+
+def test_metadata_keeps_the_tiered_files_of_both_backups(owner: ScriptedCluster) -> None:
+    for manifest in (5, 6):
+        needs = TieredNeeds({"topic": {0: manifest}}, frozenset())
+        with patch("rayqueue.server.backup.ownership.needs_of", return_value=needs):
+            owner.write()
+            owner.back_up()
+    assert owner.record.oldest_manifests == {"topic": {0: 5}}
+
+    ownership = Ownership(ScriptedServices(owner))
+    with patch("rayqueue.server.backup.ownership.needs_of", return_value=needs):
+        owner.world.complete(ownership.refresh())
+    ownership.retained.pop()  # Without the index of the previous backup, all files must stay.
+    owner.world.complete(ownership.set_mark(False))
+    assert owner.record.oldest_manifests == {}
 
 
 def test_store_keeps_the_objects_of_two_backups_and_of_future_entries(owner: ScriptedCluster) -> None:

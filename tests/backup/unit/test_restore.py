@@ -14,6 +14,9 @@ from msgspec.structs import astuple, replace
 from rayqueue import errors
 from rayqueue.actors import restore as directories
 from rayqueue.format.backup import Extent, StoredLog
+from rayqueue.format.batch_header import SPARSE_BATCH
+from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
+from tests.transactions.unit.test_coordinator import with_open_transaction
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import BackupRecord, ConfigRecord
@@ -59,7 +62,7 @@ def test_every_replica_gets_the_records_the_producers_and_the_horizon(old: Store
 
 
 def test_gap_batch_that_overlaps_the_previous_piece_is_shortened(old: StoredCluster) -> None:
-    layout = batch(0).header.layout
+    layout = batch(0, attributes=SPARSE_BATCH).header.layout
     gap = gap_batch(SchemaHistory().stored(layout), layout, 1, 3, 0, 1000)
     pieces = old.piece(batch(0), batch(1)), old.piece(gap), old.piece(batch(3), batch(4))
 
@@ -124,6 +127,29 @@ def test_sealed_controller_accepts_elections_but_no_change_of_content(old: Store
     for record in (replace(election, partition=1), ConfigRecord(old.key[0], "retention.ms", "1"), old.state.settings):
         with pytest.raises(errors.BrokerNotAvailable):
             check_writable(old.state, [election, record])
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_open_transaction_is_aborted_once_after_a_restore(old: StoredCluster, is_clean: bool) -> None:
+    old.back_up(is_clean=is_clean)
+    record = old.restore("force").state.restore
+    coordinator, producer = with_open_transaction()
+    idle = coordinator.initialize("idle")
+
+    def load(epoch: int) -> list[bool]:
+        for event in (Elected(epoch, restore=record), Replay(list(coordinator.log)), Loaded()):
+            coordinator.step(event)
+        return [marker.is_commit for marker in coordinator.write_markers()]
+
+    assert load(record.epoch) == [False]
+    with pytest.raises(errors.RayQueueError):
+        coordinator.end(producer, is_commit=True)
+    if is_clean:
+        coordinator.add_partition(idle, "idle")
+        assert load(record.epoch + 1) == []
+    else:
+        with pytest.raises(errors.ProducerFenced):
+            coordinator.add_partition(idle, "idle")
 
 
 # The store
