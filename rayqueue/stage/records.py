@@ -14,8 +14,9 @@ import pyarrow.compute as pc
 from rayqueue.client.conversion.tables import concat_tables
 
 # A lane is a sequence of records whose results keep their order, such as a partition. The input numbers its lanes.
-# A lane with a negative number has resent dead letters.
 Lane = int
+# The lane of the resent letters. Their positions are their offsets in the dead-letter topic.
+RESENT_LANE: Lane = -1
 Positions = npt.NDArray[np.int64]
 
 # The columns of `Records.metadata`. An input provides only those that the stage needs.
@@ -59,7 +60,7 @@ class Records:
 
     @property
     def is_resent(self) -> bool:
-        return self.lane < 0
+        return self.lane == RESENT_LANE
 
     @property
     def start(self) -> int:

@@ -55,6 +55,8 @@ class ClusterWait:
                     raise
                 self.report(f"It is waiting for the cluster: {summary(error)}.", with_traceback(error))
             else:
+                # A call that succeeds at once keeps the problem that the caller has reported, such as an aborted
+                # commit.
                 if failures:
                     self.clear()
                 return result

@@ -35,7 +35,7 @@ from rayqueue.protocol.stages import LetterRange, StageEntry, UpdateStageRequest
 from rayqueue.stage.calls import CallFailed, Cause
 from rayqueue.stage.inputs.interface import ReadRecords
 from rayqueue.stage.inputs.topic_columns import TopicColumns, decoding_settings
-from rayqueue.stage.records import Records
+from rayqueue.stage.records import RESENT_LANE, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TopicPartition
 
@@ -43,8 +43,6 @@ log = logging.getLogger("rayqueue.stage")
 
 # The id of a dead-letter topic in hexadecimal digits, a partition and an offset.
 ResendPosition = tuple[str, int, int]
-# The lane of the resent letters. Their positions are their offsets in the dead-letter topic.
-RESENT_LANE = -1
 RESEND_CHECK_INTERVAL_S = 1.0
 _ORIGIN = "the dead-letter topic"
 
@@ -115,6 +113,7 @@ class Resender:
         with Consumer(spec.connection, auto_offset_reset="earliest") as consumer:
             start = TopicPartition(topic, requested.partition, requested.start)
             found = read_letters(consumer, start, requested.end, lambda: None)
+            # Several groups can share the topic. A letter whose content was omitted cannot become a record again.
             own = (letter for letter in found if letter.group == spec.group_id and letter.omitted is None)
             letters = list(islice(own, limit))
         return letters, letters[-1].offset + 1 if len(letters) == limit else requested.end
@@ -158,6 +157,7 @@ class LetterConverter:
             if len(letters) == 1:
                 record = Records.unreadable(RESENT_LANE, _ORIGIN, letters[0].offset)
                 return [ReadRecords(record, CallFailed.of(Cause.RECORD, error))]
+        # One of the letters does not fit the source. A bisection finds it, so that the others are processed.
         middle = len(letters) // 2
         first = self._convert_or_divide(reader, source, letters[:middle])
         return first + self._convert_or_divide(reader, source, letters[middle:])

@@ -50,6 +50,7 @@ def choose_policy(spec: StageSpec, source: TopicInfo, targets: Sequence[TopicInf
         return TombstonePolicy.PASS_TO_FUNCTION
     if spec.on_tombstone is not None:
         return TombstonePolicy(spec.on_tombstone)
+    # The user has made no choice. Forwarding is safe only if the tombstone deletes the same key in the target.
     if len(targets) == 1 and _has_same_keys(spec, source, targets[0]):
         return TombstonePolicy.FORWARD
     return TombstonePolicy.STOP

@@ -175,12 +175,10 @@ class TopicColumns:
 
     def until_tombstone(self, records: Records) -> Iterator[ReadRecords]:
         """Yields the records. If a tombstone must stop the stage, they end with it."""
-        row = -1
-        if self.tombstones is TombstonePolicy.STOP and records.has_tombstones:
-            row = records.metadata[TOMBSTONE].to_pylist().index(True)
-        if row < 0:
+        if self.tombstones is not TombstonePolicy.STOP or not records.has_tombstones:
             yield ReadRecords(records)
             return
+        row = records.metadata[TOMBSTONE].to_pylist().index(True)
         if row > 0:
             yield ReadRecords(records.slice(0, row))
         tombstone = records.slice(row, row + 1)

@@ -1,16 +1,15 @@
 """The input of `map_topic`: the partitions of a topic that the stage's group assigns to a worker.
 
 Each partition is a lane, and the resent dead letters are another one. The group stores the positions, and the metadata
-of its offsets stores the stage's figures.
+of its offsets stores the stage's counters.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from rayqueue._internal.error_text import summary
@@ -31,7 +30,6 @@ from rayqueue.stage.checkpoint import Checkpoint, Counts
 from rayqueue.stage.inputs.interface import InputFailed, OwnershipListener, ReadRecords, ReadResult
 from rayqueue.stage.inputs.resending import (
     RESEND_CHECK_INTERVAL_S,
-    RESENT_LANE,
     LetterConverter,
     Resender,
     ResentLetters,
@@ -39,13 +37,16 @@ from rayqueue.stage.inputs.resending import (
 )
 from rayqueue.stage.inputs.tombstones import TombstonePolicy
 from rayqueue.stage.inputs.topic_columns import TopicColumns
-from rayqueue.stage.records import Lane, Records
+from rayqueue.stage.records import RESENT_LANE, Lane, Records
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
+from rayqueue.stage.timer import Timer
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.stage")
 
 READ_RECORD_TIMEOUT_S = 30.0
+# The owner of this partition also processes the resent letters, and stores their position with its offset.
+RESEND_PARTITION = 0
 
 
 class _Commit(NamedTuple):
@@ -62,13 +63,13 @@ class _Resending:
     Attributes:
         taken: The letters in the lane `RESENT_LANE`, or None.
         is_committed: Whether all of those have been committed.
-        check_s: The time at which the worker next asks for letters.
+        backoff: The worker does not ask for letters while this timer runs.
         problem: Why it cannot read them, or "".
     """
 
     taken: ResentLetters | None = None
     is_committed: bool = False
-    check_s: float = -math.inf
+    backoff: Timer = field(default_factory=Timer)
     problem: str = ""
 
 
@@ -106,7 +107,7 @@ class TopicInput:
     def start(self, listener: OwnershipListener) -> None:
         def on_revoke(_: Consumer, revoked: list[TopicPartition]) -> None:
             partitions = [each.partition for each in revoked]
-            listener.on_revoked([*partitions, RESENT_LANE] if 0 in partitions else partitions)
+            listener.on_revoked([*partitions, RESENT_LANE] if RESEND_PARTITION in partitions else partitions)
             self._forget(partitions)
 
         self._consumer.subscribe(self._spec.source, on_revoke=on_revoke, on_lost=lambda *_: listener.on_lost())
@@ -114,12 +115,12 @@ class TopicInput:
     def _forget(self, partitions: Collection[int]) -> None:
         for partition in partitions:
             self._committed.pop(partition, None)
-        if 0 in partitions:
+        if RESEND_PARTITION in partitions:
             self._resending = _Resending()
 
     def rewind(self) -> None:
         self._consumer.seek_to_committed()
-        self._forget([0, *self._committed])
+        self._forget([RESEND_PARTITION, *self._committed])
 
     def close(self) -> None:
         self._consumer.close()
@@ -178,20 +179,24 @@ class TopicInput:
     def _take_resent_letters(self) -> list[ReadRecords]:
         """Returns the next resent letters, if the worker owns partition 0 and has committed the earlier ones."""
         resending = self._resending
-        if resending.taken is not None or time.monotonic() < resending.check_s or 0 not in self._partition_positions():
+        if (
+            resending.taken is not None
+            or resending.backoff.is_running(time.monotonic())
+            or RESEND_PARTITION not in self._partition_positions()
+        ):
             return []
         try:
-            self._look_up([0])
-            taken = self._resender.take(self._committed[0].progress.resend_position)
+            self._look_up([RESEND_PARTITION])
+            taken = self._resender.take(self._committed[RESEND_PARTITION].progress.resend_position)
             parts = [] if taken is None else self._letter_converter.convert(list(taken.letters.values()))
         except RayQueueError as error:  # The records of the source must not wait for the letters.
-            resending.check_s = time.monotonic() + MAX_RETRY_DELAY_S
+            resending.backoff = Timer(time.monotonic() + MAX_RETRY_DELAY_S)
             resending.problem = f"It cannot read the dead letters that were resent: {summary(error)}."
             log.warning("The stage %r tries again later. %s", self._spec.label, resending.problem)
             return []
         # Without a dead-letter topic, only a request from before the deployment can be waiting.
         interval_s = RESEND_CHECK_INTERVAL_S if self._spec.dead_letter_topic else MAX_RETRY_DELAY_S
-        resending.check_s = time.monotonic() + interval_s
+        resending.backoff = Timer(time.monotonic() + interval_s)
         resending.problem = ""
         resending.taken = taken
         return parts
@@ -201,6 +206,7 @@ class TopicInput:
     def build_letter(self, record: Records, error: CallFailed, attempts: int) -> RecordContent:
         """Returns the dead letter of a record in `ReadResult.parts` that is not committed."""
         content: RecordContent | str
+        # A resent letter has failed again. The new letter names the original record, which may be deleted by now.
         if record.is_resent:
             letter = self._resent_letter(record.start)
             partition, offset = source_of(letter)
@@ -220,12 +226,12 @@ class TopicInput:
         return self._resending.taken.letters[offset]
 
     def add_progress(self, checkpoint: Checkpoint, producer: Producer) -> None:
-        # The offset of partition 0 also stores the progress of the resent letters.
-        partitions = {0 if lane == RESENT_LANE else lane for lane in checkpoint.positions}
+        partitions = {RESEND_PARTITION if lane == RESENT_LANE else lane for lane in checkpoint.positions}
         self._look_up(partitions)
         self._uncommitted = {}
         for partition in partitions:
             commit = self._next_commit(partition, checkpoint)
+            # The first checkpoint after a rebalance usually repeats what the group has already stored.
             if commit != self._committed[partition]:
                 self._uncommitted[partition] = commit
         if self._uncommitted:
@@ -242,6 +248,7 @@ class TopicInput:
         missing = [(self._spec.source, partition) for partition in partitions if partition not in self._committed]
         for found in self._consumer.committed(missing) if missing else ():
             progress = StageProgress.decode(found.metadata) or StageProgress("")
+            # Both threads look partitions up. The other one may have stored a newer commit in the meantime.
             self._committed.setdefault(found.partition, _Commit(found.offset, progress))
 
     def _next_commit(self, partition: int, checkpoint: Checkpoint) -> _Commit:
@@ -250,7 +257,7 @@ class TopicInput:
         error = checkpoint.errors.get(partition, "")
         resent = Counts()
         resend_position = old.resend_position
-        if partition == 0 and RESENT_LANE in checkpoint.positions:
+        if partition == RESEND_PARTITION and RESENT_LANE in checkpoint.positions:
             assert self._resending.taken is not None
             resent = checkpoint.counts.get(RESENT_LANE, resent)
             error = checkpoint.errors.get(RESENT_LANE, error)
@@ -272,7 +279,7 @@ class TopicInput:
         if RESENT_LANE not in checkpoint.positions:
             return
         try:
-            self._resender.store(self._committed[0].progress.resend_position)
+            self._resender.store(self._committed[RESEND_PARTITION].progress.resend_position)
         except RayQueueError as error:  # The owner of partition 0 stores it before it takes further letters.
             log.warning("The stage %r failed to store the progress of its resent letters: %s", self._spec.label, error)
         assert self._resending.taken is not None

@@ -2,6 +2,8 @@
 
 An error such as `ConnectionError` can mean that a service is down, or that one record contains a bad address. Only
 other records can show which is true. A record is therefore blamed by a clock that stands still during an outage.
+
+During a clear outage, the worker acts like a half-open circuit breaker. It makes single calls, which are its *probes*.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class OutageDetector:
     def __init__(self) -> None:
         self.failures = 0
         self.succeeded_records = 0
-        self._lone_failures = 0  # The records that have failed alone for the first time since the last success.
+        self._isolated_failures = 0  # The records that have failed alone for the first time since the last success.
         self._latest_success = 0  # The highest number of a call that has succeeded.
         self._latest_new_failure = -1  # The number of calls that had started when records last began to fail.
         self._clock_s = 0.0
@@ -33,12 +35,12 @@ class OutageDetector:
     @property
     def is_outage(self) -> bool:
         """Whether records have begun to fail and no later call has succeeded, or too many fail."""
-        return self._latest_success <= self._latest_new_failure or self._lone_failures > PLAUSIBLE_BAD_RECORDS
+        return self._latest_success <= self._latest_new_failure or self._isolated_failures > PLAUSIBLE_BAD_RECORDS
 
     @property
     def is_probing(self) -> bool:
         """Whether the outage is so certain that the worker should try only one call from time to time."""
-        return self.is_outage and self._lone_failures > RECORDS_BEFORE_PROBING
+        return self.is_outage and self._isolated_failures > RECORDS_BEFORE_PROBING
 
     @property
     def time_without_success_s(self) -> float:
@@ -56,7 +58,7 @@ class OutageDetector:
         self.succeeded_records += records
         self._latest_success = max(self._latest_success, number)
         self._success_s = self._clock_s
-        self._lone_failures = 0
+        self._isolated_failures = 0
         self.failures = 0
 
     def on_failure(self, started_calls: int, has_new_records: bool) -> None:
@@ -65,6 +67,6 @@ class OutageDetector:
         if has_new_records:
             self._latest_new_failure = started_calls
 
-    def on_lone_failure(self) -> None:
+    def on_isolated_failure(self) -> None:
         """Records that a record has failed alone for the first time."""
-        self._lone_failures += 1
+        self._isolated_failures += 1

@@ -75,6 +75,7 @@ class OutputProducer(InternalProducer):
         try:
             check()
         except RecordTooLarge:
+            # The user may have raised the limit since the producer looked the topic up.
             self.refresh_topic(topic.name)
             check()
 
@@ -106,6 +107,7 @@ class OutputProducer(InternalProducer):
         if target.typed and target.layout_of(rows).attributes & HAS_TOMBSTONES:
             target.check_tombstone_is_routable()
         sources = result.source_partitions
+        # A negative number is `UNKNOWN_PARTITION`, or a value that the function has put into the column.
         partitions = np.where(sources < 0, home_partition, sources) % target.partition_count
         if keys is not None:
             by_key = partitions_of_keys(keys, target.partition_count)
@@ -127,11 +129,13 @@ def commit(
         try:
             producer.write(checkpoint)
             stage_input.add_progress(checkpoint, producer)
+            # After a timeout, only the same request can reveal the outcome.
             wait.retry(producer.commit_transaction)
         except RayQueueError as error:
             if not _is_transient(error):
                 raise
             wait.retry(producer.abort_transaction)
+            # The group has given a partition to another worker, which processes these records again.
             if isinstance(error.__cause__, _OWNERSHIP_ERRORS):
                 log.warning("A worker of a stage continues from its last commit after this error: %s", error)
                 wait.clear()
@@ -139,6 +143,7 @@ def commit(
             wait.report(f"It cannot commit its results: {summary(error.__cause__ or error)}.", with_traceback(error))
             return CommitOutcome.ABORTED
     except (CommitOutcomeUnknown, Stopped):
+        # The coordinator may have committed the transaction. That also holds if a stop has ended the retries.
         return CommitOutcome.UNKNOWN
     wait.clear()
     stage_input.on_committed(checkpoint)

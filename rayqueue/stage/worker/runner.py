@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from rayqueue.errors import ClusterRolledBack, RayQueueError, TransactionAbortab
 from rayqueue.stage.calls import CallFailed, CallRequest, CallSucceeded, CallSuspected, Cause, Outcome
 from rayqueue.stage.records import Batch
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.function import UserFunction, is_database_error, is_environment_error
 from rayqueue.stage.worker.results import InvalidResult, ResultBuilder
 
@@ -34,7 +34,7 @@ class RunningCall:
     started_s: float
 
 
-class CallFigures(NamedTuple):
+class CallStats(NamedTuple):
     """What the function has done since the start of the worker.
 
     Attributes:
@@ -80,11 +80,11 @@ class CallMeter:
         with self._lock:
             return [call.batch for call in self._running]
 
-    def figures(self) -> CallFigures:
+    def stats(self) -> CallStats:
         with self._lock:
             now_s = time.monotonic()
             total_s = self._finished_s + sum(now_s - call.started_s for call in self._running)
-            return CallFigures(self._calls, self._records, total_s / self._slots, next(iter(self._running), None))
+            return CallStats(self._calls, self._records, total_s / self._slots, next(iter(self._running), None))
 
 
 @dataclass
@@ -92,18 +92,18 @@ class _DatabaseOutage:
     """Most database connections never recover from a restart of their server, so the constructor must open new ones.
 
     Attributes:
-        reconnect_s: The time at which to construct the class again. It is infinite until a call fails.
+        reconnect_timer: Fires when the class must be constructed again. The first failed call sets it.
     """
 
-    reconnect_s: float = math.inf
+    reconnect_timer: Timer = field(default_factory=Timer)
     reconnections: int = 0
 
     def on_failure(self) -> None:
         delay_s = doubled(MIN_RECONNECT_DELAY_S, self.reconnections, MAX_RECONNECT_DELAY_S)
-        self.reconnect_s = min(self.reconnect_s, time.monotonic() + delay_s)
+        self.reconnect_timer.fire_by(time.monotonic() + delay_s)
 
     def on_reconnection(self) -> None:
-        self.reconnect_s = math.inf
+        self.reconnect_timer.cancel()
         self.reconnections += 1
 
 
@@ -157,7 +157,8 @@ class CallRunner:
 
     def _reconnect(self, batch: Batch) -> CallFailed | None:
         """Constructs the class again if that is due, and returns why it has failed, or None."""
-        if time.monotonic() >= self._database_outage.reconnect_s and not self.meter.batches():
+        # The instance is not replaced while an `async` call still uses it.
+        if self._database_outage.reconnect_timer.has_fired(time.monotonic()) and not self.meter.batches():
             self._database_outage.on_reconnection()
         elif self._function.is_constructed:
             return None
@@ -175,16 +176,19 @@ class CallRunner:
             deaths = self._count_deaths(request)
             results = self._create_builder(request.batch)
         except Exception as error:
+            # The supervisor or the lookup of a target has failed, for which no record is to blame.
             if isinstance(error, ClusterRolledBack) or (isinstance(error, RayQueueError) and error.retriable):
                 on_outcome(CallFailed.of(Cause.ENVIRONMENT, error))
             else:
                 on_outcome(cannot_continue(error))
             return
+        # These records have killed an earlier worker. Their owner must commit its work and isolate them first.
         if deaths > request.deaths:
             on_outcome(CallSuspected(deaths))
             return
         call = self.meter.start(request.batch, results.table.num_rows)
         on_end = partial(self._end, call, results, on_outcome)
+        # The batch has only tombstones, which the function does not receive.
         if not results.table.num_rows:
             on_end(None)
             return
@@ -211,7 +215,7 @@ class CallRunner:
     ) -> None:
         outcome: Outcome
         if error is not None:
-            outcome = self._judge(error)
+            outcome = self._classify(error)
             if outcome.cause is Cause.ENVIRONMENT and is_database_error(error):
                 self._database_outage.on_failure()
         else:
@@ -220,11 +224,11 @@ class CallRunner:
             try:
                 outcome = CallSucceeded(results.finish(), was_called=results.table.num_rows > 0)
             except Exception as result_error:
-                outcome = self._judge(result_error)
+                outcome = self._classify(result_error)
         self.meter.end(call)
         on_outcome(outcome)
 
-    def _judge(self, error: BaseException) -> CallFailed:
+    def _classify(self, error: BaseException) -> CallFailed:
         if isinstance(error, InvalidResult):
             reason = f"The function's result does not fit the stage. {str(error).rstrip('.')}"
             advice = (

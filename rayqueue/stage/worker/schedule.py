@@ -1,8 +1,8 @@
 """Decides which records a worker passes to the function next, and which ones it gives up. It does no I/O.
 
-The schedule holds the records of each lane as a list of *runs*. A call takes one run from each of several lanes. Calls
-can end in any order. The results of a call cannot be divided, so they are released when all of its runs are the first
-of their lanes.
+The schedule holds the records of each lane as a list of *runs* of consecutive records. A call takes one run from each
+of several lanes. Calls can end in any order, so the schedule is a reorder buffer. The results of a call cannot be
+divided, so they are released when all of its runs are the first of their lanes.
 
 Two calls must never wait for each other. A run therefore joins other lanes only if all earlier runs of its lane have
 started, and afterwards it joins only runs from that first call. The calls thus have the same order in all lanes.
@@ -24,6 +24,7 @@ from rayqueue._internal.backoff import doubled
 from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Outcome, Result
 from rayqueue.stage.records import Lane, Records
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
+from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.outages import OutageDetector
 
 MAX_BATCH_BYTES = 32 << 20
@@ -46,7 +47,7 @@ class RunState(enum.Enum):
     GIVEN_UP = enum.auto()
 
 
-class Trouble(enum.IntEnum):
+class FailureLevel(enum.IntEnum):
     """How far the search for failing records has come in a run. The parts of a run inherit it."""
 
     NONE = enum.auto()
@@ -76,11 +77,11 @@ class Run:
     due_s: float
     retries: int
     state: RunState = RunState.PENDING
-    trouble: Trouble = Trouble.NONE
+    failure_level: FailureLevel = FailureLevel.NONE
     group: int = _UNTRIED
     attempts: int = 0
     deaths: int = 0
-    waiting_since_s: float = math.inf
+    waiting_since_s: float = 0.0
     successes_before: int = 0
     call: Call | None = field(default=None, repr=False)
     error: CallFailed | None = None
@@ -91,7 +92,7 @@ class Run:
 
     @property
     def blocks_lane(self) -> bool:
-        return self.trouble is not Trouble.NONE and self.state is not RunState.SUCCEEDED
+        return self.failure_level is not FailureLevel.NONE and self.state is not RunState.SUCCEEDED
 
     @property
     def fails_deployment(self) -> bool:
@@ -100,7 +101,7 @@ class Run:
     @property
     def is_delayed(self) -> bool:
         """Whether the environment can keep it unfinished for a long time."""
-        return self.trouble >= Trouble.DELAYED and self.state in (RunState.PENDING, RunState.RUNNING)
+        return self.failure_level >= FailureLevel.DELAYED and self.state in (RunState.PENDING, RunState.RUNNING)
 
 
 @dataclass(eq=False)
@@ -165,7 +166,7 @@ class CallSchedule:
         self._started_calls = 0
         self._outages = OutageDetector()
         self._probes = 0  # The number of calls that have failed while the worker was probing.
-        self._next_probe_s = -math.inf
+        self._probe_backoff = Timer()
 
     # Adding and removing records
 
@@ -173,7 +174,7 @@ class CallSchedule:
         """Appends records to their lane. With an error, the only record is given up without a call."""
         runs = self._lanes.setdefault(records.lane, [])
         if error is not None:
-            runs.append(Run(records, now_s, 0, RunState.GIVEN_UP, Trouble.FAILED, attempts=1, error=error))
+            runs.append(Run(records, now_s, 0, RunState.GIVEN_UP, FailureLevel.FAILED, attempts=1, error=error))
         elif runs and self._can_extend(runs[-1], records):
             runs[-1].records = runs[-1].records.followed_by(records)
         else:
@@ -203,7 +204,7 @@ class CallSchedule:
         for runs in self._lanes.values():
             if runs[0].state is RunState.GIVEN_UP:
                 return runs[0]
-            if runs[0].trouble is Trouble.WAITING:
+            if runs[0].failure_level is FailureLevel.WAITING:
                 for run in runs:
                     if run.fails_deployment:
                         return run
@@ -255,7 +256,7 @@ class CallSchedule:
             elif self._has_untried_batch(runs):
                 paused.add(lane)
         delayed_runs = [run for lane in delayed for run in self._lanes[lane]]
-        if _share_of_limits(delayed_runs) >= 1 and not self._needs_evidence(delayed_runs):
+        if _buffer_usage(delayed_runs) >= 1 and not self._needs_probe_records(delayed_runs):
             paused.update(delayed)
         has_enough = sum(map(len, untried)) >= 2 * self._spec.batch_size or _size(untried) >= MAX_BATCH_BYTES
         return Demand(not has_enough, frozenset(paused))
@@ -268,22 +269,24 @@ class CallSchedule:
             untried = [records for records in untried if not records.key_set <= blocked_keys]
         return self._is_full(sum(map(len, untried)), _size(untried))
 
-    def _needs_evidence(self, runs: list[Run]) -> bool:
+    def _needs_probe_records(self, runs: list[Run]) -> bool:
         """Returns whether to read beyond the limits, because only new records can show whether the environment works.
 
         The results that are held do not count then, because the first success ends the need. The other records can
         use twice the limits. An outage fills only half of that, so the rest can reveal another outage soon after it.
         """
         is_outage = self._outages.is_outage
+        # Calls have succeeded recently, so the environment is known to work.
         if not is_outage and self._outages.time_without_success_s < self._spec.retry_timeout / 2:
             return False
         active = [run for run in runs if run.state is RunState.RUNNING]
         active += [candidate.run for candidate in self._candidates()]
-        if any(run.trouble is not Trouble.WAITING for run in active):
+        # The worker still holds other records that it can try.
+        if any(run.failure_level is not FailureLevel.WAITING for run in active):
             return False
-        if is_outage and _share_of_limits(run for run in runs if run.is_delayed) >= 1:
+        if is_outage and _buffer_usage(run for run in runs if run.is_delayed) >= 1:
             return False
-        return _share_of_limits(run for run in runs if run.state is not RunState.SUCCEEDED) < 2
+        return _buffer_usage(run for run in runs if run.state is not RunState.SUCCEEDED) < 2
 
     def _is_full(self, count: int, size: int) -> bool:
         return count >= self._spec.batch_size or size >= MAX_BATCH_BYTES
@@ -293,10 +296,11 @@ class CallSchedule:
     def plan(self, now_s: float) -> list[Candidate]:
         """Returns the records for the call that should start now. The list is empty if there are none."""
         due = [candidate for candidate in self._candidates() if candidate.run.due_s <= now_s]
-        waiting = [candidate for candidate in due if candidate.run.trouble is Trouble.WAITING]
-        others = [candidate for candidate in due if candidate.run.trouble is not Trouble.WAITING]
+        waiting = [candidate for candidate in due if candidate.run.failure_level is FailureLevel.WAITING]
+        others = [candidate for candidate in due if candidate.run.failure_level is not FailureLevel.WAITING]
         retry = [min(waiting, key=_due_s)] if waiting else []
         if self._outages.is_probing:
+            # The outage may concern only some lanes, such as those of one database shard. The others keep their pace.
             unaffected = [candidate for candidate in others if candidate.can_share and candidate.run.is_untried]
             return self._oldest_batch(unaffected, now_s) or self._probe(retry, others, now_s)
         # Records that keep failing get every second call at most, and after a recovery they get all of them.
@@ -306,7 +310,7 @@ class CallSchedule:
 
     def _probe(self, retry: list[Candidate], others: list[Candidate], now_s: float) -> list[Candidate]:
         """Alternates between a retry, which detects a recovery, and a lane's last records, which detect bad ones."""
-        if now_s < self._next_probe_s or any(run.state is RunState.RUNNING for run in self._all_runs()):
+        if self._probe_backoff.is_running(now_s) or any(run.state is RunState.RUNNING for run in self._all_runs()):
             return []
         last_by_lane = {candidate.run.records.lane: candidate for candidate in others}
         if not last_by_lane or (retry and self._probes % 2):
@@ -347,6 +351,7 @@ class CallSchedule:
             rows = candidate.rows[: min(rows_left, max(0 if batch else 1, bytes_left // row_size))]
             if not rows:
                 break
+            # The decoded records of this lane have other fields, so they need a call of their own.
             if not records.has_columns_of(first):
                 continue
             if self._forwards_tombstones:
@@ -372,6 +377,7 @@ class CallSchedule:
                 rows = self._callable_rows(run.records, unfinished_keys, is_blocked)
                 if rows:
                     yield Candidate(run, rows, can_share)
+                # With ordered calls, later records may pass only a run that an outage delays.
                 if rows and self._is_sequential and not run.is_delayed:
                     return
                 if not rows and not is_blocked:  # The lane continues when a running call has ended.
@@ -403,11 +409,11 @@ class CallSchedule:
 
     def next_due_s(self, now_s: float) -> float:
         """Returns the next time after `now_s` at which `plan` can change without any other event."""
-        times = [self._next_probe_s]
+        times = [self._probe_backoff.deadline_s]
         for run in self._all_runs():
             if run.state is RunState.PENDING:
                 times.append(run.due_s + self._spec.batch_wait_timeout if run.is_untried else run.due_s)
-        return min((time_s for time_s in times if time_s > now_s), default=math.inf)
+        return min((time_s for time_s in times if time_s is not None and time_s > now_s), default=math.inf)
 
     def start(self, plan: list[Candidate], now_s: float) -> Call:
         """Starts the call that `plan` has just returned."""
@@ -435,7 +441,7 @@ class CallSchedule:
         if isinstance(outcome, CallFailed):
             self._fail(call.runs, outcome, now_s, clock_s)
         elif isinstance(outcome, CallSuspected):
-            self._suspect(call.runs, outcome.deaths)
+            self._isolate_after_deaths(call.runs, outcome.deaths)
         self._detach_from_delayed_lanes()
 
     def _repeat(self, runs: Iterable[Run]) -> None:
@@ -453,6 +459,7 @@ class CallSchedule:
             run.state = RunState.SUCCEEDED
             if not outcome.results:  # Nothing ties the lanes together.
                 run.call = replace(call, runs=[run])
+        # The batch had only tombstones, so its success does not show that an outage has ended.
         if not outcome.was_called:
             return
         if self._outages.is_probing:  # The outage is probably over, so the records continue in their order.
@@ -475,14 +482,18 @@ class CallSchedule:
         is_environment = error.cause is Cause.ENVIRONMENT
         if is_environment:
             if self._outages.is_probing:
-                self._next_probe_s = now_s + self._outage_delay_s(self._probes)
+                self._probe_backoff = Timer(now_s + self._outage_delay_s(self._probes))
                 self._probes += 1
-            self._outages.on_failure(self._started_calls, any(run.trouble < Trouble.UNREACHABLE for run in runs))
+            self._outages.on_failure(
+                self._started_calls, any(run.failure_level < FailureLevel.UNREACHABLE for run in runs)
+            )
         for run in runs:
             run.error = error
-            if run.trouble < Trouble.UNREACHABLE:
+            if run.failure_level < FailureLevel.UNREACHABLE:
                 run.successes_before = self._outages.succeeded_records
-            run.trouble = max(run.trouble, Trouble.UNREACHABLE) if is_environment else Trouble.FAILED
+            run.failure_level = (
+                max(run.failure_level, FailureLevel.UNREACHABLE) if is_environment else FailureLevel.FAILED
+            )
             run.due_s = now_s
         if error.cause is Cause.DEPLOYMENT:
             for run in runs:
@@ -490,6 +501,7 @@ class CallSchedule:
         elif len(runs) == 1:
             self._fail_alone(runs[0], is_environment, now_s, clock_s)
         else:
+            # Any of the lanes can have the bad record. Half of them form a new group, which bisects the call.
             self._repeat(runs[len(runs) // 2 :])
             for run in runs:
                 run.due_s += self.delay_s(0) if is_environment else 0.0
@@ -504,19 +516,20 @@ class CallSchedule:
             run.due_s = now_s + self.delay_s(self._spec.max_retries - run.retries)
             run.retries -= 1
         elif count > 1:
-            run.trouble = Trouble.DELAYED if is_environment else Trouble.FAILED
+            run.failure_level = FailureLevel.DELAYED if is_environment else FailureLevel.FAILED
             self._divide(run, [0, count // 2, count])
         elif is_environment:
             self._wait_or_give_up(run, now_s, clock_s)
         else:
+            # The dead letter also counts the attempts that the record had as a part of its batch.
             run.attempts = max(run.attempts, self._spec.max_retries + 1)
             run.state = RunState.GIVEN_UP
 
     def _wait_or_give_up(self, run: Run, now_s: float, clock_s: float) -> None:
-        if run.trouble is not Trouble.WAITING:
-            run.trouble = Trouble.WAITING
+        if run.failure_level is not FailureLevel.WAITING:
+            run.failure_level = FailureLevel.WAITING
             run.waiting_since_s = clock_s
-            self._outages.on_lone_failure()
+            self._outages.on_isolated_failure()
         elif clock_s - run.waiting_since_s >= self._spec.retry_timeout and self._have_others_succeeded(run):
             run.state = RunState.GIVEN_UP
         run.due_s = now_s + self._outage_delay_s(run.attempts - 1)
@@ -535,11 +548,11 @@ class CallSchedule:
         waiting = sum(len(other.records) for other in self._all_runs() if other.is_delayed)
         return outages.succeeded_records - run.successes_before >= waiting
 
-    def _suspect(self, runs: list[Run], deaths: int) -> None:
+    def _isolate_after_deaths(self, runs: list[Run], deaths: int) -> None:
         """Handles records on which workers have died. Each death costs a start, so all are separated at once."""
         is_single = len(runs) == 1 and len(runs[0].records) == 1
         for run in runs:
-            run.trouble = max(run.trouble, Trouble.FAILED)
+            run.failure_level = max(run.failure_level, FailureLevel.FAILED)
             run.deaths = deaths if is_single else min(deaths, DEATHS_TO_ISOLATE)
             if is_single and deaths >= 2 * DEATHS_TO_ISOLATE:
                 message = f"{deaths} workers have died or exceeded batch_timeout while they processed the record."
@@ -581,7 +594,7 @@ class CallSchedule:
                 if run.blocks_lane and run.error is not None and run.error.cause is Cause.ENVIRONMENT:
                     return f"The calls of its function fail with {run.error.reason}."
         for run in self._all_runs():
-            if run.is_delayed and run.trouble is Trouble.WAITING and run.error is not None:
+            if run.is_delayed and run.failure_level is FailureLevel.WAITING and run.error is not None:
                 return (
                     f"The record at {run.records.place} fails with {run.error.reason}. It delays the later results of "
                     "its partition. Such records are given up when they have failed for retry_timeout "
@@ -603,7 +616,7 @@ def _size(parts: Iterable[Records]) -> int:
     return sum(records.size for records in parts)
 
 
-def _share_of_limits(runs: Iterable[Run]) -> float:
+def _buffer_usage(runs: Iterable[Run]) -> float:
     """Returns the fraction of `MAX_DELAYED_RUNS` or `MAX_DELAYED_BYTES` that the runs outside running calls use."""
     count = 0
     size = 0

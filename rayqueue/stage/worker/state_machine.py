@@ -3,10 +3,14 @@
 The caller passes each event to one of the `on_` methods. It then performs the result of `actions`, and calls that
 again after the next event or at `deadline_s`. Reading, calling and committing are separate actions, so they overlap.
 
+A *lane* is a partition of the source topic, the resent dead letters, or a shard of a source. A *peer* is another worker
+of the same stage.
+
 These rules make the results exact:
 
 * A checkpoint has the results of all records before its positions, and no others.
 * One checkpoint is in flight at a time. An aborted one is repeated unchanged, so that no call is repeated.
+* A commit with an unknown outcome is never repeated. The worker ends, and its successor reads the stored positions.
 * A revoked lane is released only after the last commit that contains it has ended.
 * After the loss of a lane, all work that is not committed is discarded, and the input is rewound.
 """
@@ -26,8 +30,9 @@ from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, O
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.failures import SUSPICION_S, FailureStreak
 from rayqueue.stage.inputs.interface import ReadResult, SourceResult
-from rayqueue.stage.records import Batch, Lane, record_id
+from rayqueue.stage.records import RESENT_LANE, Batch, Lane, record_id
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSpec
+from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.schedule import Call, CallSchedule, Candidate, Run
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
@@ -136,19 +141,22 @@ class _Transaction:
     """A checkpoint that is complete and is not committed yet.
 
     Attributes:
-        due_s: The time of its next attempt, or None while one is in flight.
+        due_s: The earliest time of this attempt.
+        failures: The number of earlier attempts, which were all aborted.
+        is_in_flight: Whether this attempt has started.
     """
 
     checkpoint: Checkpoint
-    due_s: float | None
+    due_s: float
     failures: int = 0
+    is_in_flight: bool = False
 
 
 class PeerSlots:
     """Finds free slots in the other workers. It asks one at a time, so the cost does not grow with their number."""
 
     def __init__(self) -> None:
-        self.next_question_s = -math.inf
+        self.backoff = Timer()  # No peer is asked while it runs.
         self._peers: deque[str] = deque()
         self._free: deque[str] = deque()  # A peer for each slot that was free when it last responded.
 
@@ -165,23 +173,23 @@ class PeerSlots:
         """Returns a peer that probably has a free slot, or None."""
         return self._free.popleft() if self._free else None
 
-    def give_back(self, peer: str) -> None:
+    def add_free_slot(self, peer: str) -> None:
         if peer in self._peers:
             self._free.append(peer)
 
     def ask(self, now_s: float) -> str | None:
         """Returns the peer to ask now, or None."""
-        if not self._peers or now_s < self.next_question_s:
+        if not self._peers or self.backoff.is_running(now_s):
             return None
         # A call that holds the GIL delays the response of its worker, which must not hide the other ones.
-        self.next_question_s = now_s + REBALANCE_CHECK_INTERVAL_S
+        self.backoff = Timer(now_s + REBALANCE_CHECK_INTERVAL_S)
         self._peers.rotate(-1)
         return self._peers[-1]
 
     def on_response(self, peer: str, slots: int, now_s: float) -> None:
-        self.next_question_s = now_s if slots else now_s + PEER_PAUSE_S
+        self.backoff = Timer() if slots else Timer(now_s + PEER_PAUSE_S)
         for _ in range(slots - self._free.count(peer)):
-            self.give_back(peer)
+            self.add_free_slot(peer)
 
 
 class WorkerStateMachine:
@@ -209,18 +217,19 @@ class WorkerStateMachine:
         self._must_rewind = False
         self._read_positions: dict[Lane, int] = {}
         self._shard_count = 0  # A source has shards instead of `_read_positions`.
-        self._last_read_s = -math.inf
+        self._read_pause = Timer()
+        self._rebalance_check = Timer()
         self._has_backlog = False
         # The calls.
         self._running: dict[Call, str | None] = {}  # With the peer that runs each.
-        self._guests = 0  # The number of calls that run here for peers.
+        self._calls_for_peers = 0  # The number of those that are running.
         self._peers = PeerSlots()
-        self._commits_before_calls_until_s = -math.inf
+        self._gil_timer = Timer()  # While it runs, the worker commits before each call. See `on_gil_held`.
         # The output.
         self._letter: PrepareLetter | None = None
         self._streak = FailureStreak()
         self._checkpoint = Checkpoint()
-        self._commit_at_s = math.inf
+        self._commit_timer = Timer()  # It is set while there is work or progress that no transaction has.
         self._transaction: _Transaction | None = None
         self._committed: dict[Lane, int] = {}  # It includes the positions of `_transaction`.
 
@@ -228,7 +237,9 @@ class WorkerStateMachine:
 
     def on_read(self, result: ReadResult | SourceResult, now_s: float) -> None:
         self._input_state = InputState.IDLE
-        self._last_read_s = now_s
+        self._read_pause = Timer(now_s + READ_PAUSE_S)
+        self._rebalance_check = Timer(now_s + REBALANCE_CHECK_INTERVAL_S)
+        # The worker has lost a lane or a commit during this read, so the result follows records that it has discarded.
         if self._must_rewind:
             return
         if isinstance(result, ReadResult):
@@ -237,7 +248,7 @@ class WorkerStateMachine:
         self._shard_count = result.shard_count
         if result.work is not None:
             self._checkpoint.add_source_work(result.work)
-            self._commit_by(now_s + self._spec.commit_interval)
+            self._commit_timer.fire_by(now_s + self._spec.commit_interval)
             self.successes += bool(result.work.results)
 
     def _add_records(self, result: ReadResult, now_s: float) -> None:
@@ -245,15 +256,16 @@ class WorkerStateMachine:
         for records, error in result.parts:
             self._schedule.add(records, now_s, error)
         self._read_positions.update(result.positions)
+        # The lane of the resent letters ends after each range. The next range can start at a lower position.
         for lane in self._read_positions.keys() - result.positions.keys():
             if self._read_positions[lane] == self._committed.get(lane):
                 del self._read_positions[lane]
                 del self._committed[lane]
         # The start of a new lane is stored at once, because it can depend on the time. Skipped markers can wait.
         if self._read_positions.keys() - self._committed.keys():
-            self._commit_at_s = now_s
-        elif self._commit_at_s == math.inf and self._positions() != self._committed:
-            self._commit_at_s = now_s + self._spec.commit_interval
+            self._commit_timer.fire_by(now_s)
+        elif not self._commit_timer.is_set and self._positions() != self._committed:
+            self._commit_timer.fire_by(now_s + self._spec.commit_interval)
 
     def on_input_failed(self, error: CallFailed) -> None:
         self._input_state = InputState.IDLE
@@ -279,8 +291,10 @@ class WorkerStateMachine:
         self._shard_count = 0
         self._committed = {}
         self._checkpoint = Checkpoint()
-        self._commit_at_s = math.inf
-        if self._transaction is not None and self._transaction.due_s is not None:
+        self._commit_timer.cancel()
+        # An aborted checkpoint is waiting for its retry. One in flight stays, because the input must wait for its
+        # outcome.
+        if self._transaction is not None and not self._transaction.is_in_flight:
             self._transaction = None
 
     # Events of calls
@@ -288,15 +302,16 @@ class WorkerStateMachine:
     def on_call_ended(self, call: Call, outcome: Outcome | None, now_s: float) -> None:
         """Handles the outcome of `StartCall`. None means that the peer has died, so the call is repeated."""
         peer = self._running.pop(call)
+        # The peer has finished a call, so it can probably take another one without being asked.
         if peer is not None and outcome is not None and not isinstance(outcome, CallDeclined):
-            self._peers.give_back(peer)
+            self._peers.add_free_slot(peer)
         if isinstance(outcome, CallFailed):
             self.last_error = outcome.traceback
         self._schedule.end(call, outcome, now_s)
 
     def on_gil_held(self, now_s: float) -> None:
         """Records that a call has blocked all threads. Such a call must not keep a transaction open."""
-        self._commits_before_calls_until_s = now_s + SUSPICION_S
+        self._gil_timer = Timer(now_s + SUSPICION_S)
 
     def on_peers_changed(self, peers: Sequence[str]) -> None:
         if not self._spec.ordered_calls:
@@ -311,15 +326,15 @@ class WorkerStateMachine:
             return 0
         return self._spec.max_batches_in_flight - self._local_calls()
 
-    def admit_guest(self, now_s: float) -> bool:
-        """Returns whether to run a call for a peer. If so, `on_guest_ended` must follow."""
+    def admit_peer_call(self, now_s: float) -> bool:
+        """Returns whether to run a call for a peer. If so, `on_peer_call_ended` must follow."""
         if not self.free_slots(now_s):
             return False
-        self._guests += 1
+        self._calls_for_peers += 1
         return True
 
-    def on_guest_ended(self) -> None:
-        self._guests -= 1
+    def on_peer_call_ended(self) -> None:
+        self._calls_for_peers -= 1
 
     # Events of the output
 
@@ -335,22 +350,25 @@ class WorkerStateMachine:
         assert request is not None
         self._letter = None
         record = request.run.records
+        # While the letter was built, the worker has lost the lane, or has begun to end without further work.
         if not self._schedule.is_first(request.run) or self._phase not in (Phase.PROCESSING, Phase.STOPPING):
             return
         if isinstance(letter, CallFailed):
-            self._fail_at(record.lane, letter)
+            self._fail_at(record.lane, letter, now_s)
             return
-        remaining = math.inf
+        failures_left = math.inf
         limit = self._spec.max_consecutive_failures
         if request.successes is not None and limit is not None:
             # A worker whose node is broken fails alone, and a faulty function fails in all workers.
             own_streak = self._streak.add("", request.successes, record_id(record.lane, record.start))
-            remaining = limit - max(own_streak, streak)
-        if remaining >= 0:
+            failures_left = limit - max(own_streak, streak)
+        # The record that reaches the limit still gets its letter. Beyond the limit, another worker has already stopped
+        # the stage.
+        if failures_left >= 0:
             self._schedule.remove(request.run)
             self._checkpoint.add_letter(record, letter)
-            self._commit_by(now_s + self._spec.commit_interval)
-        if remaining <= 0:
+            self._commit_timer.fire_by(now_s + self._spec.commit_interval)
+        if failures_left <= 0:
             reason = (
                 f"{limit} records have failed in a row (max_consecutive_failures), the last one at {record.place}: "
                 f"{request.error.reason}"
@@ -358,22 +376,25 @@ class WorkerStateMachine:
             advice = "Fix the function, deploy the stage again, and resend its dead letters."
             if self._spec.keeps_key_order:
                 advice = f"Fix the function. {replay_advice(self._spec.group_id)}"
-            self._fail_at(record.lane, replace(request.error, reason=reason, advice=advice))
+            self._fail_at(record.lane, replace(request.error, reason=reason, advice=advice), now_s)
 
     def on_commit_ended(self, outcome: CommitOutcome, now_s: float) -> None:
         transaction = self._transaction
-        assert transaction is not None and transaction.due_s is None
+        assert transaction is not None and transaction.is_in_flight
         self._transaction = None
         if outcome is CommitOutcome.COMMITTED:
             return
         if self._phase is not Phase.PROCESSING:
+            # The worker is ending and does not retry. A later checkpoint would skip the records of this one.
             self._phase = Phase.ABANDONING
         elif outcome is CommitOutcome.UNKNOWN:
+            # A retry could duplicate the results, and going on without one could lose them.
             self._phase = Phase.ABANDONING
             self._end = End(is_outcome_unknown=True)
         elif outcome is CommitOutcome.REJECTED:
             self._discard_work()
         elif not self._must_rewind:
+            # The transaction was aborted, and no lane was lost while it was in flight.
             delay_s = doubled(MIN_RECOVERY_DELAY_S, transaction.failures, MAX_RETRY_DELAY_S)
             self._transaction = _Transaction(transaction.checkpoint, now_s + delay_s, transaction.failures + 1)
 
@@ -381,12 +402,12 @@ class WorkerStateMachine:
         if self._phase is Phase.PROCESSING:
             self._phase = Phase.STOPPING
 
-    def _fail_at(self, lane: Lane, failure: CallFailed) -> None:
+    def _fail_at(self, lane: Lane, failure: CallFailed, now_s: float) -> None:
         """Stops the stage, so that the next deployment begins with the first record of a lane."""
         self._phase = Phase.FAILING
         self._end = End(failure)
         self._checkpoint.errors[lane] = failure.reason
-        self._commit_at_s = -math.inf
+        self._commit_timer.fire_by(now_s)
 
     # Actions
 
@@ -397,10 +418,10 @@ class WorkerStateMachine:
         actions: list[Action] = []
         if self._phase in (Phase.PROCESSING, Phase.STOPPING):
             self._release_results()
-            actions += self._give_up()
+            actions += self._handle_failed_record(now_s)
         if self._phase is not Phase.ABANDONING:
             actions += self._commit(now_s)
-        if self._phase is Phase.PROCESSING and self._input_state is InputState.REVOKING and self._is_quiet():
+        if self._phase is Phase.PROCESSING and self._input_state is InputState.REVOKING and self._is_drained():
             actions += self._release_lanes()
         actions += self._start_calls(now_s)
         if self._can_end():
@@ -413,28 +434,27 @@ class WorkerStateMachine:
     def deadline_s(self, now_s: float) -> float:
         """Returns the latest time for the next call of `actions`, after one at `now_s`."""
         times = [
-            self._commit_at_s,
+            self._commit_timer.deadline_s,
             self._schedule.next_due_s(now_s),
-            self._peers.next_question_s,
-            self._last_read_s + READ_PAUSE_S,
-            self._last_read_s + REBALANCE_CHECK_INTERVAL_S,
+            self._peers.backoff.deadline_s,
+            self._read_pause.deadline_s,
+            self._rebalance_check.deadline_s,
         ]
-        if self._transaction is not None and self._transaction.due_s is not None:
+        if self._transaction is not None and not self._transaction.is_in_flight:
             times.append(self._transaction.due_s)
-        return min((time_s for time_s in times if time_s > now_s), default=math.inf)
+        return min((time_s for time_s in times if time_s is not None and time_s > now_s), default=math.inf)
 
     def _release_results(self) -> None:
         while (call := self._schedule.release_next()) is not None:
             self._checkpoint.add_results([run.records for run in call.runs], list(call.results))
-            self._commit_by(call.started_s + self._spec.commit_interval)
+            self._commit_timer.fire_by(call.started_s + self._spec.commit_interval)
             if call.outcome is not None and call.outcome.was_called:
                 self.successes += 1
 
-    def _commit_by(self, due_s: float) -> None:
-        is_full = self._checkpoint.size >= MAX_CHECKPOINT_BYTES
-        self._commit_at_s = -math.inf if is_full else min(self._commit_at_s, due_s)
+    def _is_checkpoint_full(self) -> bool:
+        return self._checkpoint.size >= MAX_CHECKPOINT_BYTES
 
-    def _give_up(self) -> list[Action]:
+    def _handle_failed_record(self, now_s: float) -> list[Action]:
         """Handles a record that has failed, when all earlier ones of its lane have been released."""
         run = self._schedule.next_given_up()
         if run is None or self._letter is not None:
@@ -444,12 +464,13 @@ class WorkerStateMachine:
         record = run.records
         self.last_error = error.traceback or self.last_error
         if error.cause is Cause.DEPLOYMENT:
-            self._fail_at(record.lane, error)
+            self._fail_at(record.lane, error, now_s)
         elif self._spec.dead_letter_topic is None:
             reason = f"The record at {record.place} has failed: {error.reason}"
             advice = "Fix the function and deploy the stage again, or pass dead_letter_topic to skip such records."
-            self._fail_at(record.lane, replace(error, reason=reason, advice=advice))
+            self._fail_at(record.lane, replace(error, reason=reason, advice=advice), now_s)
         else:
+            # Resent letters have all failed before, so a series of failures among them is no sign of a new bug.
             is_counted = self._spec.max_consecutive_failures is not None and not record.is_resent
             self._letter = PrepareLetter(run, error, self.successes if is_counted else None)
             return [self._letter]
@@ -463,20 +484,23 @@ class WorkerStateMachine:
         if self._transaction is None and self._is_commit_due(now_s):
             self._transaction = _Transaction(self._complete_checkpoint(), now_s)
         transaction = self._transaction
-        if transaction is None or transaction.due_s is None:
+        if transaction is None or transaction.is_in_flight:
             return []
+        # A worker that is ending makes its last attempt without the backoff.
         if now_s < transaction.due_s and self._phase is Phase.PROCESSING:
             return []
-        transaction.due_s = None
+        transaction.is_in_flight = True
         return [Commit(transaction.checkpoint)]
 
     def _is_commit_due(self, now_s: float) -> bool:
-        if self._commit_at_s == math.inf:
+        if not self._commit_timer.is_set:
             return False
-        if now_s >= self._commit_at_s or now_s < self._commits_before_calls_until_s:
+        if self._commit_timer.has_fired(now_s) or self._is_checkpoint_full() or self._gil_timer.is_running(now_s):
             return True
         if self._phase is Phase.PROCESSING and self._input_state is not InputState.REVOKING:
+            # The next call has killed a worker before, so the finished work is saved first.
             return not self._running and _has_deaths(self._schedule.plan(now_s))
+        # A stop or a rebalance is waiting. One commit after the last call covers everything.
         return not self._running and self._letter is None
 
     def _complete_checkpoint(self) -> Checkpoint:
@@ -485,43 +509,43 @@ class WorkerStateMachine:
         for lane, position in positions.items():
             if position != self._committed.get(lane) or lane in checkpoint.counts or lane in checkpoint.errors:
                 checkpoint.positions[lane] = position
-        checkpoint.home_partition = min((lane for lane in positions if lane >= 0), default=0)
+        checkpoint.home_partition = min((lane for lane in positions if lane != RESENT_LANE), default=0)
         self._committed = positions
         self._checkpoint = Checkpoint()
-        self._commit_at_s = math.inf
+        self._commit_timer.cancel()
         return checkpoint
 
     def _is_committed(self) -> bool:
-        return self._transaction is None and self._commit_at_s == math.inf
+        return self._transaction is None and not self._commit_timer.is_set
 
-    def _is_quiet(self) -> bool:
+    def _is_drained(self) -> bool:
         """Returns whether no action for the worker's own records is in progress or is still needed."""
         return not self._running and self._letter is None and self._is_committed()
 
     def _can_end(self) -> bool:
         if self._phase is Phase.STOPPING:
-            return self._is_quiet() and not self._guests
+            return self._is_drained() and not self._calls_for_peers
         return self._phase is Phase.ABANDONING or (self._phase is Phase.FAILING and self._is_committed())
 
     def _may_start_calls(self) -> bool:
         if self._phase is not Phase.PROCESSING or self._input_state is InputState.REVOKING:
             return False
-        return self._checkpoint.size < MAX_CHECKPOINT_BYTES
+        return not self._is_checkpoint_full()
 
     def _local_calls(self) -> int:
-        return self._guests + sum(peer is None for peer in self._running.values())
+        return self._calls_for_peers + sum(peer is None for peer in self._running.values())
 
     def _has_local_slot(self, now_s: float) -> bool:
         if self._local_calls() >= self._spec.max_batches_in_flight or any(call.deaths for call in self._running):
             return False
-        return now_s >= self._commits_before_calls_until_s or self._is_committed()
+        return not self._gil_timer.is_running(now_s) or self._is_committed()
 
     def _start_calls(self, now_s: float) -> list[Action]:
         actions: list[Action] = []
         while self._may_start_calls() and (self._peers.has_peers or self._has_local_slot(now_s)):
             plan = self._schedule.plan(now_s)
             # Records on which a worker has died run alone, so that another death blames them and loses no other work.
-            if not plan or (_has_deaths(plan) and (self._guests or not self._is_quiet())):
+            if not plan or (_has_deaths(plan) and (self._calls_for_peers or not self._is_drained())):
                 break
             peer = None
             if not self._has_local_slot(now_s) and (peer := self._peers.take()) is None:
@@ -540,7 +564,7 @@ class WorkerStateMachine:
         if not self._must_rewind:
             return self._read(now_s)
         # A call with records that are read again must end first, or a sink could receive them out of order.
-        if not self._is_quiet():
+        if not self._is_drained():
             return []
         self._input_state = InputState.REWINDING
         return [Rewind()]
@@ -555,14 +579,15 @@ class WorkerStateMachine:
 
     def _read(self, now_s: float) -> list[Action]:
         is_busy = self._local_calls() >= self._spec.max_batches_in_flight
-        if is_busy and not self._has_backlog and now_s < self._last_read_s + READ_PAUSE_S:
+        if is_busy and not self._has_backlog and self._read_pause.is_running(now_s):
             return []
         wants_records, paused = self._schedule.demand()
-        if self._spec.is_source and self._checkpoint.size >= MAX_CHECKPOINT_BYTES:
+        # A source has no calls that could be held back, so only its reads limit the checkpoint.
+        if self._spec.is_source and self._is_checkpoint_full():
             wants_records = False
         # With all lanes paused, a read waits in vain unless a new lane appears, such as that of resent letters.
         has_only_paused = bool(paused) and self._read_positions.keys() <= paused
-        if (has_only_paused or not wants_records) and now_s < self._last_read_s + REBALANCE_CHECK_INTERVAL_S:
+        if (has_only_paused or not wants_records) and self._rebalance_check.is_running(now_s):
             return []
         self._input_state = InputState.READING
         return [Read(max(READ_BATCHES * self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]
@@ -572,7 +597,7 @@ class WorkerStateMachine:
     @property
     def lane_count(self) -> int:
         """The number of lanes that the worker owns, without those for resent letters."""
-        return self._shard_count + sum(lane >= 0 for lane in self._read_positions)
+        return self._shard_count + sum(lane != RESENT_LANE for lane in self._read_positions)
 
     def problem(self) -> str:
         """Returns why the environment keeps records from being processed, or ""."""

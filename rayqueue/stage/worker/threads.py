@@ -59,7 +59,7 @@ TRIAL_SLOT = "trial"
 MAX_WAIT_S = 0.2
 # A loop that wakes up this late has been blocked by a call that holds the GIL.
 BLOCKED_LOOP_S = 1.0
-# The loop updates the figures for `report` this often.
+# The loop updates the statistics for `report` this often.
 PUBLISH_INTERVAL_S = 0.1
 
 # Passes an event to the state machine. It receives the time.
@@ -117,7 +117,7 @@ class WorkerReport:
     error: str = ""
 
 
-class _Published(NamedTuple):
+class _Snapshot(NamedTuple):
     """What the loop has last copied from the state machine for other threads."""
 
     lanes: int = 0
@@ -151,10 +151,10 @@ class _Mailbox:
         wait([result, self._closed], return_when=FIRST_COMPLETED)  # type: ignore[arg-type]
         return result.result() if result.done() else default
 
-    def ask(self, question: Callable[[WorkerStateMachine, float], T], default: T) -> T:
+    def ask(self, query: Callable[[WorkerStateMachine, float], T], default: T) -> T:
         """Runs a function in the loop, and returns its result."""
         result: Future[T] = Future()
-        self.post(lambda machine, now_s: result.set_result(question(machine, now_s)))
+        self.post(lambda machine, now_s: result.set_result(query(machine, now_s)))
         return self.wait_for(result, default)
 
     def on_revoked(self, lanes: Collection[Lane]) -> None:
@@ -164,6 +164,7 @@ class _Mailbox:
         self._hold_input(lambda machine, _: machine.on_lost())
 
     def _hold_input(self, event: Event) -> None:
+        """Keeps the input in its rebalance callback until `ReleaseLanes`, or until the loop has ended."""
         if not self._closed.done():
             self.post(event)
             self._released.acquire()
@@ -203,8 +204,9 @@ class StageWorker:
         self._input_wait = ClusterWait(spec.label, self._stopping)
         self._output_wait = ClusterWait(spec.label, self._stopping)
         self._is_constructed = False
-        self._ready_at_s: float | None = None
-        self._published = _Published()
+        self._is_ready = False
+        self._ready_at_s = 0.0
+        self._snapshot = _Snapshot()
 
     def activate(self) -> None:
         """Lets the worker take over its slot and join the work. Until then, it disturbs no other deployment."""
@@ -222,29 +224,29 @@ class StageWorker:
         self._mailbox.post(lambda machine, _: machine.on_peers_changed(peers))
 
     def report(self) -> WorkerReport:
-        published = self._published
-        problem = published.problem
-        error = published.error or self._output_wait.error or self._input_wait.error or self._start_wait.error
+        snapshot = self._snapshot
+        problem = snapshot.problem
+        error = snapshot.error or self._output_wait.error or self._input_wait.error or self._start_wait.error
         for cluster_wait in (self._start_wait, self._input_wait, self._output_wait):
             if cluster_wait.problem:
                 problem = cluster_wait.problem
                 error = cluster_wait.error
-        if self._ready_at_s is None:
+        if not self._is_ready:
             return WorkerReport(self._is_constructed, problem=problem, error=error)
-        figures = self._runner.meter.figures()
+        stats = self._runner.meter.stats()
         now_s = time.monotonic()
-        oldest = figures.oldest
+        oldest = stats.oldest
         call_s = 0.0 if oldest is None else now_s - oldest.started_s
         is_overdue = self._spec.batch_timeout is not None and call_s > self._spec.batch_timeout
         return WorkerReport(
             is_constructed=True,
             is_ready=True,
             ready_s=now_s - self._ready_at_s,
-            idle_s=now_s - self._ready_at_s - figures.busy_s,
-            partitions=published.lanes,
-            calls=figures.calls,
-            called_records=figures.records,
-            successes=published.successes,
+            idle_s=now_s - self._ready_at_s - stats.busy_s,
+            partitions=snapshot.lanes,
+            calls=stats.calls,
+            called_records=stats.records,
+            successes=snapshot.successes,
             call_s=call_s,
             call_place="" if oldest is None else oldest.batch.place,
             overdue_records=oldest.batch.record_ids() if oldest is not None and is_overdue else (),
@@ -254,18 +256,18 @@ class StageWorker:
 
     def free_slots(self) -> int:
         """Returns the number of calls that the worker would now run for a peer."""
-        return 0 if self._ready_at_s is None else self._mailbox.ask(WorkerStateMachine.free_slots, 0)
+        return self._mailbox.ask(WorkerStateMachine.free_slots, 0) if self._is_ready else 0
 
     def run_for_peer(self, request: CallRequest) -> Outcome:
         """Calls the function with the records of another worker, and waits for the outcome."""
-        if self._ready_at_s is None or not self._mailbox.ask(WorkerStateMachine.admit_guest, False):
+        if not self._is_ready or not self._mailbox.ask(WorkerStateMachine.admit_peer_call, False):
             return CallDeclined()
         outcome: Future[Outcome] = Future()
         self._runner.start(request, outcome.set_result)
         try:
             return self._mailbox.wait_for(outcome, CallDeclined())
         finally:
-            self._mailbox.post(lambda machine, _: machine.on_guest_ended())
+            self._mailbox.post(lambda machine, _: machine.on_peer_call_ended())
 
     # Starting
 
@@ -306,6 +308,7 @@ class StageWorker:
             # The predecessor's transaction blocks readers, so it is aborted before a model is loaded.
             retry(self._producer.init_transactions)
         else:
+            # The previous deployment still runs with this transactional id, and must not be fenced yet.
             retry(self._try_transactions)
         self._input = retry(self._open_input)
         clients.callback(self._input.close)
@@ -317,6 +320,7 @@ class StageWorker:
         retry(self._producer.init_transactions)
         retry(partial(self._input.start, self._mailbox))
         self._ready_at_s = time.monotonic()
+        self._is_ready = True
 
     def _create_producer(self, slot: int | str) -> OutputProducer:
         spec = self._spec
@@ -366,9 +370,7 @@ class StageWorker:
                     return action
                 self._perform(action)
             if now_s - published_s >= PUBLISH_INTERVAL_S:
-                self._published = _Published(
-                    machine.lane_count, machine.successes, machine.problem(), machine.last_error
-                )
+                self._snapshot = _Snapshot(machine.lane_count, machine.successes, machine.problem(), machine.last_error)
                 published_s = now_s
             deadline_s = min(machine.deadline_s(now_s), now_s + MAX_WAIT_S)
             events = self._mailbox.take(max(0.0, deadline_s - time.monotonic()))
@@ -416,6 +418,7 @@ class StageWorker:
             if outcome is None:  # The records may have killed the peer, and can kill this worker next.
                 self._runner.announces_batches = True
             elif isinstance(outcome, CallFailed) and all(run.error is None for run in call.runs):
+                # Only the first failure is logged, because the retries and the bisection repeat it many times.
                 log.warning("A call of the stage %r has failed: %s", self._spec.label, outcome.reason)
             machine.on_call_ended(call, outcome, now_s)
 

@@ -23,7 +23,6 @@ from tests.support.env import TIMEOUT, Env
 from tests.wire.listener_support import free_first_port
 from tests.wire.test_certificates import node_files
 
-
 TOPIC = "events"
 PARTITION = TopicPartition(TOPIC, 0)
 GROUP = "readers"

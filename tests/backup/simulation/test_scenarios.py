@@ -18,8 +18,8 @@ from rayqueue.protocol.backup import ReleaseResponse
 from rayqueue.server.backup import participant, restore
 from rayqueue.server.backup.cut import Cut, CutTaker
 from rayqueue.server.backup.ownership import Ownership
-from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.backup.tiered import TieredNeeds
+from rayqueue.server.replication.producer_state import ProducerStateManager
 from tests.backup.simulation.scripted import KEY, TIMEOUT_S, ScriptedCluster, ScriptedServices
 from tests.replication.simulation.world import World
 

@@ -15,17 +15,17 @@ from rayqueue import errors
 from rayqueue.actors import restore as directories
 from rayqueue.format.backup import Extent, StoredLog
 from rayqueue.format.batch_header import SPARSE_BATCH
-from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
-from tests.transactions.unit.test_coordinator import with_open_transaction
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import BackupRecord, ConfigRecord
 from rayqueue.server.backup import restore
 from rayqueue.server.controller.backup import UpdateBackup, check_writable, update_backup
+from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
 from rayqueue.server.replication.replica_manager import partition_directory
 from rayqueue.server.storage.log import Log
 from tests.backup.unit.support import COUNTERS, StoredCluster
 from tests.storage.unit.harness import batch, contents, expected, flip_bit, log_directory, open_log, read_all
+from tests.transactions.unit.test_coordinator import with_open_transaction
 
 
 @pytest.fixture

@@ -30,7 +30,6 @@ from tests.stage.unit import support as stages
 from tests.support.env import TIMEOUT
 
 
-
 @pytest.fixture
 def env(tmp_path: Path) -> Iterator[Generations]:
     with closing(Generations(tmp_path)) as generations:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from rayqueue import errors
 from rayqueue.format.tiered.manifests import (
+    KEPT_ENTRIES,
     UNDONE_PARTITION_EPOCH,
     DataFile,
     GroupOffsets,
@@ -17,10 +20,12 @@ from rayqueue.format.tiered.manifests import (
     ShutdownMark,
     data_file_name,
 )
-from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, RemotePointerRecord
+from rayqueue.metadata.records import BackupRecord, RemoteDeletionRecord, RemoteLogRecord, RemotePointerRecord
 from rayqueue.server.backup import restore, tiered
 from rayqueue.server.tiering.iceberg_changes import rewound_numbers, without_undone_files
+from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tiering.publisher import first_descriptor
+from rayqueue.server.tiering.uploader import PartitionUploader
 from tests.backup.unit.support import StoredCluster
 from tests.storage.unit.harness import contents
 
@@ -150,3 +155,25 @@ def test_copy_neither_owns_nor_deletes_the_topics_of_the_original(old: TieredClu
     assert state.is_read_only(old.topic.topic_id) and not state.remote_deletions
     assert state.restore.original_stores == (str(old.history),)
     assert contents(old.history) == before
+
+
+@pytest.mark.parametrize("record", [BackupRecord(), BackupRecord(seal="seal"), BackupRecord(fenced="Replaced.")])
+def test_sealed_or_fenced_cluster_starts_no_job_that_changes_the_store(record: BackupRecord) -> None:
+    manager = Mock(_failures={}, _running=set())
+    manager._metadata.state.backup = record
+
+    RemoteLogManager._start(manager, "key", "upload", Mock())
+
+    assert manager._process.spawn.called == (record == BackupRecord())
+
+
+def test_uploader_keeps_the_manifest_of_the_oldest_backup(old: TieredCluster) -> None:
+    journal = old.remote.manifests(0)
+    for number in range(3, KEPT_ENTRIES + 5):
+        journal.append(Manifest(sequence=number))
+    uploader = Mock(_journal=journal)
+    uploader._services.run = asyncio.to_thread
+
+    asyncio.run(PartitionUploader._prune(uploader, journal.newest(), Mock(oldest_needed=2)))
+
+    assert min(journal.sequences()) == 2

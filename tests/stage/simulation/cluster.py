@@ -10,8 +10,7 @@ from functools import partial
 from rayqueue.stage.calls import CallFailed, Cause
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.inputs.interface import OwnershipListener, ReadRecords, ReadResult
-from rayqueue.stage.inputs.resending import RESENT_LANE
-from rayqueue.stage.records import Lane, Records
+from rayqueue.stage.records import RESENT_LANE, Lane, Records
 from rayqueue.stage.worker.state_machine import Read
 from rayqueue.stage.worker.threads import MAX_WAIT_S
 from tests.stage.simulation.checker import Checker

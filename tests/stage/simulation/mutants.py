@@ -17,11 +17,11 @@ _callable_rows = CallSchedule._callable_rows
 _wait_or_give_up = CallSchedule._wait_or_give_up
 
 
-def quiet_without_commit(machine: WorkerStateMachine) -> bool:
+def drained_without_commit(machine: WorkerStateMachine) -> bool:
     return not machine._running and machine._letter is None
 
 
-def quiet_with_running_calls(machine: WorkerStateMachine) -> bool:
+def drained_with_running_calls(machine: WorkerStateMachine) -> bool:
     return machine._letter is None and machine._is_committed()
 
 
@@ -53,7 +53,7 @@ def blame_at_once(schedule: CallSchedule, run: Any, now_s: float, clock_s: float
 
 
 MUTANTS: Mutants = {
-    "a revoked partition is committed": (WorkerStateMachine, "_is_quiet", quiet_without_commit),
+    "a revoked partition is committed": (WorkerStateMachine, "_is_drained", drained_without_commit),
     "results are reordered": (Checkpoint, "add_results", add_results_in_front),
     "work is kept after a lost session": (WorkerStateMachine, "on_lost", keep_work_after_loss),
     "an aborted commit is not repeated": (
@@ -66,11 +66,11 @@ MUTANTS: Mutants = {
         "on_commit_ended",
         with_outcome(CommitOutcome.UNKNOWN, CommitOutcome.ABORTED),
     ),
-    "a rebalance does not wait for calls": (WorkerStateMachine, "_is_quiet", quiet_with_running_calls),
+    "a rebalance does not wait for calls": (WorkerStateMachine, "_is_drained", drained_with_running_calls),
     "a sink ignores keys": (CallSchedule, "_callable_rows", ignore_keys),
     "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),
     "a record is blamed without retry_timeout": (CallSchedule, "_wait_or_give_up", blame_at_once),
     "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda _: None),
-    "the read-ahead has no limit": (CallSchedule, "_needs_evidence", lambda *_: True),
+    "the read-ahead has no limit": (CallSchedule, "_needs_probe_records", lambda *_: True),
     "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
 }

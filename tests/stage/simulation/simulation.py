@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from rayqueue.stage.inputs.resending import RESENT_LANE
+from rayqueue.stage.records import RESENT_LANE
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import schedule, state_machine
 from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, increase, problem_of

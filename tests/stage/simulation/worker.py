@@ -323,9 +323,9 @@ class Worker:
 
         def on_end(outcome: Outcome | None) -> None:
             respond(outcome)
-            self._post(self._machine.on_guest_ended)
+            self._post(self._machine.on_peer_call_ended)
 
-        if self._machine.admit_guest(self._world.now_s):
+        if self._machine.admit_peer_call(self._world.now_s):
             self._run(request, records, on_end)
         else:
             respond(CallDeclined())
