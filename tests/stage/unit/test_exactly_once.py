@@ -14,11 +14,13 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from rayqueue import errors
+from rayqueue import TopicPartition, errors
+from rayqueue.client.admin.stages import StageProgress
 from rayqueue.data.connection import connect
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import UNKNOWN_PARTITION, CallRequest, Cause, Outcome, Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
+from rayqueue.stage.inputs import topic_input
 from rayqueue.stage.inputs.interface import InputFailed, ReadRecords
 from rayqueue.stage.inputs.resending import Resender
 from rayqueue.stage.inputs.tombstones import TombstonePolicy, choose_policy
@@ -277,6 +279,27 @@ def test_input_reports_revoked_and_lost_lanes(env: Env, join: Join) -> None:
     assert member.listener.method_calls == [call.on_revoked([0, RESENT_LANE]), call.on_revoked([1]), call.on_lost()]
 
 
+def test_input_leaves_the_expiry_of_its_session_to_the_supervisor(env: Env, join: Join) -> None:
+    with patch.object(topic_input, "InternalConsumer", wraps=topic_input.InternalConsumer) as create:
+        join(new_spec(env, fail_on(), count=0))
+
+    assert create.call_args.args[0].is_supervised
+
+
+def test_partition_that_returns_continues_with_the_progress_of_its_other_owner(env: Env, join: Join) -> None:
+    spec = new_spec(env, fail_on(), count=3)
+    member = join(spec)
+    records = member.read()
+    member.commit(member.process(records.slice(0, 1)))
+    wait_until(lambda: progress(env, spec), TIMEOUT)
+    member.callbacks["on_revoke"](member.consumer, [Mock(partition=0)])
+    member.consumer.commit(offsets=[TopicPartition(spec.source, 0, 2, StageProgress("target", records_in=2).encode())])
+
+    member.commit(member.process(records.slice(2, 3)))
+
+    wait_until(lambda: progress(env, spec)[0].records_in == 3, TIMEOUT)
+
+
 def test_records_are_read_again_after_a_failed_lookup(env: Env, join: Join) -> None:
     spec = new_spec(env, fail_on(), count=2)
     member = join(spec)
@@ -330,7 +353,7 @@ def test_sink_gets_the_keys_whose_order_it_must_keep(env: Env, join: Join) -> No
 
 @pytest.mark.parametrize("event", ["crash", "rewind", "rebalance"])
 def test_resent_letters_continue_at_their_committed_position(env: Env, join: Join, event: str) -> None:
-    spec = with_entry(new_spec(env, fail_on(), count=3, dead_letter_topic=env.topic()))
+    spec = with_entry(new_spec(env, fail_on(), count=3, batch_size=2, dead_letter_topic=env.topic()))
     member = join(spec)
     records = member.read()
     letters = [member.input.build_letter(records.slice(row, row + 1), VALUE_ERROR, 1) for row in range(3)]
@@ -339,12 +362,12 @@ def test_resent_letters_continue_at_their_committed_position(env: Env, join: Joi
     wait_until(lambda: env.admin.resend_dead_letters(spec.group_id).resent, TIMEOUT)
     member.input.rewind()  # This ends the pause between two checks for letters.
     resent = member.read()
-    assert resent.table["n"].to_pylist() == [0, 1, 2]
+    assert resent.table["n"].to_pylist() == [0, 1]
 
     with patch.object(Resender, "store", side_effect=errors.RequestTimeout("")):  # Only the group has the position.
         member.commit(member.process(resent.slice(0, 1)))
     with patch("rayqueue.stage.timer.Timer.is_running", return_value=False):
-        assert member.input.read(100, (), 0.0) == ([], {0: 3, RESENT_LANE: 4})
+        assert member.input.read(100, (), 0.0) == ([], {0: 3, RESENT_LANE: 3})
     if event == "crash":
         member.input.close()
         member = join(spec)
@@ -357,7 +380,8 @@ def test_resent_letters_continue_at_their_committed_position(env: Env, join: Joi
     rest = member.read()
     assert rest.table["n"].to_pylist() == [1, 2]
     member.commit(member.process(rest))
-    assert member.input.read(100, (), 0.0) == ([], {0: 3})
+    for _ in range(2):  # The first read ends the lane, and the second one looks for further letters.
+        assert member.input.read(100, (), 0.0) == ([], {0: 3})
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Result
-from rayqueue.stage.records import KEY, Records
+from rayqueue.stage.records import KEY, TOMBSTONE, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import schedule as schedule_module
 from rayqueue.stage.worker.schedule import MAX_BATCH_BYTES, MAX_DELAYED_BYTES, Call, CallSchedule
@@ -185,6 +185,40 @@ def test_batch_waits_until_it_is_full_or_its_oldest_record_has_waited_for_the_ti
     driver = Driver(failing(), 20, partitions=4, interval_s=0.25, batch_wait_timeout=10).until(60)
     assert driver.calls == [(3.75, driver.calls[0].records), (14.0, [16, 17, 18, 19])]
     assert sorted(driver.calls[0].records) == list(range(16))
+
+
+def test_results_of_a_call_wait_for_the_earlier_records_of_all_its_partitions() -> None:
+    schedule = CallSchedule(replace(SPEC, max_batches_in_flight=3))
+    calls = []
+    for parts in ([records_of([0], 0)], [records_of([1], 1)], [records_of([2], 0), records_of([3], 1)]):
+        for records in parts:
+            schedule.add(records, 0.0)
+        calls.append(schedule.start(schedule.plan(0.0), 0.0))
+    first, slow, shared = calls
+
+    schedule.end(first, SUCCESS, 0.0)
+    schedule.end(shared, SUCCESS, 0.0)
+    assert list(iter(schedule.release_next, None)) == [first]
+    schedule.end(slow, SUCCESS, 0.0)
+    assert list(iter(schedule.release_next, None)) == [slow, shared]
+
+
+def test_call_ends_before_a_record_whose_key_it_deletes() -> None:
+    schedule = CallSchedule(SPEC, forwards_tombstones=True)
+    live = pa.table({KEY: [b"a"], TOMBSTONE: [False]})
+    schedule.add(replace(records_of([0]), metadata=live, may_have_tombstones=False), 0.0)
+    changes = pa.table({KEY: [b"a", b"b", b"a"], TOMBSTONE: [True, False, False]})
+    schedule.add(replace(records_of([1, 2, 3]), metadata=changes), 0.0)
+
+    assert numbers_in(schedule.start(schedule.plan(0.0), 0.0)) == [0, 1, 2]
+
+
+def test_sink_starts_no_call_with_a_key_of_a_running_one() -> None:
+    schedule = CallSchedule(replace(SPEC, targets=(), batch_size=1, max_batches_in_flight=3))
+    schedule.add(records_of(range(3), keys=2), 0.0)
+
+    assert [numbers_in(schedule.start(schedule.plan(0.0), 0.0)) for _ in range(2)] == [[0], [1]]
+    assert not schedule.plan(0.0)
 
 
 def test_later_calls_pass_a_slow_one_but_their_results_wait() -> None:

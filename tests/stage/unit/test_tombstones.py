@@ -79,7 +79,6 @@ def test_tombstones_are_forwarded_in_order_to_a_target_with_the_same_key(env: En
     assert changes_in(env, spec) == CHANGES
 
 
-@pytest.mark.slow
 def test_deleted_key_stays_deleted_if_the_function_sorts_and_filters(env: Env) -> None:
     def function(batch: pa.Table) -> pa.Table:
         return batch.filter(pc.field("n") != 10).sort_by([("id", "descending")])
@@ -140,7 +139,6 @@ def test_stage_stops_at_a_tombstone_until_it_is_deployed_with_a_choice(env: Env)
     assert env.read(spec.dead_letter_topic) == []
 
 
-@pytest.mark.slow
 def test_deployment_is_rejected_if_its_choice_is_missing_or_cannot_apply(env: Env) -> None:
     source = env.topic(**KEYED, config=COMPACTED)
     spec = new_spec(env, without_nulls, count=0, source=source, target=env.topic(schema=NUMBERS))
