@@ -4,8 +4,8 @@ An input divides its records into lanes, and owns each lane in at most one worke
 in the transaction that has the results, and that transaction must fail if the worker no longer owns the lane. A topic
 does this with its consumer group (KIP-447). A source also writes its positions as records (KIP-618).
 
-There are two kinds of input. A topic returns a `ReadResult`, whose records the worker passes to the function. The worker
-then tracks their positions, and asks `TopicInput` for the dead letter of a record that fails. A source returns a
+There are two kinds of input. A topic returns a `ReadResult`, whose records the worker passes to the function. The
+worker then tracks their positions, and asks `TopicInput` for the dead letter of a record that fails. A source returns a
 `SourceResult`, whose rows, dead letters and positions are ready to be committed.
 """
 
