@@ -298,10 +298,11 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
         _start_at(log, stored.start_offset, stored)
     if log.start_offset > stored.start_offset or log.end_offset != stored.end_offset:
         raise CorruptRemoteObject(f"The pieces of the backup do not cover the log in {log.directory}.")
+    if stored.producers is not None:
+        # The snapshot must precede the last checkpoint, whose sync of the directory makes its name durable.
+        log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
     log.high_watermark = stored.end_offset
     log.delete_before(stored.start_offset)
-    if stored.producers is not None:
-        log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
 
 
 def _start_at(log: Log, offset: int, stored: StoredLog) -> None:

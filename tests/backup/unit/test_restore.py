@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import patch
 
@@ -24,6 +25,7 @@ from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
 from rayqueue.server.replication.replica_manager import partition_directory
 from rayqueue.server.storage.log import Log
 from tests.backup.unit.support import COUNTERS, StoredCluster
+from tests.replication.simulation.file_system import SimulatedFiles
 from tests.storage.unit.harness import batch, contents, expected, flip_bit, log_directory, open_log, read_all
 from tests.transactions.unit.test_coordinator import with_open_transaction
 
@@ -59,6 +61,22 @@ def test_every_replica_gets_the_records_the_producers_and_the_horizon(old: Store
             assert log.latest_snapshot() == (start, b"producers")
             assert (log.high_watermark, log.tombstone_horizon, log.loss_epoch) == (6, 5, image.state.restore.epoch)
             assert log.compacted_offset <= start
+
+
+@pytest.mark.parametrize("start", [2, 3, 4], ids=["at a batch", "within a batch", "without records"])
+def test_producers_survive_a_power_loss_after_the_restore(old: StoredCluster, start: int) -> None:
+    stored = StoredLog(*old.key, 0, start, 4, 0, (old.piece(batch(2, 2)),), old.extent(b"producers"))
+    directory = log_directory(Path("/broker"))
+    for seed in range(8):
+        files = SimulatedFiles(Random(seed), lambda: 0)
+        files.format("/broker")
+        with closing(open_log(directory, files)) as log:
+            restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0)
+
+        files.lose_power()
+
+        with closing(open_log(directory, files)) as log:
+            assert log.latest_snapshot() == (start, b"producers")
 
 
 def test_gap_batch_that_overlaps_the_previous_piece_is_shortened(old: StoredCluster) -> None:
