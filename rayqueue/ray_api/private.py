@@ -233,7 +233,8 @@ def log_directory() -> Path | None:
     """Returns the directory of Ray's log files on this node."""
     from ray._private.worker import global_worker
 
-    return Path(global_worker.node.get_logs_dir_path())
+    node: Any = global_worker.node
+    return Path(node.get_logs_dir_path())
 
 
 @_if_missing(
