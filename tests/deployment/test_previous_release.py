@@ -212,6 +212,8 @@ class Workload:
         workers = self.workers(*stages)
         for stage, worker in zip(stages, workers, strict=True):
             os.kill(worker if role == "worker" else self.supervisor(stage).pid, signal.SIGKILL)
+        for stage in stages:  # A supervisor must have restarted before it can start a worker.
+            self.supervisor(stage)
         wait_until(lambda: set(workers).isdisjoint(self.workers(*stages)), RAY_TIMEOUT, "the new workers")
 
     def check_releases(self, stage: str, source: str, supervisors: Build, worker: Build) -> None:
