@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from rayqueue._internal.files import FileSystem, OsFiles
+from rayqueue._internal.files import FileSystem, OsFiles, storage_errors
 from rayqueue.actors.supervisor import ProcessLock
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
 from rayqueue.metadata.records import SettingsRecord
@@ -170,10 +170,8 @@ def settings_for_start(data_dir: str, coordinator_id: int, request: StartSetting
     """
     path = Path(data_dir, f"coordinator-{coordinator_id}")
     identity = read_json(path / "identity.json", CoordinatorIdentity)
-    try:
+    with storage_errors(f"Failed to read the cluster's settings in {path}"):
         stored = read_state(OsFiles(), path / "metadata", must_exist=bool(identity and identity.cluster_id))
-    except OSError as error:
-        raise StorageError(f"Failed to read the cluster's settings in {path}: {error}") from error
     state = replay_log(RaftLog(stored)).state
     settings = plan_start(state, request)
     backup_uri = settings.config().backup_uri

@@ -838,6 +838,11 @@ class InternalConsumer(Consumer):
         self.core = self._core
         self.driver = self._driver
 
+    def known_positions(self) -> dict[int, int]:
+        """Returns the known positions by partition, without waiting. The consumer must read only one topic."""
+        states = list(self.core.subscriptions.assignment.values())
+        return {state.partition: state.position for state in states if state.position is not None}
+
     run_within = Consumer._run
     wait_for_result = Consumer._read
     stopping_at = Consumer._stopping_at

@@ -160,11 +160,7 @@ class OsFiles:
             os.fdatasync(file.fd)
 
     def sync_directory(self, path: str) -> None:
-        fd = os.open(path, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        sync_path(path)
 
     def make_directory(self, path: str) -> bool:
         if os.path.isdir(path):
@@ -253,6 +249,15 @@ def replace_file(files: FileSystem, path: str, data: Piece, durable: bool = True
     except OSError:
         files.remove(temporary)
         raise
+
+
+def sync_path(path: str | os.PathLike[str]) -> None:
+    """Calls fsync for a directory, or for a file that is not open."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
 
 
 def sync_file(files: FileSystem, file: AppendFile) -> None:

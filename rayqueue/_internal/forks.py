@@ -82,11 +82,15 @@ def _before_fork() -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
+def is_ray_initialized() -> bool:
+    """Returns whether this process is connected to Ray, without importing Ray."""
+    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)  # Another thread may be importing Ray.
+    return is_initialized is not None and is_initialized()
+
+
 def _after_fork_in_child() -> None:
     global _inherited_connection
-    # Another thread may have been in the middle of importing Ray.
-    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)
-    _inherited_connection = is_initialized is not None and is_initialized()
+    _inherited_connection = is_ray_initialized()
 
 
 os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

@@ -13,6 +13,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.files import sync_path
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
@@ -302,14 +303,6 @@ def _is_stream(path: Path) -> bool:
     return path.exists() and not path.is_file()
 
 
-def _fsync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _table_schema(client: MetadataClient, topic: str) -> pa.Schema:
     """Return the schema of the tables that a consumer returns for a topic. A pattern gets the untyped schema."""
     from rayqueue.client.conversion.record_layout import RecordLayout
@@ -574,12 +567,12 @@ class ParquetFile:
         if self.path is not None and self._temporary is not None:
             if self.path.exists() and not self._overwrite:
                 raise RayQueueError(f"Another process has created {self.path}. The file was not overwritten.")
-            _fsync(self._temporary)
+            sync_path(self._temporary)
             if interrupted and self.path.exists() and self.path.stat().st_size:
                 output.info(f"{self.path} was not replaced. The records read so far are in {self._temporary}.")
             else:
                 self._temporary.replace(self.path)
-            _fsync(self.path.parent)
+            sync_path(self.path.parent)
         self._closed = True
 
     def abort(self) -> None:

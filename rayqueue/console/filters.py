@@ -20,6 +20,8 @@ from rayqueue.format.json.json_columns import InvalidJson, JsonRows, encode_json
 from rayqueue.format.schema.column_types import (
     UUID,
     ColumnType,
+    boolean_array,
+    boolean_values,
     fixed_width_values,
     flatten,
     is_text_or_bytes,
@@ -105,8 +107,7 @@ class RecordFilter:
         """Returns the matching records of a batch."""
         for test in self._tests:
             mask = test(batch)
-            bits = pa.py_buffer(np.packbits(mask, bitorder="little"))
-            batch = batch.filter(pa.Array.from_buffers(pa.bool_(), len(mask), [None, bits]))
+            batch = batch.filter(boolean_array(mask))
         return batch
 
 
@@ -349,7 +350,4 @@ def _any(masks: Sequence[Mask], rows: int) -> Mask:
 
 def _to_mask(flags: pa.Array) -> Mask:
     """Converts booleans to NumPy, with False for null. `to_numpy` would import pandas."""
-    if not len(flags):
-        return np.zeros(0, np.bool_)
-    bits = np.unpackbits(np.frombuffer(flags.buffers()[1], np.uint8), bitorder="little")
-    return bits[flags.offset : flags.offset + len(flags)].view(np.bool_) & validity(flags)
+    return boolean_values(flags) & validity(flags)

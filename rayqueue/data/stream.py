@@ -692,7 +692,7 @@ class RangeConsumer(InternalConsumer):
             if self._starting:
                 self._start_partitions()
             if not self._starting and time.monotonic() >= earliest and self.driver.run(self._is_settled()):
-                positions = {state.partition: position for state, position in self._positions().items()}
+                positions = self.known_positions()
                 if any(positions.get(partition) != start for partition, start, _ in current):
                     return False
                 if self._start_range(current):

@@ -38,7 +38,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
-from rayqueue.format.batch_header import COMPRESSION_MASK, FORMAT_VERSION, BatchHeader
+from rayqueue.format.batch_header import FORMAT_VERSION, BatchHeader
 
 Bytes: TypeAlias = "bytes | memoryview | pa.Buffer"
 
@@ -417,15 +417,8 @@ def check_version(metadata: bytes, body: Bytes) -> None:
         )
 
 
-def decompressed_size(batch: LogBatch) -> int:
-    """Returns the bytes that a batch counts towards fetch limits: its metadata and its decompressed body."""
-    if not batch.header.attributes & COMPRESSION_MASK:
-        return len(batch.metadata) + len(batch.body)
-    return compressed_message_size(batch.metadata, batch.body)
-
-
 def compressed_message_size(metadata: Bytes, body: Bytes) -> int:
-    """Returns `decompressed_size` for a stored message with a compressed body.
+    """Returns the size of the metadata and the decompressed body of a stored message whose body is compressed.
 
     Callers use this before the CRC is checked. A corrupt message therefore counts with its stored size, and the error
     is left to the CRC check.

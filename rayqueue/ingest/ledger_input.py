@@ -11,7 +11,7 @@ from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.connection import connect
 from rayqueue.errors import RayQueueError
 from rayqueue.ingest.ledger_state import LedgerState
-from rayqueue.ingest.source import Shard, Source, Step
+from rayqueue.ingest.source import Source, Step
 from rayqueue.producer import Producer
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.stage.checkpoint import Checkpoint
@@ -76,7 +76,8 @@ class LedgerInput:
         was_loaded = self._state.is_loaded
         self._read_ledger(0.0 if was_loaded else timeout_s)
         self._load_new_shards()
-        if not self._source.is_polling and (poll := self._state.next_poll(self._positions(), time.monotonic())):
+        positions = self._consumer.known_positions()
+        if not self._source.is_polling and (poll := self._state.next_poll(positions, time.monotonic())):
             self._source.begin_poll(poll)
         if not max_records:
             return SourceResult(len(self._state.shards))
@@ -93,20 +94,15 @@ class LedgerInput:
             len(self._state.shards), self._state.complete(step), time.monotonic() - started_s - waited_s
         )
 
-    def _positions(self) -> dict[Shard, int]:
-        """Returns the consumer's position in each partition in which it is known."""
-        states = list(self._consumer.core.subscriptions.assignment.values())
-        return {state.partition: state.position for state in states if state.position is not None}
-
     def _read_ledger(self, timeout_s: float) -> None:
         table = self._consumer.consume_arrow(None, timeout_s, _COLUMNS)
         records = zip(*(column.to_pylist() for column in table.columns), strict=True)
-        self._state.on_records(records, self._positions())
+        self._state.on_records(records, self._consumer.known_positions())
 
     def _load_new_shards(self) -> None:
         """Begins to load each new partition whose position is known. No former owner can commit to it any more."""
         ledger = self._spec.source
-        new = [shard for shard in self._positions() if shard not in self._state.shards]
+        new = [shard for shard in self._consumer.known_positions() if shard not in self._state.shards]
         if not new:
             return
         # The consumer's own lookup would return the last stable offsets instead of the high watermarks.

@@ -233,7 +233,7 @@ def log_directory() -> Path | None:
     """Returns the directory of Ray's log files on this node."""
     from ray._private.worker import global_worker
 
-    return Path(global_worker.node.get_logs_dir_path())
+    return None if global_worker.node is None else Path(global_worker.node.get_logs_dir_path())
 
 
 @_if_missing(

@@ -30,7 +30,7 @@ from typing import TypeVar
 
 import msgspec
 
-from rayqueue._internal.files import OsFiles, storage_errors
+from rayqueue._internal.files import OsFiles, storage_errors, sync_path
 from rayqueue.errors import StorageError, UnsupportedVersion
 from rayqueue.protocol.features import THIS_RELEASE
 
@@ -115,11 +115,7 @@ def write_file(path: Path, data: bytes) -> None:
             file.flush()
             os.fsync(file.fileno())
         os.replace(temporary, path)
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_path(path.parent)
     except OSError as error:
         raise StorageError(
             f"Failed to write {path}: {error.strerror}. Free some space or choose another data directory."

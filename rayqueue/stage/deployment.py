@@ -247,7 +247,10 @@ def _name_conflict(spec: StageSpec, group_id: str | None) -> ConfigError:
 
 
 def _supersede_candidates(spec: StageSpec, stored_id: str) -> None:
-    """Keeps the earlier deployments that still wait for their workers from replacing this one later."""
+    """Keeps the earlier deployments that still wait for their workers from replacing this one later.
+
+    `stored_id` is the deployment in the stage's entry, which keeps running.
+    """
     for supervisor in find_others(SupervisorName.of(spec)):
         if supervisor.name.deployment_id != stored_id:
             with suppress(*UNREACHABLE, UnsupportedVersion):  # The new supervisor kills one that does not respond.

@@ -18,7 +18,7 @@ import threading
 from typing import NamedTuple
 
 from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.forks import delays_forks, has_inherited_ray_connection
+from rayqueue._internal.forks import delays_forks, has_inherited_ray_connection, is_ray_initialized
 from rayqueue.client.network.client import Security
 from rayqueue.config import settings
 from rayqueue.config.broker import BrokerConfig
@@ -95,7 +95,7 @@ def recall(config: CommonConfig) -> tuple[str, str, Security] | None:
     location = _locations.get(config.cluster)
     if location is None or _ray_addresses.get(config.cluster) != os.environ.get("RAY_ADDRESS"):
         return None
-    if _is_ray_initialized() and not has_inherited_ray_connection():
+    if is_ray_initialized() and not has_inherited_ray_connection():
         return None
     try:
         return location.cluster_id, *_access(config, location)
@@ -132,7 +132,7 @@ def _ask_ray(name: str) -> _Location:
 
 def _locate(name: str) -> _Location:
     RAY.named("A client without bootstrap_servers").require()
-    if not _is_ray_initialized():
+    if not is_ray_initialized():
         return _locate_in_subprocess(name, {})
     from rayqueue.ray_api import lookup, private
 
@@ -144,11 +144,6 @@ def _locate(name: str) -> _Location:
         f"Cannot find the cluster {name!r}, because Ray Client does not work in a forked process. Call "
         f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
     )
-
-
-def _is_ray_initialized() -> bool:
-    is_initialized = getattr(sys.modules.get("ray"), "is_initialized", None)  # Another thread may be importing Ray.
-    return is_initialized is not None and is_initialized()
 
 
 def _locate_in_subprocess(name: str, variables: dict[str, str]) -> _Location:

@@ -63,6 +63,7 @@ from rayqueue.format.schema.column_types import (
     is_list,
     is_text_or_bytes,
     offset_width,
+    to_bitmap,
     validity,
     value_offsets,
 )
@@ -440,7 +441,7 @@ class _Form(ABC):
         budget.spend((len(values) - len(present)) * self.null_size)
         array = self.read_present(present, classes - {type(None)}, budget)
         is_valid = np.array([value is not None for value in values], np.bool_)
-        buffers = [_bitmap(is_valid), pa.py_buffer(is_valid.cumsum(dtype=np.int64) - 1)]
+        buffers = [to_bitmap(is_valid), pa.py_buffer(is_valid.cumsum(dtype=np.int64) - 1)]
         return array.take(pa.Array.from_buffers(pa.int64(), len(values), buffers))
 
     def write(self, array: pa.Array) -> list[Any]:
@@ -580,10 +581,6 @@ class _Form(ABC):
         return pa.Array.from_buffers(self.type, count, [None, pa.py_buffer(data)])
 
 
-def _bitmap(flags: npt.NDArray[np.bool_]) -> pa.Buffer:
-    return pa.py_buffer(np.packbits(flags, bitorder="little"))
-
-
 def _form(column: ColumnType, parses_text: bool = True) -> _Form:
     types = pa.types
     kind = column.storage
@@ -637,7 +634,7 @@ class _Null(_Form):
 class _Boolean(_Form):
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         self.expect(bool, "true or false", values, classes)
-        return self.from_data(len(values), _bitmap(np.array(values, np.bool_)))
+        return self.from_data(len(values), to_bitmap(np.array(values, np.bool_)))
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return fixed_width_values(array.cast(pa.uint8()), np.dtype(np.bool_)).tolist()

@@ -54,7 +54,7 @@ class LogSlice(msgspec.Struct, gc=False):
         data: Their messages.
         base_offset: The first offset of the first batch. It can be below the requested offset.
         next_offset: The offset after the last batch.
-        decompressed_size: The sum of their `ipc.decompressed_size`.
+        decompressed_size: The size of their metadata and their decompressed bodies, which counts towards fetch limits.
     """
 
     entries: bytes

@@ -436,13 +436,18 @@ def validity(array: pa.Array) -> npt.NDArray[np.bool_]:
 
 
 def boolean_values(array: pa.Array) -> npt.NDArray[np.bool_]:
-    """Returns the values of a boolean array without nulls."""
+    """Returns the values of a boolean array. The value for a null is undefined."""
     return _bits(array, array.buffers()[1]) if len(array) else np.zeros(0, np.bool_)
 
 
 def boolean_array(values: npt.NDArray[np.bool_]) -> pa.Array:
     """Returns the values as a boolean array."""
-    return pa.Array.from_buffers(pa.bool_(), len(values), [None, pa.py_buffer(np.packbits(values, bitorder="little"))])
+    return pa.Array.from_buffers(pa.bool_(), len(values), [None, to_bitmap(values)])
+
+
+def to_bitmap(flags: npt.NDArray[np.bool_]) -> pa.Buffer:
+    """Returns the flags as a bitmap in Arrow's order of bits."""
+    return pa.py_buffer(np.packbits(flags, bitorder="little"))
 
 
 def _bits(array: pa.Array, bitmap: pa.Buffer) -> npt.NDArray[np.bool_]:
@@ -504,7 +509,7 @@ def children_of(array: pa.Array) -> list[pa.Array]:
 
 def with_children(array: pa.Array, kind: pa.DataType, children: Sequence[pa.Array]) -> pa.Array:
     """Returns an array of type `kind` with the nulls and list lengths of `array`, and with other children."""
-    buffers = [pa.py_buffer(np.packbits(validity(array), bitorder="little")) if array.null_count else None]
+    buffers = [to_bitmap(validity(array)) if array.null_count else None]
     if not (pa.types.is_struct(kind) or pa.types.is_fixed_size_list(kind)):
         offsets = value_offsets(array)
         dtype = np.int64 if pa.types.is_large_list(kind) else np.int32
@@ -531,7 +536,7 @@ def _normalize(array: pa.Array, is_nullable: bool, is_visible: npt.NDArray[np.bo
     is_valid = is_visible
     if array.null_count:
         is_valid = validity(array) if is_visible is None else validity(array) & is_visible
-    bitmap = None if is_valid is None else pa.py_buffer(np.packbits(is_valid, bitorder="little"))
+    bitmap = None if is_valid is None else to_bitmap(is_valid)
     has_offsets = kind.num_buffers == 3 or (pa.types.is_nested(kind) and kind.num_buffers == 2)
     if has_offsets and is_valid is not None and np.diff(value_offsets(array))[~is_valid].any():
         rows = pa.py_buffer(np.arange(len(array), dtype=np.int64))

@@ -41,7 +41,7 @@ from rayqueue.format.batch_header import (
     BatchLayout,
 )
 from rayqueue.format.ipc import check_schema_message
-from rayqueue.format.schema.column_types import ColumnType, boolean_values, fixed_width_values, validity
+from rayqueue.format.schema.column_types import ColumnType, boolean_values, fixed_width_values, to_bitmap, validity
 from rayqueue.format.schema.fields import FieldTree, SchemaField, incompatible
 from rayqueue.format.schema.former_names import FormerNames
 from rayqueue.format.schema.row_sizes import null_size
@@ -480,7 +480,7 @@ def key_bytes(column: pa.Array) -> pa.Array:
         letter = "i" if pa.types.is_signed_integer(column.type) else "u"
         numbers = fixed_width_values(column, np.dtype(f"{letter}{column.type.byte_width}"))
         swapped = pa.py_buffer(numbers.astype(f">{letter}{INTEGER_KEY_BYTES}"))
-        bitmap = pa.py_buffer(np.packbits(validity(column), bitorder="little")) if column.null_count else None
+        bitmap = to_bitmap(validity(column)) if column.null_count else None
         column = pa.Array.from_buffers(pa.binary(INTEGER_KEY_BYTES), len(column), [bitmap, swapped])
     return column.view(pa.binary()) if column.type in (pa.binary(), pa.string()) else column.cast(pa.binary())
 

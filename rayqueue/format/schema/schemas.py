@@ -19,7 +19,7 @@ import pyarrow as pa
 
 from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch
 from rayqueue.format.ipc import check_schema_message
-from rayqueue.format.schema.column_types import ColumnType, read_opaque_schema
+from rayqueue.format.schema.column_types import ColumnType, read_opaque_schema, to_bitmap
 
 TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
 HEADERS_TYPE = pa.map_(pa.string(), pa.binary())
@@ -184,7 +184,7 @@ def binary_array(values: Sequence[bytes | None]) -> pa.Array:
         lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]
     except TypeError:
         valid = np.fromiter((value is not None for value in values), np.bool_, count)
-        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
+        bitmap = to_bitmap(valid)
         null_count = count - int(np.count_nonzero(valid))
         values = [value or b"" for value in values]
         lengths = np.fromiter(map(len, values), np.int64, count)  # type: ignore[arg-type]

@@ -27,7 +27,7 @@ import pyarrow as pa
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, OPTIONAL_COLUMNS
 from rayqueue.format.log.batches import Entries
-from rayqueue.format.schema.column_types import children_of, validity, value_offsets, with_children
+from rayqueue.format.schema.column_types import children_of, to_bitmap, validity, value_offsets, with_children
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import TIMESTAMP_TYPE, metadata_column
@@ -147,7 +147,7 @@ class FileLayout:
             elif field.name in self._raw_names:
                 columns.append(convert(stored[self._raw_names[field.name]], field.type, rounds_times=True))
             elif field.name == names.tombstone:
-                columns.append(pa.Array.from_buffers(field.type, rows, [None, _bitmap(np.zeros(rows, np.bool_))]))
+                columns.append(pa.Array.from_buffers(field.type, rows, [None, to_bitmap(np.zeros(rows, np.bool_))]))
             else:
                 columns.append(pa.nulls(rows, field.type))
         return pa.RecordBatch.from_arrays(columns, schema=self.schema)
@@ -282,7 +282,7 @@ def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> p
     source = array.type
     types = pa.types
     if types.is_struct(source) != types.is_struct(kind):  # An empty struct is a boolean that is true or null.
-        present = _bitmap(validity(array))
+        present = to_bitmap(validity(array))
         return pa.Array.from_buffers(kind, len(array), [present] if types.is_struct(kind) else [present, present])
     if types.is_struct(kind):
         # Flattening makes the fields of a null struct null, so that the values hidden there are not converted.
@@ -310,21 +310,17 @@ def _convert_lists(array: pa.Array, kind: pa.DataType, rounds_times: bool) -> pa
     is_valid = validity(array)
     lengths = np.diff(value_offsets(array))
     if lengths[~is_valid].any():
-        is_kept = _bitmap(np.repeat(is_valid, lengths))
+        is_kept = to_bitmap(np.repeat(is_valid, lengths))
         items = items.filter(pa.Array.from_buffers(pa.bool_(), len(items), [None, is_kept]))
     items = convert(items, kind.field(0).type, rounds_times)
-    buffers = [_bitmap(is_valid)]
+    buffers = [to_bitmap(is_valid)]
     if pa.types.is_fixed_size_list(kind):
         has_item = np.repeat(is_valid, kind.list_size)
         positions = pa.py_buffer(np.maximum(np.cumsum(has_item, dtype=np.int64) - 1, 0))
         # A null list gets copies of other items, because the type of an item may not allow nulls.
-        bitmap = None if len(items) else _bitmap(has_item)
+        bitmap = None if len(items) else to_bitmap(has_item)
         items = items.take(pa.Array.from_buffers(pa.int64(), len(has_item), [bitmap, positions]))
     else:
         offsets = np.concatenate([[0], np.cumsum(lengths * is_valid)])
         buffers.append(pa.py_buffer(offsets.astype(np.int64 if pa.types.is_large_list(kind) else np.int32)))
     return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=[items])
-
-
-def _bitmap(flags: np.ndarray) -> pa.Buffer:
-    return pa.py_buffer(np.packbits(flags, bitorder="little"))

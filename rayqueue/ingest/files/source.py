@@ -117,7 +117,7 @@ class _PendingChunk(NamedTuple):
 
 
 class FileSource:
-    """Implements `Source`."""
+    """Implements `Source` for files. It lists and reads them, and `FileSourceState` decides which one is next."""
 
     def __init__(self, spec: StageSpec, options: FileOptions, store: FileStore, target: Target) -> None:
         self._spec = spec

@@ -60,7 +60,7 @@ class _Fetch:
 
 
 class KafkaSource:
-    """Implements `Source`."""
+    """Implements `Source` for a Kafka topic. It fetches the records, and `KafkaSourceState` keeps the positions."""
 
     def __init__(self, spec: StageSpec, options: KafkaOptions, target: Target) -> None:
         self._spec = spec

@@ -211,11 +211,6 @@ class CoordinatorShard(ABC):
         self._effects: list[object] = []
         self._records: list[EncodedRecord] = []
 
-    @property
-    def has_uncommitted_appends(self) -> bool:
-        """Whether the state may be ahead of the log."""
-        return self._deferred.issued > self._deferred.committed
-
     def next_deadline_ms(self) -> int | None:
         """Returns the time at which the driver must send `Tick`, or None."""
         return self._timers.next_deadline_ms()

@@ -25,14 +25,13 @@ from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Action, Caller
 from rayqueue.server.address_book import NO_ADDRESS, AddressBook
 from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
-from rayqueue.server.kafka.permissions import authorized_operations, denial_code
+from rayqueue.server.kafka.permissions import TRANSACTION_KEY_TYPE, authorized_operations, denial_code
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.scheduler import in_steps
 
 log = logging.getLogger(__name__)
 
 GROUP_KEY_TYPE = 0
-TRANSACTION_KEY_TYPE = 1
 COORDINATOR_TOPICS = {GROUP_KEY_TYPE: GROUPS_TOPIC, TRANSACTION_KEY_TYPE: TRANSACTION_STATE_TOPIC}
 BROKER_ENDPOINT_TYPE = 1
 CONTROLLER_ENDPOINT_TYPE = 2

@@ -38,7 +38,7 @@ from rayqueue.server.permissions import (
 
 Needs = Callable[[Any], Iterable[Action]]
 
-_TRANSACTION_KEY_TYPE = 1
+TRANSACTION_KEY_TYPE = 1
 _AUDITED_ITEMS = 100
 # The fields with which the various requests identify an item, and list the partitions of a topic.
 _IDENTITY_FIELDS = (
@@ -221,7 +221,7 @@ def _each(request_field: str, response_field: str, needs: Needs = _nothing) -> C
 
 
 def _coordinator_key(body: Message, key: str) -> Action:
-    return Action(DESCRIBE, TRANSACTIONAL_ID if body.get("key_type") == _TRANSACTION_KEY_TYPE else GROUP, key)
+    return Action(DESCRIBE, TRANSACTIONAL_ID if body.get("key_type") == TRANSACTION_KEY_TYPE else GROUP, key)
 
 
 def _coordinator_keys(body: Message) -> Items | None:

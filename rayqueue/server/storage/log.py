@@ -222,10 +222,8 @@ class Log:
             UnsupportedVersion: A newer release wrote the log. Nothing was changed.
             StorageError: The files cannot be read or written, for example because the disk is full.
         """
-        try:
+        with storage_errors(f"Failed to open the log in {directory}"):
             return cls(files, directory, schemas, config, marker, recover(files, directory, schemas, marker, unclean))
-        except OSError as error:
-            raise StorageError(f"Failed to open the log in {directory}: {error}") from error
 
     @property
     def size_bytes(self) -> int:
@@ -572,20 +570,16 @@ class Log:
         """
         with self.lock:
             self.check_open()
-            try:
+            with storage_errors(f"Failed to write a producer snapshot in {self.directory}"):
                 self.files.make_directory(self.directory)
                 checkpoints.write_snapshot(self.files, self.directory, offset, data, self.start_offset, durable)
-            except OSError as error:
-                raise StorageError(f"Failed to write a producer snapshot in {self.directory}: {error}") from error
 
     def latest_snapshot(self) -> tuple[int, bytes] | None:
         """Returns the offset and the content of the newest valid producer snapshot, or None."""
         with self.lock:
             self.check_open()
-            try:
+            with storage_errors(f"Failed to read the producer snapshots in {self.directory}"):
                 return checkpoints.latest_snapshot(self.files, self.directory)
-            except OSError as error:
-                raise StorageError(f"Failed to read the producer snapshots in {self.directory}: {error}") from error
 
     # Pins
 

@@ -137,14 +137,10 @@ class TopicInput:
             if max_records:
                 parts = self._take_resent_letters()
             parts = parts or self._consume(max_records, paused, timeout_s)
-        positions = self._partition_positions()
+        positions = self._consumer.known_positions()
         if self._resending.taken is not None:
             positions[RESENT_LANE] = self._resending.taken.end
         return ReadResult(parts, positions)
-
-    def _partition_positions(self) -> dict[Lane, int]:
-        states = list(self._consumer.core.subscriptions.assignment.values())
-        return {state.partition: state.position for state in states if state.position is not None}
 
     def _consume(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> list[ReadRecords]:
         try:
@@ -182,7 +178,7 @@ class TopicInput:
         if (
             resending.taken is not None
             or resending.backoff.is_running(time.monotonic())
-            or RESEND_PARTITION not in self._partition_positions()
+            or RESEND_PARTITION not in self._consumer.known_positions()
         ):
             return []
         try:

@@ -15,7 +15,7 @@ __all__ = ["env", "shared_cluster"]
 @pytest.fixture(autouse=True)
 def process_without_ray(monkeypatch):
     monkeypatch.setattr(discovery, "_locations", {})
-    monkeypatch.setattr(discovery, "_is_ray_initialized", lambda: False)
+    monkeypatch.setattr(discovery, "is_ray_initialized", lambda: False)
 
 
 def test_earlier_lookup_is_reused_only_while_its_cluster_responds(env, monkeypatch):

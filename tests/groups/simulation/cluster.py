@@ -67,7 +67,7 @@ class ObservedShard(GroupCoordinatorShard):
         for item in (event, *effects):
             checker.seen[type(item).__name__] += 1
         match event:
-            case Committed() if not self.has_uncommitted_appends and cluster.random.random() < 0.1:
+            case Committed() if self._deferred.issued <= self._deferred.committed and cluster.random.random() < 0.1:
                 checker.check_idle_coordinator(self)
             case Loaded():
                 cluster.trace.add(self._name, f"serves generation {generation_of(self.owner)} in epoch {self.epoch}")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
+from rayqueue.consumer import InternalConsumer
 from rayqueue.errors import RequestTimeout
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -186,6 +188,7 @@ class Consumer:
         self._cluster = cluster
         self._assignment: dict[int, _Assigned] = {}
         self.core = SimpleNamespace(subscriptions=SimpleNamespace(assignment=self._assignment))
+        self.known_positions = partial(InternalConsumer.known_positions, self)
         self._read_committed = True
         self._callbacks: dict[str, Callable[..., None]] = {}
         self._notices_loss = False

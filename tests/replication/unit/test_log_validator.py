@@ -43,6 +43,7 @@ from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.log import Log, marker_path
 from tests.simulation.framework import soak_but
 from tests.storage.unit.harness import FastFiles, batch, log_directory, scratch, with_version
+from tests.support.batch_sizes import decompressed_size
 from tests.support.schemas import typed_definition, typed_schema
 from tests.support.seeds import seeded_random
 
@@ -106,7 +107,7 @@ def store(validated: ValidatedBatch, request: ProduceBatch) -> tuple[bytes, byte
     count = request.record_count
     header = BatchHeader(0, count - 1, count, 0, -1, -1, -1, NOW, NOW, request.attributes, 0, request.schema_version)
     stored = validated.to_log_batch(header)
-    assert ipc.decompressed_size(stored) == validated.decompressed_size
+    assert decompressed_size(stored) == validated.decompressed_size
     data = b"".join((stored.metadata, stored.body))
     return pack_entry(header, 0, len(data), len(stored.metadata)), data
 

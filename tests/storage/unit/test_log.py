@@ -15,7 +15,6 @@ import pytest
 from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import SPARSE_BATCH, BatchLayout, parse_valid_entries
-from rayqueue.format.ipc import decompressed_size
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
@@ -37,6 +36,7 @@ from tests.storage.unit.harness import (
     read_all,
     segment_files,
 )
+from tests.support.batch_sizes import decompressed_size
 from tests.support.seeds import seeded_random
 
 # Appending and reading
