@@ -54,6 +54,7 @@ from rayqueue.format.tiered import manifests, parquet_files
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
+from rayqueue.ingest.files import state as file_state
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
 from rayqueue.net import framing
@@ -253,7 +254,7 @@ def _progress() -> Layouts:
     for kind in (ledger.LedgerHeader, ledger.FileEntry, ledger.RetryRequest, ledger.KafkaEntry):
         yield from describe.lenient_json(f"ledger: {kind.__name__}", kind)
     yield from _constants("ledger", ledger, ".*_(PREFIX|SUFFIX|KEY|SCHEME)")
-    yield "ledger: shard of a file", str(files.shard_of("day=1/rides.csv", 1000))
+    yield "ledger: shard of a file", str(file_state.shard_of("day=1/rides.csv", 1000))
     for kind_of_source, module in (("files", files), ("Kafka", kafka_api)):
         yield f"function that opens a source of {kind_of_source}", f"{module.open_source.__module__}:open_source"
     yield "offset metadata of a stream", str(StartedDataset("0123456789abcdef", 2, 300))

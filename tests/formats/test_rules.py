@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import pytest
 
+from rayqueue import errors
 from rayqueue._internal import stable_names
 from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns

@@ -23,8 +23,9 @@ import pyarrow as pa
 
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.codec import murmur2_column, partition_of
-from rayqueue.format.schema.column_types import Int64Array, validity, value_offsets
+from rayqueue.format.schema.column_types import value_offsets
 
+Int64Array = npt.NDArray[np.int64]
 # The numbers of the rows that go to one partition, in ascending order.
 Rows = range | list[int] | Int64Array
 
@@ -142,7 +143,8 @@ def partitions_of_keys(keys: pa.Array, partition_count: int) -> Int64Array:
     hashes = np.frombuffer(murmur2_column(*_key_buffers(keys)), "<u4")
     partitions = (hashes & np.uint32(0x7FFFFFFF)).astype(np.int64) % partition_count
     if keys.null_count:
-        partitions[~validity(keys)] = UNASSIGNED
+        valid = np.unpackbits(np.frombuffer(keys.buffers()[0], np.uint8), bitorder="little")
+        partitions[valid[keys.offset : keys.offset + len(keys)] == 0] = UNASSIGNED
     return partitions
 
 
