@@ -55,8 +55,8 @@ from rayqueue.net.addresses import format_addresses
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.net.tls import load_contexts
+from rayqueue.protocol import backlog, registry, security, tiering
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol import registry, security, tiering
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
 from rayqueue.protocol.health import BackupReport, ControllerReport, ProcessReport
@@ -151,6 +151,8 @@ COMMAND_APIS: tuple[Api[Any, Any], ...] = (
     rpc.REGISTER_GROUP_ACTOR,
     rpc.REGISTER_CONSOLE,
     rpc.ALLOCATE_PRODUCER_IDS,
+    backlog.RESET_HOLD,
+    backlog.ADVANCE_HOLD,
     tiering.COMMIT_REMOTE_LOG,
     tiering.FINISH_REMOTE_DELETION,
     tiering.ATTACH_TOPIC,

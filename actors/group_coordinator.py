@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable
+from functools import partial
 from typing import Any
 
 from rayqueue._internal.clock import boot_ms, wall_ms
@@ -30,6 +32,7 @@ from rayqueue.net.framing import Buffer
 from rayqueue.protocol import groups as rpc
 from rayqueue.protocol import kafka_groups, share, transactions
 from rayqueue.protocol.api import Empty
+from rayqueue.protocol.backlog import CHECK_ROOM
 from rayqueue.protocol.controller import (
     ALTER_GROUP_CONFIG,
     REGISTER_GROUP_ACTOR,
@@ -40,7 +43,9 @@ from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.stages import UPDATE_STAGE
 from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
+from rayqueue.server.backlog.holds import HoldManager
+from rayqueue.server.backlog.room_service import RoomService
+from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, Request
@@ -98,7 +103,10 @@ class GroupCoordinator(BrokerActor):
         self._persister = ShardClient(self, cluster, peers, SHARE_STATE_TOPIC)
         self._describe_slots = asyncio.Semaphore(MAX_CONCURRENT_DESCRIBES)
         self._transaction_coordinators = ShardClient(self, cluster, peers, TRANSACTION_STATE_TOPIC)
-        markers = MarkerSender(self.metadata, peers, ShardClient(self, cluster, peers, GROUPS_TOPIC))
+        group_coordinators = ShardClient(self, cluster, peers, GROUPS_TOPIC)
+        self._holds = HoldManager(self._groups, lambda: self.metadata.state, partial(call_and_catch_up, self))
+        self._room = RoomService(self, self._groups, peers, group_coordinators)
+        markers = MarkerSender(self.metadata, peers, group_coordinators)
         self._transactions = TransactionService(self, markers, cluster.new_producer_id)
         self._hanging = HangingTransactionDetector(
             GroupTransactions(self._groups), self.metadata, self._transaction_coordinators
@@ -111,10 +119,11 @@ class GroupCoordinator(BrokerActor):
         self.server.register_callback(rpc.GROUP_HEARTBEAT, self._handle_heartbeat)
         self.server.register(rpc.OFFSET_COMMIT, self._handle_commit)
         self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
-        self.server.register(rpc.DESCRIBE_GROUP, self._handle_group_request)
+        self.server.register(rpc.DESCRIBE_GROUP, self._describe_group)
         self.server.register(rpc.DELETE_GROUP, self._delete_group)
         self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
-        self.server.register(UPDATE_STAGE, self._handle_group_request)
+        self.server.register(UPDATE_STAGE, self._holds.update_stage)
+        self.server.register(CHECK_ROOM, self._room.check_room)
         self.server.register(kafka_groups.JOIN_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.SYNC_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.CLASSIC_HEARTBEAT, self._handle_group_request)
@@ -128,7 +137,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(share.WRITE_SHARE_STATE, self._handle_share_state_request)
         self.server.register(share.READ_SHARE_STATE, self._handle_share_state_request)
         self.server.register(share.ALTER_SHARE_STATE, self._handle_share_state_request)
-        self.server.register(transactions.TRANSACTIONAL_COMMIT, self._handle_group_request)
+        self.server.register(transactions.TRANSACTIONAL_COMMIT, self._holds.commit)
         self.server.register(transactions.WRITE_GROUP_MARKER, self._handle_group_request)
         self.server.register(transactions.INIT_TRANSACTIONS, self._transactions.handle)
         self.server.register(transactions.END_TRANSACTION, self._transactions.handle)
@@ -153,6 +162,7 @@ class GroupCoordinator(BrokerActor):
         )
         await self.register(REGISTER_GROUP_ACTOR, request)
         self.spawn(self._hanging.run())
+        self.spawn(self._holds.run())
         self.set_running()
 
     async def close(self) -> None:
@@ -175,7 +185,7 @@ class GroupCoordinator(BrokerActor):
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         for number, shard in enumerate(self._groups.shards):
             if shard.machine.is_loaded:
-                metrics.shards[number] = shard.machine.describe_groups(boot_ms())
+                metrics.shards[number] = list(map(self._room.with_backlog, shard.machine.describe_groups(boot_ms())))
                 await asyncio.sleep(0)  # Heartbeats and commits wait for at most one shard.
         for number, share_shard in enumerate(self._shares.shards):
             if share_shard.machine.is_loaded:
@@ -244,12 +254,15 @@ class GroupCoordinator(BrokerActor):
     def _handle_group_request(self, request: Any) -> asyncio.Future[Any]:
         return self._groups.shard_for(request.group_id).call(request)
 
-    def _handle_commit(self, request: rpc.OffsetCommitRequest | kafka_groups.KafkaCommitRequest) -> asyncio.Future[Any]:
+    async def _describe_group(self, request: rpc.DescribeGroupRequest) -> rpc.DescribeGroupResponse:
+        return self._room.with_backlog(await self._handle_group_request(request))
+
+    def _handle_commit(self, request: rpc.OffsetCommitRequest | kafka_groups.KafkaCommitRequest) -> Awaitable[Any]:
         if self.loop.time() < self._rejects_commits_until_s:
             tiered = self.metadata.state.remote_logs
             if any(offset.topic_id in tiered for offset in request.offsets):
                 raise GroupCoordinatorNotAvailable("No offset can be committed, because the cluster is stopping.")
-        return self._handle_group_request(request)
+        return self._holds.commit(request)
 
     async def _prepare_shutdown(self, request: PrepareShutdownRequest) -> PrepareShutdownResponse:
         duration_s = request.duration_ms / 1000 if request.rejects_commits else 0.0
@@ -296,7 +309,7 @@ class GroupCoordinator(BrokerActor):
             if not request.keeps_settings and (overrides := state.group_overrides.get(group_id)):
                 removal = AlterGroupConfigRequest(group_id, dict.fromkeys(overrides))
                 await self.coordinator.call(ALTER_GROUP_CONFIG, removal, COORDINATOR_TIMEOUT_S)
-        return await self._handle_group_request(request)
+        return await self._holds.delete(request)
 
     def _handle_list_groups(self, request: rpc.ListGroupsRequest) -> asyncio.Future[Any]:
         if not 0 <= request.shard < len(self._groups.shards):

@@ -33,7 +33,7 @@ from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
 from rayqueue.server.backup.participant import BackupParticipant
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService
+from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, catch_up_with_metadata
 from rayqueue.server.data_files import open_private, read_json, remove_file, write_json
 from rayqueue.server.kafka.fast_produce import FastProduce
 from rayqueue.server.kafka.fetch import FetchApi
@@ -165,6 +165,7 @@ class PartitionReplica(BrokerActor):
             check_queue_room=lambda batch, offset: shares.check_put(batch, offset),
             on_delayed_batch=lambda topic_id, header: shares.queue(topic_id).add_delayed_batch(header),
             on_queue_leadership=lambda topic_id: shares.schedule_queue(topic_id),
+            catch_up=partial(catch_up_with_metadata, self),
         )
         manager = self.manager = ReplicaManager(
             context, self.slot, self.connector, self.coordinator.call, self._on_log_failure

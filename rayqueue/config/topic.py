@@ -30,6 +30,7 @@ BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
 QUEUE_FORMAT = "queue.format"
+WAIT_FOR_STAGES = "retention.wait.for.stages"
 ITEM_FORMATS = ("pickle", "json", "bytes")
 # The format of a queue that has not stored one.
 DEFAULT_ITEM_FORMAT = "pickle"
@@ -95,6 +96,10 @@ class RetentionLimits(NamedTuple):
     records: int
     prefix: str = ""
 
+    @property
+    def has_size_limit(self) -> bool:
+        return self.bytes >= 0 or self.records >= 0
+
     def exceeded(self, later_bytes: int, later_records: int, age_ms: int) -> str:
         """Returns the limit under which records expire, given what their partition has after them, or ""."""
         if 0 <= self.ms < age_ms:
@@ -124,6 +129,14 @@ class TopicConfig(Config, kind="topic"):
         -1,
         integer(-1),
         "Number of records in a partition above which its oldest segments are deleted. -1 means no limit.",
+    )
+    retention_wait_for_stages: bool = setting(
+        True,
+        boolean,
+        "Whether retention keeps the records that a named stage has not processed. Sources and stages then pause "
+        "while such records reach `retention.bytes` or `retention.records`. Turn it off for data that must be deleted "
+        "on time.",
+        level=4,
     )
     cleanup_policy: str = setting(
         "delete",

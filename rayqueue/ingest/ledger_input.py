@@ -13,6 +13,7 @@ from rayqueue.errors import RayQueueError
 from rayqueue.ingest.ledger_state import LedgerState
 from rayqueue.ingest.source import Shard, Source, Step
 from rayqueue.producer import Producer
+from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.inputs.interface import InputFailed, OwnershipListener, SourceResult
@@ -69,7 +70,9 @@ class LedgerInput:
 
     # Reading
 
-    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> SourceResult:
+    def read(
+        self, max_records: int, paused: Collection[Lane], timeout_s: float, room: Room = UNLIMITED_ROOM
+    ) -> SourceResult:
         if self._failure is not None:
             raise self._failure
         # The read waits for the ledger while shards are loading, and afterwards for the source.
@@ -80,11 +83,11 @@ class LedgerInput:
             self._source.begin_poll(poll)
         if not max_records:
             return SourceResult(len(self._state.shards))
-        step = Step()
+        step = Step(room)
         started_s = time.monotonic()
         waited_s = 0.0
         try:
-            waited_s = self._source.read(step, timeout_s if was_loaded else 0.0)
+            waited_s = self._source.read(step, timeout_s if was_loaded and not step.is_full else 0.0)
         except InputFailed as failure:  # The next read raises it, so that the work before the failure is committed.
             self._failure = failure
         except RayQueueError as error:  # The worker must not repeat the call, because the source is past the lost step.

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint, Counts
@@ -55,7 +56,9 @@ class Step:
         resent: The number of dead letters that it has processed again, for each shard. `counts` includes them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, room: Room = UNLIMITED_ROOM) -> None:
+        self._room = room
+        self._row_count = 0
         self.counts: defaultdict[Shard, Counts] = defaultdict(Counts)
         self.resent: defaultdict[Shard, int] = defaultdict(int)
         self._rows: list[_Rows] = []
@@ -63,7 +66,8 @@ class Step:
 
     @property
     def is_full(self) -> bool:
-        return self._work.size >= MAX_STEP_BYTES
+        """Whether the source must add no further rows. Without room in the target, that holds from the start."""
+        return self._work.size >= min(MAX_STEP_BYTES, self._room.size) or self._row_count >= self._room.records
 
     @property
     def shards(self) -> set[Shard]:
@@ -73,6 +77,7 @@ class Step:
     def add_rows(self, shard: Shard, rows: pa.RecordBatch, partition: int | None = None) -> None:
         """Adds a result of `Target.convert`. Without a partition, the keys or else the order of the steps choose it."""
         self._rows.append(_Rows(rows, partition))
+        self._row_count += rows.num_rows
         self.counts[shard].records_in += rows.num_rows
         self.counts[shard].records_out += rows.num_rows
         self._work.size += rows.get_total_buffer_size()

@@ -618,6 +618,38 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
     abandoned: tuple[AbandonedTopic, ...] = ()
 
 
+class RetentionHoldRecord(BaseRecord, frozen=True, tag=70):
+    """Keeps retention from deleting the records that a named stage has not committed. See `server.backlog.holds`.
+
+    Attributes:
+        name: The name of the stage.
+        topic_id: The topic that it reads.
+        targets: The topics that it writes.
+        epoch: Increases with each reset of the hold, and fences the advances that were decided before it.
+        offsets: The first held offset of each partition. All records of any further partition are held.
+    """
+
+    required_level: ClassVar[int] = 4
+
+    group_id: str
+    name: str
+    topic_id: bytes
+    targets: list[str]
+    epoch: int
+    offsets: list[int] = []
+
+    def offset(self, partition: int) -> int:
+        return self.offsets[partition] if partition < len(self.offsets) else 0
+
+
+class ReleaseHoldRecord(BaseRecord, frozen=True, tag=71):
+    """Removes the `RetentionHoldRecord` of a group."""
+
+    required_level: ClassVar[int] = 4
+
+    group_id: str
+
+
 # These records describe where and how the cluster runs at present. A backup omits them.
 DeploymentRecord = (
     ActorFencingRecord
@@ -675,6 +707,8 @@ Record = (
     | SettingsRecord
     | BackupRecord
     | RestoreRecord
+    | RetentionHoldRecord
+    | ReleaseHoldRecord
 )
 
 _encode = msgspec.msgpack.Encoder().encode

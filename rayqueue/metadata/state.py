@@ -17,7 +17,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig, queue_defaults
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
-from rayqueue.config.topic import BY_HASH, QUEUE_FORMAT, TopicConfig
+from rayqueue.config.topic import BY_HASH, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import (
@@ -51,6 +51,7 @@ from rayqueue.metadata.records import (
     Record,
     RegistryIdsRecord,
     RegistrySchemaRecord,
+    ReleaseHoldRecord,
     RemoteDeletionRecord,
     RemoteLogRecord,
     RemotePointerRecord,
@@ -59,6 +60,7 @@ from rayqueue.metadata.records import (
     RemoveUserRecord,
     ReplicaActorRecord,
     RestoreRecord,
+    RetentionHoldRecord,
     RetireCoordinatorRecord,
     SchemaRecord,
     SettingsRecord,
@@ -72,6 +74,7 @@ from rayqueue.metadata.records import (
     decode_record,
     encode_record,
 )
+from rayqueue.protocol.backlog import UNLIMITED
 from rayqueue.protocol.controller import (
     DrainReason,
     RemotePointer,
@@ -180,6 +183,7 @@ class ClusterState:
             is not listed here, because the metadata may have been restored from a backup.
         group_overrides: The settings of each share group that has any, as in `GroupConfigRecord`.
         dead_letter_users: The `dead_letter_user` of each of those groups, unless it is the superuser.
+        holds: The hold of each stage that has one, by group id.
         users: The credentials of each user.
         authorizer: The ACLs.
         quotas: The limits of each entity that has any.
@@ -222,6 +226,7 @@ class ClusterState:
         self.deleted: dict[bytes, None] = {}
         self.group_overrides: dict[str, dict[str, str]] = {}
         self.dead_letter_users: dict[str, str] = {}
+        self.holds: dict[str, RetentionHoldRecord] = {}
         self.users: dict[str, tuple[ScramCredential, ...]] = {}
         self.authorizer = Authorizer()
         self.quotas: dict[QuotaEntity, dict[QuotaType, float]] = {}
@@ -320,6 +325,10 @@ class ClusterState:
                     self.group_overrides[record.group_id] = record.overrides
                 if record.overrides and record.dead_letter_user:
                     self.dead_letter_users[record.group_id] = record.dead_letter_user
+            case RetentionHoldRecord():
+                self.holds[record.group_id] = record
+            case ReleaseHoldRecord():
+                self.holds.pop(record.group_id, None)
             case UserRecord():
                 self.users[record.name] = record.credentials
             case RemoveUserRecord():
@@ -401,6 +410,7 @@ class ClusterState:
     def _replay_topic_removal(self, topic_id: bytes) -> None:
         topic = self.topics_by_id.pop(topic_id, None)
         if topic is not None:  # A snapshot has the removal without the creation.
+            self.holds = {group_id: hold for group_id, hold in self.holds.items() if hold.topic_id != topic_id}
             del self.topics[topic.name]
             self.partition_count -= len(topic.partitions)
             for partition in topic.partitions:
@@ -480,6 +490,7 @@ class ClusterState:
             records += topic.partitions
             if topic.topic_id in self.remote_logs:
                 records += [self.remote_logs[topic.topic_id], *topic.remote_pointers.values()]
+        records += self.holds.values()
         records += self.remote_deletions.values()
         for group_id, overrides in self.group_overrides.items():
             records.append(GroupConfigRecord(group_id, overrides, self.dead_letter_users.get(group_id, "")))
@@ -524,6 +535,17 @@ class ClusterState:
     def topic_config(self, topic: Topic) -> TopicConfig:
         """Returns the parsed effective settings of a topic."""
         return _parse_topic_config(tuple(self.configs(topic).items()))
+
+    def holds_on(self, topic_id: bytes) -> list[RetentionHoldRecord]:
+        """Returns the holds that the retention of a topic waits for. Any thread may call it."""
+        topic = self.topics_by_id.get(topic_id)
+        if topic is None or topic.overrides.get(WAIT_FOR_STAGES, self.topic_defaults.get(WAIT_FOR_STAGES)) == "false":
+            return []
+        return [hold for hold in list(self.holds.values()) if hold.topic_id == topic_id]
+
+    def retention_limit(self, topic_id: bytes, partition: int) -> int:
+        """Returns the offset from which retention must keep the records of a partition. Any thread may call it."""
+        return min((hold.offset(partition) for hold in self.holds_on(topic_id)), default=UNLIMITED)
 
     def group_config(self, group_id: str) -> GroupConfig:
         """Returns the parsed effective settings of a share group."""

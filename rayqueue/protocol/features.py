@@ -5,7 +5,7 @@ higher level, so every release that supports the cluster's level can read everyt
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
 This release needs level 3, which release 0.4 has added. A metadata log can still begin at a lower level, and everything
-that was written at that level stays readable.
+that was written at that level stays readable. This release adds level 4, which the holds of stages need.
 """
 
 from __future__ import annotations
@@ -50,4 +50,4 @@ class Release(FrozenApiMessage, frozen=True):
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=3, max_level=3)
+THIS_RELEASE = Release(__version__, min_level=3, max_level=4)

@@ -12,8 +12,9 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.backlog import RoomWait
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
@@ -123,11 +124,15 @@ class DescribedStage(FrozenApiMessage, frozen=True):
     Attributes:
         since_report_ms: The time since the last report or deployment, or since the coordinator has loaded the group.
         activity: The activity in the last report, or None if that report had none or went to another coordinator.
+        holds_source: Whether retention keeps the records that the stage has not committed.
+        wait: Why its workers have paused within the last seconds, or None.
     """
 
     entry: StageEntry
     since_report_ms: int
     activity: StageActivity | None = None
+    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
+    wait: Annotated[RoomWait | None, Since(4, ignorable=True)] = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -145,6 +150,11 @@ class UpdateStageRequest(ApiMessage):
         concurrency: The lowest and the highest number of workers.
         letters: Offsets to which the stored ranges advance.
         activity: Accompanies `report`, and is ignored without it.
+        holds_source: Whether `deployment` asks for a hold on its source. Any other deployment releases the hold.
+        first_offsets: The topic id, the partition and the offset at which `deployment_id` starts. A partition that
+            already has an offset keeps it.
+        has_failed_to_start: Whether `deployment_id` has failed before a worker could join the group. Its first offsets
+            are then deleted.
     """
 
     group_id: Name
@@ -157,6 +167,9 @@ class UpdateStageRequest(ApiMessage):
     concurrency: tuple[WorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
     activity: StageActivity | None = None
+    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
+    first_offsets: Annotated[LongList[tuple[TopicId, int, int]], Since(4, ignorable=True)] = []
+    has_failed_to_start: Annotated[bool, Since(4, ignorable=True)] = False
 
 
 class UpdateStageResponse(ApiMessage):

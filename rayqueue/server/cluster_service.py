@@ -13,10 +13,11 @@ from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
-from rayqueue.errors import GroupCoordinatorNotAvailable, TopicAlreadyExists
+from rayqueue.errors import BrokerNotAvailable, GroupCoordinatorNotAvailable, TopicAlreadyExists
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.protocol.api import MAX_SHORT_LIST, Api
+from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.groups import FindGroupCoordinatorRequest, GroupCoordinatorAddress, shard_of
 from rayqueue.server.process import ServerProcess
 
@@ -181,3 +182,19 @@ async def _create_with_defaults(names: set[str], create: CreateTopics) -> rpc.To
         if result.error not in (0, TopicAlreadyExists.code):
             log.warning("Failed to create the topic %r automatically: %s", result.name, result.message)
     return created
+
+
+async def call_and_catch_up(process: ServerProcess, api: Api[Any, Any], request: Any) -> None:
+    """Sends a request to the controller, and waits until the process has the metadata up to the response's `index`.
+
+    Raises:
+        RayQueueError: The request has failed, no coordinator is active, or the process has not caught up in time.
+    """
+    response = await process.coordinator.call(api, request, COORDINATOR_TIMEOUT_S)
+    if not await process.metadata.wait_for(response.index, METADATA_WAIT_S):
+        raise BrokerNotAvailable(f"The metadata of broker {process.options.broker_id} is behind. Retry later.")
+
+
+async def catch_up_with_metadata(process: ServerProcess) -> None:
+    """Waits until a process has the metadata that the active coordinator has now. See `call_and_catch_up`."""
+    await call_and_catch_up(process, METADATA, MetadataRequest([]))

@@ -16,6 +16,7 @@ from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name
 from rayqueue.config.topic import QUEUE_FORMAT, split_list
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import (
+    backlog,
     backup,
     controller,
     groups,
@@ -131,7 +132,14 @@ def _update_stage(request: stages.UpdateStageRequest, state: ClusterState) -> It
     yield Action(READ, GROUP, request.group_id)
     if request.deployment is not None:
         yield Action(READ, TOPIC, request.deployment.source)
+        yield from _topics(WRITE, request.deployment.targets)  # The targets decide which stages wait for each other.
+    yield from _topics(READ, [topic_id for topic_id, _, _ in request.first_offsets])
     yield from _topics_of(DESCRIBE, request.letters)
+
+
+def _check_room(request: backlog.CheckRoomRequest, state: ClusterState) -> Iterator[Action]:
+    yield Action(READ, GROUP, request.group_id)
+    yield from _topics(WRITE, request.targets)
 
 
 def _share_fetch(request: share.ShareFetchRequest, state: ClusterState) -> Iterator[Action]:
@@ -223,6 +231,13 @@ def _restore_topic(request: tiering.RestoreTopicRequest, state: ClusterState) ->
 def _limit_auto_create(caller: Caller, request: controller.MetadataRequest) -> None:
     names = request.topics or ()
     request.auto_create &= all(caller.may(CREATE, TOPIC, name) and caller.may(DESCRIBE, TOPIC, name) for name in names)
+
+
+def _limit_hold(caller: Caller, request: stages.UpdateStageRequest) -> None:
+    """A hold can stop the writers of a topic, which a user who may only read it must not be able to do."""
+    if request.deployment is not None:
+        source = request.deployment.source
+        request.holds_source &= any(caller.may(operation, TOPIC, source) for operation in (WRITE, ALTER, ALTER_CONFIGS))
 
 
 def _set_user(caller: Caller, request: controller.AlterGroupConfigRequest | controller.OpenQueueRequest) -> None:
@@ -428,6 +443,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     replica.LIST_OFFSETS: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_TIMESTAMPS: Permission(_queried_topics(DESCRIBE)),
     replica.COUNT_SKIPPED: Permission(_queried_topics(DESCRIBE)),
+    backlog.MEASURE_BACKLOG: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_GAPS: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_WRITTEN: Permission(_queried_topics(DESCRIBE)),
     replica.DESCRIBE_PRODUCERS: Permission(_queried_topics(DESCRIBE)),
@@ -442,7 +458,8 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     groups.LIST_GROUPS: Permission(_nothing, restrict=_restrict_groups),
     groups.DESCRIBE_GROUP: Permission(_group(DESCRIBE), restrict=_restrict_group),
     groups.DELETE_GROUP: Permission(_delete_group, audit=_fields("group_id")),
-    stages.UPDATE_STAGE: Permission(_update_stage, restrict=_restrict_stage, audit=_stage_change),
+    stages.UPDATE_STAGE: Permission(_update_stage, _limit_hold, _restrict_stage, _stage_change),
+    backlog.CHECK_ROOM: Permission(_check_room),
     controller.DESCRIBE_GROUP_CONFIG: Permission(_group(DESCRIBE_CONFIGS)),
     controller.ALTER_GROUP_CONFIG: Permission(
         lambda request, _: configure_group(request.group_id, request.configs),

@@ -18,11 +18,12 @@ import ray
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.topic import MAX_RECORD_BYTES
+from rayqueue.config.topic import MAX_RECORD_BYTES, WAIT_FOR_STAGES
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
 from rayqueue.errors import (
     ClusterAuthorizationFailed,
     ConfigError,
+    RayQueueError,
     RequestTimeout,
     StageFailed,
     StageNotFound,
@@ -39,6 +40,7 @@ from rayqueue.stage.actors import StageSupervisor
 from rayqueue.stage.control import stored_spec
 from rayqueue.stage.control.autoscaler import explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient
+from rayqueue.stage.control.first_offsets import find_first_offsets
 from rayqueue.stage.control.supervisor import CLUSTER_TIMEOUT_S
 from rayqueue.stage.control.supervisor_handle import (
     NAMESPACE,
@@ -81,6 +83,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         partitions = len(metadata.topic(spec.source).partitions)
         if spec.ordered_calls and (advice := explain_idle_workers(spec.max_workers, partitions, spec.is_source)):
             log.warning("The stage %r has more workers than partitions. %s", spec.label, advice)
+        _warn_of_deleted_input(spec)
         _supersede_candidates(spec, stored_id)
         supervisor = _create_supervisor(spec, size, stored_id if is_running else "", old_letters)
         try:
@@ -93,6 +96,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         except KeyboardInterrupt:
             _cancel(spec, supervisor)
             raise
+        _warn_without_hold(spec, metadata, client)
         return supervisor.name
 
 
@@ -126,6 +130,35 @@ def _check_targets(spec: StageSpec, metadata: MetadataClient) -> None:
     for target in targets:
         check_writable(target, "target")
     check_tombstones(spec, metadata.topic(spec.source), targets)
+
+
+def _warn_of_deleted_input(spec: StageSpec) -> None:
+    if deleted := find_first_offsets(spec).deleted:
+        log.warning(
+            "The topic %r has already deleted up to %d records, which the stage %r will not process. To keep all "
+            "records, deploy a named stage before the writers of its topic.",
+            spec.source,
+            deleted,
+            spec.label,
+        )
+
+
+def _warn_without_hold(spec: StageSpec, metadata: MetadataClient, client: StageClient) -> None:
+    if not spec.wants_hold or metadata.topic(spec.source).configs.get(WAIT_FOR_STAGES) == "false":
+        return
+    try:
+        if client.current_deployment_id(spec.group_id) != spec.deployment_id or client.holds_source(spec.group_id):
+            return
+    except RayQueueError as error:  # The deployment has succeeded, and the status also shows a missing hold.
+        log.warning("Failed to check whether retention waits for the stage %r: %s", spec.label, error)
+        return
+    log.warning(
+        "Retention does not wait for the stage %r, so it can delete records of %r before they are processed. A hold "
+        "needs the permission WRITE or ALTER on that topic, and a cluster whose upgrade to release 0.5 is finalized. "
+        "Deploy the stage again when both are true.",
+        spec.label,
+        spec.source,
+    )
 
 
 def check_writable(topic: TopicInfo, role: str) -> None:

@@ -89,6 +89,11 @@ class StageSpec:
         return self.open_source is not None
 
     @property
+    def wants_hold(self) -> bool:
+        """Whether retention should wait for the stage. One without a name ends with its script, and is often left."""
+        return bool(self.name) and not self.is_source
+
+    @property
     def label(self) -> str:
         """The name of the stage in messages and commands."""
         return self.name or self.group_id

@@ -118,6 +118,8 @@ class KafkaSource:
     def read(self, step: Step, timeout_s: float) -> float:
         self._drop_released()
         self._check_poll()
+        if step.is_full:  # The target has no room. The polls continue, so the lag stays current.
+            return 0.0
         self._resend(step)
         if self._poll is not None or step.shards:  # The poll's result and the resent letters must not wait for records.
             timeout_s = min(timeout_s, FETCH_WAIT_S)

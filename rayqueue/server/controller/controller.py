@@ -47,6 +47,7 @@ from rayqueue.metadata.records import (
 )
 from rayqueue.metadata.responses import describe_cluster
 from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.protocol import backlog as backlog_messages
 from rayqueue.protocol import controller as messages
 from rayqueue.protocol import registry as registry_messages
 from rayqueue.protocol import security as security_messages
@@ -58,6 +59,7 @@ from rayqueue.server.controller import (
     brokers,
     drains,
     features,
+    holds,
     partitions,
     queues,
     recovery,
@@ -208,6 +210,8 @@ COMMANDS: dict[type, _Handler] = {
     messages.DescribeGroupConfigRequest: _with_state(queues.describe_group_config),
     messages.AlterGroupConfigRequest: _with_state(queues.alter_group_config),
     messages.OpenQueueRequest: _with_context(queues.open_queue),
+    backlog_messages.ResetHoldRequest: _with_image(holds.reset_hold),
+    backlog_messages.AdvanceHoldRequest: _with_state(holds.advance_hold),
     tiering_messages.CommitRemoteLogRequest: _with_state(tiering.commit_remote_log),
     tiering_messages.FinishRemoteDeletionRequest: _with_state(tiering.finish_remote_deletion),
     tiering_messages.AttachTopicRequest: _with_context(tiering.attach_topic),

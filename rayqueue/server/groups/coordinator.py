@@ -43,6 +43,7 @@ from rayqueue.protocol.groups import (
     LEAVE_STATIC_EPOCH,
     SHARE_GROUP,
     AssignedTopic,
+    CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,
     DescribeGroupResponse,
@@ -213,6 +214,14 @@ class ConfirmExpiration:
     """The message of a `Request` whose response is whether a share group has still exceeded its retention."""
 
     group_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ReadHoldOffsets:
+    """The message of a `Request` whose response is `stages.hold_offsets` for the committed state."""
+
+    group_id: str
+    topic_id: bytes
 
 
 # Effects in addition to those of the runtime
@@ -501,6 +510,9 @@ class GroupCoordinatorShard(CoordinatorShard):
                 self._respond(request.call, self._share_heartbeat(message))
             case ConfirmExpiration():
                 self._respond(request.call, share_group is not None and self._has_expired(share_group))
+            case ReadHoldOffsets():
+                group = self.state.group_or_empty(message.group_id)
+                self._respond(request.call, stages.hold_offsets(group, message.topic_id))
             case AlterShareOffsetsRequest():
                 self._respond(request.call, self._prepare_share_offsets(message))
             case WriteGroupMarkerRequest():
@@ -599,6 +611,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         if entry != previous:
             self._write_if_small([(StageKey(group.group_id), StoredStage(entry))], RecordTooLarge)
         deployment_id = entry.deployment.deployment_id
+        if request.deployment_id == deployment_id:
+            self._update_first_offsets(self.state.groups[group.group_id], request)
         is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
         is_current_report = request.report is not None and request.deployment_id == deployment_id
         if is_current_report:
@@ -610,6 +624,22 @@ class GroupCoordinatorShard(CoordinatorShard):
                 if member.ray_process.actor_id in busy_actors:
                     self._renew_session(group, member_id)
         return UpdateStageResponse(entry)
+
+    def _update_first_offsets(self, group: ConsumerGroup, request: UpdateStageRequest) -> None:
+        """Stores or deletes the offsets at which a deployment starts. They have the deployment as their committer."""
+        committer_id = f"deployment {request.deployment_id}"
+        if request.has_failed_to_start:
+            own = [partition for partition, stored in group.offsets.items() if stored.committer_id == committer_id]
+            self._write(offsets.offset_tombstones(group, own))
+            return
+        missing = []
+        for topic_id, partition, offset in request.first_offsets:
+            if GroupPartition(topic_id, partition) not in group.offsets:
+                missing.append(CommittedOffset(topic_id, partition, offset))
+        # Unlike a commit, this keeps the offsets in an old worker's open transaction, which replace these when it ends.
+        commit = OffsetCommitRequest(group.group_id, "", 0, missing, committer_id=committer_id)
+        records, _ = self._commit_records(group, commit, None)
+        self._write_if_small(records, RecordTooLarge)
 
     def _describe_stage(self, group: ConsumerGroup) -> DescribedStage | None:
         if group.stage is None:

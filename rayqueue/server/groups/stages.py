@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from rayqueue.errors import ConfigError
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.protocol.stages import (
     FINAL_STATES,
     MAX_SCALED_WORKERS,
@@ -17,6 +19,7 @@ from rayqueue.protocol.stages import (
     StageReport,
     UpdateStageRequest,
 )
+from rayqueue.server.groups.group import ConsumerGroup
 
 
 class LastReport(NamedTuple):
@@ -78,3 +81,25 @@ def _advance(stored: list[LetterRange], changes: list[LetterRange]) -> list[Lett
         start = max(previous.start, change.start)
         ranges[key] = LetterRange(*key, start, max(start, previous.end, change.end))
     return [ranges[key] for key in sorted(ranges)]
+
+
+def hold_offsets(group: ConsumerGroup, topic_id: bytes) -> list[int] | None:
+    """Returns the offsets for the hold of a group's stage, or None if the hold must be released."""
+    offsets = {key.partition: stored.offset for key, stored in group.offsets.items() if key.topic_id == topic_id}
+    # The stage has been deleted, or its first deployment has failed.
+    if group.stage is None or not group.stage.deployment.name or (group.stage.report.state == "failed" and not offsets):
+        return None
+    # An open transaction can move an offset back. If it moves one forward, it can still be aborted.
+    for key, pending in group.pending_offsets.items():
+        if key.topic_id == topic_id and key.partition in offsets:
+            offsets[key.partition] = min(offsets[key.partition], pending.offset.offset)
+    return [max(0, offsets.get(partition, 0)) for partition in range(max(offsets, default=-1) + 1)]
+
+
+def moves_back(group: ConsumerGroup, offsets: Iterable[CommittedOffset]) -> bool:
+    """Returns whether a commit would lower one of a group's offsets."""
+    for offset in offsets:
+        stored = group.offsets.get(GroupPartition(offset.topic_id, offset.partition))
+        if stored is not None and offset.offset < stored.offset:
+            return True
+    return False

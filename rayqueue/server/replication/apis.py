@@ -30,6 +30,7 @@ from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.tiered.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
 from rayqueue.net.shared_memory import ServerMemory, has_sealed_memory
+from rayqueue.protocol import backlog
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
@@ -176,6 +177,7 @@ class ReplicaApis:
         server.register(rpc.DESCRIBE_LOGS, self._describe_logs)
         server.register(rpc.DESCRIBE_PRODUCERS, self._describe_producers)
         server.register(rpc.MEASURE, self._measure)
+        server.register(backlog.MEASURE_BACKLOG, self._measure_backlog)
         server.register(rpc.FIND_WRITTEN, self._find_written)
         server.register(rpc.FIND_GAPS, self._find_gaps)
 
@@ -305,6 +307,19 @@ class ReplicaApis:
         results = await self._run_lookups(request.queries, prepare, rpc.SkippedResult)
         found = list(zip(request.queries, results, strict=True))
         return rpc.CountSkippedResponse(await _run_queries(found, add_remote, rpc.SkippedResult))
+
+    async def _measure_backlog(self, request: backlog.MeasureBacklogRequest) -> backlog.MeasureBacklogResponse:
+        def prepare(query: backlog.BacklogQuery) -> Callable[[], backlog.BacklogResult]:
+            partition = self._manager.get_partition(query.topic_id, query.partition)
+            log = partition.leader_log()
+            bounds = partition.read_bounds(FetchIsolation.TXN_COMMITTED)
+            offset = min(max(query.offset, bounds.log_start), bounds.log_end)
+            return partial(partition.retention.measure_backlog, log, offset, bounds.limit, bounds.aborted)
+
+        context = self._manager.context
+        results = await self._run_lookups(request.queries, prepare, backlog.BacklogResult)
+        spare_bytes = await context.loop.run_in_executor(context.read_pool, context.disk_space.spare_bytes)
+        return backlog.MeasureBacklogResponse(results, spare_bytes)
 
     async def _look_up_remote(
         self,

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
@@ -16,6 +16,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError
 from rayqueue.format.batch_header import BatchHeader
 from rayqueue.metadata.records import BackupRecord
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
@@ -102,6 +103,7 @@ class ReplicaContext:
         check_queue_room: Raises an error if a queue must reject a batch. It receives the batch and its offset.
         on_delayed_batch: Called with the topic id and the header of each delayed batch that a leader has appended.
         on_queue_leadership: Called with the topic id of a queue when this process becomes its leader.
+        catch_up: Waits until `metadata` is as new as the controller's was at the call, or raises a `RayQueueError`.
 
     Attributes:
         disk_space: The free space of the broker's disk.
@@ -111,6 +113,7 @@ class ReplicaContext:
         counters: The metrics that all partitions share.
         shutdown_until_s: The time of the loop until which the cluster prepares its shutdown. Tiered partitions then
             accept only the records of transactions. See `tiering.shutdown`.
+        metadata: The latest metadata. Retention reads the holds from it, so that they apply to all partitions at once.
         backup: The state of the backup in the latest metadata, which can make the leaders reject all writes.
         held: While a cut holds the high watermarks, the callbacks that advance them afterwards. Otherwise None.
     """
@@ -129,6 +132,7 @@ class ReplicaContext:
         check_queue_room: Callable[[ProduceBatch, int], None] = lambda batch, offset: None,
         on_delayed_batch: Callable[[bytes, BatchHeader], None] = lambda topic_id, header: None,
         on_queue_leadership: Callable[[bytes], None] = lambda topic_id: None,
+        catch_up: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
         self.broker_id = broker_id
         self.incarnation = incarnation
@@ -143,6 +147,8 @@ class ReplicaContext:
         self.has_flushed_topics = False
         self.cached_bytes = 0
         self.shutdown_until_s = 0.0
+        self.metadata = ClusterState()
+        self.catch_up = catch_up
         self.backup = BackupRecord()
         self.held: Callbacks | None = None
         self.counters = ReplicationCounters()

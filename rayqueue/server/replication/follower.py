@@ -42,6 +42,7 @@ from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch, last_epoch, load_producers
+from rayqueue.server.storage.disk_space import HELD_FOLLOWER_SPACE
 from rayqueue.server.storage.finished_segments import FinishedRanges
 from rayqueue.server.storage.log import Log
 
@@ -255,6 +256,8 @@ class Follower:
                     f"log, which ends at offset {offset} with epoch {epoch}."
                 )
             offset, epoch = header.last_offset + 1, header.leader_epoch
+        if self._context.metadata.holds and (size := sum(len(one.body) for one in batches if one.header.record_count)):
+            self._retention.check_held_records(log, size, HELD_FOLLOWER_SPACE)
         wall_ms = int(self._context.wall_clock() * 1000)
         for batch in batches:
             self._unified.producers.append(batch.header, wall_ms, log.end_offset)

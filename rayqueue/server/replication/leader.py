@@ -57,10 +57,12 @@ from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.isr import FollowerState, FollowerSubscription, IsrTracker
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
+from rayqueue.server.replication.log_validator import ValidatedBatch
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
 from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
 from rayqueue.server.replication.producer_state import BatchMetadata
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
+from rayqueue.server.storage.disk_space import HELD_LEADER_SPACE
 from rayqueue.server.storage.finished_segments import FinishedRanges
 
 logger = logging.getLogger(__name__)
@@ -313,6 +315,9 @@ class Leader:
                 )
         if duplicate is None and self._partition.remote is not None and not batch.transactional_id:
             self._check_not_shutting_down()
+        if duplicate is None and self._context.metadata.holds:
+            assert isinstance(pending.validated, ValidatedBatch)
+            self._retention.check_held_records(self._log, len(pending.validated.body), HELD_LEADER_SPACE)
         if duplicate is None and self._partition.config.queue_enable:
             self._context.check_queue_room(batch, offset)
         elif duplicate is None and batch.delay_ms:

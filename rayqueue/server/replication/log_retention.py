@@ -1,14 +1,25 @@
-"""Deletes the records of a replica that have expired, that the leader has deleted, or that a client wants deleted."""
+"""Deletes the records of a replica that have expired, that the leader has deleted, or that a client wants deleted.
+
+No record expires at or after the hold of a stage. Two further rules cover a hold that is just being created:
+
+* A replica catches up with the metadata before it deletes expired records. It can be cut off from the coordinators
+  without knowing that, and lead the partition later.
+* A follower leaves the expiry to its leader, unless its disk is low. A new stage starts at the leader's first offset,
+  and must still find that record after a failover.
+"""
 
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple
 
 from rayqueue.config.topic import RetentionLimits
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
+from rayqueue.format.log.transactions import AbortedTransactions
+from rayqueue.protocol.backlog import BacklogResult
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
@@ -18,7 +29,7 @@ from rayqueue.server.replication.producer_state import RETAINED_BATCHES
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.finished_segments import FinishedRanges, find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
-from rayqueue.server.storage.retention import find_expired
+from rayqueue.server.storage.retention import find_expired, size_between, size_from
 
 logger = logging.getLogger(__name__)
 
@@ -64,6 +75,8 @@ class LogRetention:
         self._finished_ranges = finished_ranges
         self._on_deleted = on_deleted
         self._queued = False
+        self._is_catching_up = False
+        self._expired_offset = 0  # Where the log would have started after the last check if it had no holds.
 
     def schedule(self) -> None:
         """Deletes the records that retention no longer allows, or that the leader has deleted, in the background."""
@@ -71,7 +84,7 @@ class LogRetention:
             self._queued = True
             self._context.spawn(self._enforce())
 
-    async def _enforce(self) -> None:
+    async def _enforce(self, knows_holds: bool = False) -> None:
         async with self._disk.lock:
             self._queued = False
             log = self._unified.log
@@ -79,6 +92,9 @@ class LogRetention:
                 return
             try:
                 expiry, is_low = await self._disk.run(self._find_expired, log)
+                if expiry.offset > log.start_offset and self._may_be_held(expiry.offset) and not knows_holds:
+                    self._context.spawn(self._catch_up_and_enforce())
+                    expiry = Deletion(log.start_offset, "")
                 leader_start = min(self._leader_log_start(), self._unified.high_watermark)
                 if leader_start > expiry.offset:
                     await self._delete_before(log, leader_start, "the leader has deleted them")
@@ -93,19 +109,43 @@ class LogRetention:
             except StorageError as error:
                 self._health.handle_disk_error(log, "delete old records", error)
 
+    def _may_be_held(self, offset: int) -> bool:
+        """Returns whether a hold can apply to the local records below an offset. It keeps no copy of uploaded ones."""
+        remote = self._partition.remote
+        is_uploaded = remote is not None and offset <= remote.pointer.end_offset
+        return self._partition.config.retention_wait_for_stages and not is_uploaded
+
+    async def _catch_up_and_enforce(self) -> None:
+        """Waits without the disk's lock, so flushes and other deletions continue while no coordinator is active."""
+        if self._is_catching_up:
+            return
+        self._is_catching_up = True
+        try:
+            await self._context.catch_up()
+        except RayQueueError as error:  # The next check tries again, and the status reports the coordinators.
+            logger.debug("The retention of partition %s waits for the metadata: %s", self._partition, error)
+            return
+        finally:
+            self._is_catching_up = False
+        await self._enforce(knows_holds=True)
+
     def _find_expired(self, log: Log) -> tuple[Deletion, bool]:
         """Returns what retention deletes, and whether the disk is low on space. This runs on the write pool."""
         is_low = self._context.disk_space.is_low()
         return self.find_deletion(log, is_low), is_low
 
     def find_deletion(self, log: Log, is_disk_low: bool) -> Deletion:
-        """Returns what retention deletes from the disk. It changes nothing, and it can block."""
+        """Returns what retention deletes from the disk. It deletes nothing, and it can block."""
         # The loop can change the settings meanwhile. The local limits must never apply without the end of the uploads.
         config = self._partition.config
         remote = self._partition.remote
         committed = self._unified.high_watermark
         if not config.remote_storage_enable:
-            return self._exceeding(log, config.local_retention, committed, is_disk_low)
+            expiry = self._expired_and_not_held(log, config.local_retention, is_disk_low)
+            is_leader = self._partition.record.leader == self._context.broker_id
+            if config.retention_wait_for_stages and not is_leader and not is_disk_low:
+                return Deletion(log.start_offset, "")
+            return expiry
         pointer = RemotePointer() if remote is None else remote.pointer
         uploaded = min(committed, pointer.end_offset)
         if is_disk_low:
@@ -118,8 +158,14 @@ class LogRetention:
         if config.remote_log_copy_disable and pointer.start_offset >= pointer.end_offset:
             # During a pause, a record expires when it would have expired in the store, which is after all older ones.
             # `retention.bytes` counts Parquet files, so it does not apply.
-            deletions.append(self._exceeding(log, config.total_retention._replace(bytes=-1), committed, is_disk_low))
+            deletions.append(self._expired_and_not_held(log, config.total_retention._replace(bytes=-1), is_disk_low))
         return max(deletions, key=attrgetter("offset"))
+
+    def _expired_and_not_held(self, log: Log, limits: RetentionLimits, by_batch: bool) -> Deletion:
+        expiry = self._exceeding(log, limits, self._unified.high_watermark, by_batch)
+        self._expired_offset = expiry.offset
+        held_from = self._context.metadata.retention_limit(*self._partition.key)
+        return expiry if expiry.offset <= held_from else self._exceeding(log, limits, held_from, by_batch)
 
     def _exceeding(
         self, log: Log, limits: RetentionLimits, end_offset: int, by_batch: bool = False, is_uploaded: bool = False
@@ -181,3 +227,64 @@ class LogRetention:
                 self._health.handle_disk_error(log, "delete records", error)
                 return error
         return None
+
+    # The backlogs of stages
+
+    def check_held_records(self, log: Log, size: int, reserves: float) -> None:
+        """Keeps a forgotten stage from taking the last space of the disk from the other topics.
+
+        Args:
+            log: The log.
+            size: The size of an append, in bytes.
+            reserves: The space that it must leave if a stage holds records beyond the retention. See `DiskSpace`.
+
+        Raises:
+            StorageError: The append must be rejected.
+        """
+        config = self._partition.config
+        is_uploading = config.remote_storage_enable and not config.remote_log_copy_disable
+        if is_uploading or self._context.disk_space.leaves_free(size, reserves):
+            return
+        topic_id, partition = self._partition.key
+        for hold in self._context.metadata.holds_on(topic_id):
+            if self._excess_size(log, max(log.start_offset, hold.offset(partition))):
+                raise StorageError(
+                    f"Partition {self._partition} rejects writes, because the disk of broker {self._context.broker_id} "
+                    f"is almost full and the stage {hold.name!r} holds records beyond the retention. Let the stage "
+                    f"catch up, run 'rayqueue stage delete {shlex.quote(hold.name)}', or add disk space."
+                )
+
+    def measure_backlog(self, log: Log, offset: int, limit: int, aborted: AbortedTransactions) -> BacklogResult:
+        """Measures the records from an existing offset on. The last arguments are a reader's bounds. It can block."""
+        is_remote = offset < log.start_offset
+        local_start = max(offset, log.start_offset)
+        size = (
+            size_from(log, local_start) if self._partition.remote is None else self._size(log, offset, log.end_offset)
+        )
+        return BacklogResult(
+            records=max(0, log.end_offset - offset),
+            size=size,
+            excess_size=min(size, self._excess_size(log, offset)),
+            is_readable=is_remote or log.timestamp_for_offset(offset, limit, aborted) is not None,
+        )
+
+    def _excess_size(self, log: Log, offset: int) -> int:
+        """Estimates the bytes from an offset on that exceed the retention. It does no I/O."""
+        # No stage can read past an open transaction. Counting it could reject the writes that would complete it.
+        end = self._unified.last_stable_offset
+        limits = self._partition.config.total_retention
+        expired = self._expired_offset
+        if limits.records >= 0:
+            expired = max(expired, end - limits.records)
+        excess = self._size(log, offset, min(expired, end))
+        if limits.bytes >= 0:
+            excess = max(excess, self._size(log, offset, end) - limits.bytes)
+        return excess
+
+    def _size(self, log: Log, start: int, end: int) -> int:
+        """Estimates the bytes of a range. Like `retention.bytes`, it counts uploaded records by their Parquet files."""
+        remote = self._partition.remote
+        pointer = RemotePointer() if remote is None else remote.pointer
+        uploaded = max(0, min(end, pointer.end_offset) - max(start, pointer.start_offset))
+        remote_size = pointer.size * uploaded // max(1, pointer.end_offset - pointer.start_offset)
+        return remote_size + size_between(log, max(start, pointer.end_offset), end)

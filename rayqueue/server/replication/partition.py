@@ -542,8 +542,9 @@ class Partition:
         return () if role is None else role.finished_ranges
 
     def tombstone_limit(self) -> int:
-        """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""
-        return self.high_watermark if self.leader is None else self.leader.tombstone_limit()
+        """Returns the offset from which compaction must keep tombstones, because a follower or a stage lacks them."""
+        copied = self.high_watermark if self.leader is None else self.leader.tombstone_limit()
+        return min(copied, self._context.metadata.retention_limit(*self.key))
 
     async def delete_records(self, offset: int, deadline_s: float, followers_deadline_s: float | None) -> int:
         """Deletes the records below `offset` on all in-sync replicas, and returns the new start offset (KIP-107).

@@ -43,6 +43,7 @@ from rayqueue.metadata.records import (
     RemotePointerRecord,
     RemoveTopicRecord,
     ReplicaActorRecord,
+    RetentionHoldRecord,
     SchemaRecord,
     SettingsRecord,
 )
@@ -161,8 +162,7 @@ class ReplicaManager:
         self._remote_cache = RemoteCache(context)
         self._on_log_failure = on_log_failure
         self._topics: dict[bytes, TopicMetadata] = {}
-        self._state = ClusterState()
-        self._unapplied: dict[PartitionKey, None] = {}  # The partitions whose change in `_state` waits for its step.
+        self._unapplied: dict[PartitionKey, None] = {}  # The partitions whose new metadata waits for its step.
         self._next_metadata_step: asyncio.Handle | None = None
         self._started = False
         self._stopping = False
@@ -455,20 +455,27 @@ class ReplicaManager:
             records: The records since the previous call.
             is_snapshot: Whether the state was replaced, so that `records` does not show what has changed.
         """
+        self.context.metadata = state
         if self._stopping or not self._is_registered(state):
             return
         self.context.backup = state.backup
         self._update_throttle(state.reassignment_throttle)
         self._update_durability(state.has_flushed_topics)
+        self._free_buffers({record.topic_id for record in records if isinstance(record, RetentionHoldRecord)})
         affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
         if affects_all or any(isinstance(one, SchemaRecord) for one in records):
             self._update_schemas(state)
         keys = self._all_keys(state) if affects_all else self._changed_keys(records)
         # The latest change comes first, so that a failover does not wait for the creation of a large topic.
-        self._state = state
         self._unapplied = dict.fromkeys(keys) | self._unapplied
         if self._next_metadata_step is None:
             self._apply_next_partitions()
+
+    def _free_buffers(self, topic_ids: set[bytes]) -> None:
+        """Runs retention after holds have moved, because the writer of a bounded buffer is already using the room."""
+        for partition in self.partitions.values() if topic_ids else ():
+            if partition.key[0] in topic_ids and partition.config.total_retention.has_size_limit:
+                partition.retention.schedule()
 
     def _update_schemas(self, state: ClusterState) -> None:
         for topic_id, topic in self._topics.items():
@@ -476,7 +483,7 @@ class ReplicaManager:
                 topic.schemas.update(stored.schema)
 
     def _apply_next_partitions(self) -> None:
-        state = self._state
+        state = self.context.metadata
         self._next_metadata_step = None
         if self._stopping or not self._is_registered(state):
             return

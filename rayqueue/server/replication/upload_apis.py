@@ -12,6 +12,7 @@ from rayqueue.server.network.server import Server
 from rayqueue.server.replication.partition import FetchIsolation
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.retention import size_between
 
 
 class UploadApis:
@@ -36,7 +37,7 @@ class UploadApis:
                 continue
             if not partition.remote.is_read_only:
                 limit = partition.read_bounds(FetchIsolation.TXN_COMMITTED).limit
-                pending = _size_between(log, partition.remote.pointer.end_offset, limit)
+                pending = size_between(log, partition.remote.pointer.end_offset, limit)
                 statuses.append(
                     rpc.UploadStatus(*partition.key, partition.leader_epoch, log.start_offset, limit, pending)
                 )
@@ -72,14 +73,3 @@ class UploadApis:
             return rpc.ReadForUploadResponse(found.entries, bytes(found.data), found.base_offset, found.next_offset)
 
         return await partition.read_log(read)
-
-
-def _size_between(log: Log, start: int, end: int) -> int:
-    """Estimates the bytes of a range of offsets from the sizes of its segments."""
-    size = 0
-    for segment in reversed(log.segments):
-        if segment.next_offset <= start:
-            break
-        offsets = min(end, segment.next_offset) - max(start, segment.base_offset)
-        size += segment.size * max(0, offsets) // (segment.next_offset - segment.base_offset)
-    return size

@@ -4,6 +4,13 @@ The *reserve* is the space that they leave free. The metadata log, the internal 
 they keep working when the disk is full for producers. Deleting records uses it too. A segment that is only partly
 deleted frees its space when the rest has been copied to a new file. Dead letters may use half of the reserve, because a
 failed item keeps its space until its dead letter has been written.
+
+As a disk fills up, writers stop in this order. The figures are the free space as a multiple of the reserve:
+
+    2       Sources pause. Retention deletes single batches, and tiered topics delete their uploaded records.
+    1.5     A leader rejects the writes to a partition in which a stage holds records beyond the retention.
+    1.25    A follower stops copying such a partition. On equal disks, the leader has stopped it before.
+    1       All user topics reject writes.
 """
 
 from __future__ import annotations
@@ -16,6 +23,10 @@ from rayqueue.errors import StorageError
 FULL_DISK_ADVICE = (
     "Shorten the retention of a topic, delete records or topics, or add disk space. Writes then resume automatically"
 )
+
+LOW_SPACE = 2
+HELD_LEADER_SPACE = 1.5
+HELD_FOLLOWER_SPACE = 1.25
 
 # A process measures the free space again after it has appended this fraction of the reserve. Other processes write to
 # the same disk in the meantime, so together they may take a small part of the reserve.
@@ -47,11 +58,13 @@ class DiskSpace:
         self._allowance = 0  # The bytes that may be appended before the next measurement.
         self._rejected_bytes = 0  # The size of the last claim, if it was rejected.
         self._total_bytes = 0  # The size of the disk at the last measurement.
+        self._free_bytes = 0  # Its free space at that time.
 
     def _measure(self) -> Space:
         with storage_errors(f"Failed to measure the free space in {self._directory}"):
             space = self._files.space(self._directory)
         self._total_bytes = space.total
+        self._free_bytes = space.free
         return space
 
     def _reserve(self) -> int:
@@ -89,7 +102,16 @@ class DiskSpace:
 
     def is_low(self) -> bool:
         """Returns whether appends fail or are about to, so that freeing a part of a segment is worth a copy."""
-        return self._measure().free - self._rejected_bytes < 2 * self._reserve()
+        return self.spare_bytes() <= self._rejected_bytes
+
+    def spare_bytes(self) -> int:
+        """Returns how many bytes can be written before the disk is low. The result is negative beyond that point."""
+        return self._measure().free - LOW_SPACE * self._reserve()
+
+    def leaves_free(self, size: int, reserves: float) -> bool:
+        """Returns whether an append leaves a multiple of the reserve free. It measures only a disk that seems short."""
+        needed = size + reserves * self._reserve()
+        return self._free_bytes >= needed or self._measure().free >= needed
 
     def room_for_copy(self) -> int:
         """Returns the number of bytes that the temporary copy of a segment may take."""

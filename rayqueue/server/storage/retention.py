@@ -118,3 +118,26 @@ def _batches(log: Log, offset: int, now_ms: int) -> Iterator[_Span]:
         for last_offset, position, length, timestamp in entries[_BATCH_FIELDS].tolist():
             yield _Span(last_offset + 1, position + length - counted_bytes, timestamp if timestamp >= 0 else now_ms)
             counted_bytes = position + length
+
+
+def size_between(log: Log, start: int, end: int) -> int:
+    """Estimates the bytes of a range of offsets from the sizes of its segments. It does no I/O."""
+    size = 0
+    for segment in reversed(log.segments):
+        if segment.next_offset <= start:
+            break
+        offsets = min(end, segment.next_offset) - max(start, segment.base_offset)
+        size += segment.size * max(0, offsets) // (segment.next_offset - segment.base_offset)
+    return size
+
+
+def size_from(log: Log, offset: int) -> int:
+    """Returns the bytes from an offset to the end of a log. Only the part of the first batch is an estimate."""
+
+    def measure(first: Segment) -> int:
+        entry = first.entries(first.find_row(offset))[0]
+        base_offset, last_offset, position, length = entry[["base_offset", "last_offset", "position", "length"]].item()
+        passed: int = position + length * max(0, offset - base_offset) // (last_offset + 1 - base_offset)
+        return sum(segment.size for segment in log.segments if segment.base_offset >= first.base_offset) - passed
+
+    return log.with_segment(offset, measure) if offset < log.end_offset else 0

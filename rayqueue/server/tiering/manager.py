@@ -42,7 +42,12 @@ from rayqueue.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService
+from rayqueue.server.cluster_service import (
+    COORDINATOR_TIMEOUT_S,
+    METADATA_WAIT_S,
+    ClusterService,
+    catch_up_with_metadata,
+)
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
@@ -51,7 +56,7 @@ from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.tiering import subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
 from rayqueue.server.tiering.group_offsets import GroupProgress
-from rayqueue.server.tiering.publisher import DescriptorPublisher, catch_up_with_metadata, first_descriptor
+from rayqueue.server.tiering.publisher import DescriptorPublisher, first_descriptor
 from rayqueue.server.tiering.remote_files import list_remote_files
 from rayqueue.server.tiering.restorer import TopicRestorer
 from rayqueue.server.tiering.shutdown import ShutdownUploader, delete_mark
@@ -303,7 +308,8 @@ class RemoteLogManager:
         if state.backup.uri:
             oldest = state.backup.oldest_manifests.get(remote.uri, {}).get(status.partition, 0)
         descriptor = first_descriptor(state, topic)
-        return UploadState(state.topic_config(topic), pointer, descriptor, status, is_urgent, oldest)
+        retention_limit = state.retention_limit(topic.topic_id, status.partition)
+        return UploadState(state.topic_config(topic), pointer, descriptor, status, is_urgent, oldest, retention_limit)
 
     def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
         """Returns the uploader of a partition, or None if it cannot have one yet."""

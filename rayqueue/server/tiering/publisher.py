@@ -11,14 +11,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.errors import BrokerNotAvailable, RayQueueError
+from rayqueue.errors import RayQueueError
 from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor
 from rayqueue.metadata.records import FIRST_GENERATION, RemoteLogRecord, ReplicaActorRecord
 from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.replica import LATEST_TIMESTAMP, LIST_OFFSETS, ListOffsetsRequest, OffsetQuery
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S
+from rayqueue.server.cluster_service import catch_up_with_metadata
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.tiering.checkpoints import (
@@ -256,17 +255,6 @@ class DescriptorPublisher:
                 f"restore would repeat work, and could not repeat it for expired records. The reason is that {cause}"
             )
         return ""
-
-
-async def catch_up_with_metadata(process: ServerProcess) -> None:
-    """Waits until a process has the metadata that the active coordinator has now.
-
-    Raises:
-        RayQueueError: No coordinator is active, or the process has not caught up in time.
-    """
-    response = await process.coordinator.call(METADATA, MetadataRequest([]), COORDINATOR_TIMEOUT_S)
-    if not await process.metadata.wait_for(response.index, METADATA_WAIT_S):
-        raise BrokerNotAvailable(f"The metadata of broker {process.options.broker_id} is behind. Retry later.")
 
 
 def first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:

@@ -41,6 +41,7 @@ from rayqueue.format.tiered.manifests import (
 )
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
 from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.backlog import UNLIMITED
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.tiering.file_recovery import FileRecovery
 from rayqueue.server.tiering.policies import choose_merge, count_expired
@@ -93,6 +94,7 @@ class UploadState:
         descriptor: The first descriptor of the topic, in case the store has none yet.
         is_urgent: Whether new records must not wait for the interval, because of a full disk or a shutdown.
         oldest_in_backups: The item of `BackupRecord.oldest_manifests`, or None if the backup is off.
+        retention_limit: The offset from which the holds of stages keep the records.
     """
 
     config: TopicConfig
@@ -101,6 +103,7 @@ class UploadState:
     status: rpc.UploadStatus
     is_urgent: bool
     oldest_in_backups: int | None = None
+    retention_limit: int = UNLIMITED
 
     @property
     def oldest_needed(self) -> int:
@@ -329,7 +332,8 @@ class PartitionUploader:
             # The records in between were deleted before the topic was tiered, or during a pause after all earlier ones.
             return max(start, status.local_start_offset)
         expired = count_expired(manifest.files, state.config, status.last_stable_offset, self._services.wall_ms())
-        return max(start, manifest.files[expired - 1].end_offset) if expired else start
+        ends = [file.end_offset for file in manifest.files[:expired] if file.end_offset <= state.retention_limit]
+        return max([start, *ends])
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
         if file.sequence > state.oldest_needed:

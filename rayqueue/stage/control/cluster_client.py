@@ -61,6 +61,11 @@ class StageClient:
         group = self._driver.run(self._driver.metadata.with_default_timeout(self._admin.group(group_id), timeout))
         return {offset.partition: offset.offset for offset in group.offsets}
 
+    def holds_source(self, group_id: str) -> bool:
+        """Returns whether retention waits for the stage of a group."""
+        stage = self._driver.run(self._admin.group(group_id)).stage
+        return stage is not None and stage.holds_source
+
     def describe(self, group_id: str) -> StageStatus:
         """Returns the stage of a group, or raises `StageNotFound`."""
         if (stage := self.find(group_id)) is None:

@@ -22,7 +22,7 @@ import ray
 
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
-from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnsupportedVersion
+from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.stages import (
@@ -38,6 +38,7 @@ from rayqueue.ray_api.named_actors import is_restarted
 from rayqueue.stage.control import resources, stored_spec
 from rayqueue.stage.control.autoscaler import Autoscaler, explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient, deployment_of, stage_report
+from rayqueue.stage.control.first_offsets import find_first_offsets
 from rayqueue.stage.control.pool import CHECK_INTERVAL_S, WorkerPool, start_task, wait_for_event
 from rayqueue.stage.control.rollout import Decision, Preemption, PreemptionState, Rollout, Step, Successors
 from rayqueue.stage.control.supervisor_handle import (
@@ -57,6 +58,7 @@ from rayqueue.stage.messages import (
     spec_from_fields,
 )
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.waiting import is_outage
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -191,6 +193,7 @@ class Supervisor:
         self._preemption = Preemption()
         self._successors = Successors()
         self._replacing: asyncio.Task[None] | None = None
+        self._start_problem = ""
         self._failure = ""
         self._has_failed_to_deploy = False
         self._stop_response_deadline_s: float | None = None  # Until then, a caller of `stop` waits for the response.
@@ -339,8 +342,8 @@ class Supervisor:
             return "failed", self._failure.partition("\n")[0]
         if self._pool.is_stopping:
             return "stopped" if self._pool.supervising.done() else "stopping", ""
-        if self._cluster.problem:
-            return "retrying", self._cluster.problem
+        if problem := self._cluster.problem or self._start_problem:
+            return "retrying", problem
         if self._phase is Phase.CANDIDATE and self._preemption.state is PreemptionState.ROLLING_BACK:
             # The pool is empty on purpose, so it would report a normal start.
             return self._rollout.blocked_state, self._rollout.blocked_reason
@@ -366,7 +369,10 @@ class Supervisor:
         """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""
         busy_actors = self._pool.busy_actors()[:MAX_SHORT_LIST]
         activity = self._pool.activity.summarize(time.monotonic())
-        return await self._cluster.try_update(report=report, busy_actors=busy_actors, activity=activity)
+        has_failed_to_start = self._has_failed_to_deploy and not self._is_restarted
+        return await self._cluster.try_update(
+            report=report, busy_actors=busy_actors, activity=activity, has_failed_to_start=has_failed_to_start
+        )
 
     # The loop
 
@@ -518,8 +524,10 @@ class Supervisor:
         previous = self._cluster.entry
         letters = self._old_letters if previous is None else []
         try:
-            await self._cluster.update(deployment=deployment_of(self._spec), letters=letters)
-        except (ConfigError, AuthorizationError) as error:
+            await self._cluster.update(
+                deployment=deployment_of(self._spec), letters=letters, holds_source=self._spec.wants_hold
+            )
+        except (ConfigError, AuthorizationError, UnknownTopicOrPartition) as error:
             self._phase = Phase.CANDIDATE
             self._fail(f"The cluster rejects the deployment: {summary(error)}.\n{with_traceback(error)}")
         except RayQueueError as error:
@@ -537,7 +545,7 @@ class Supervisor:
         self._preemption = Preemption()
         self._pool.restart_waits()
         self._rollout.reset_progress_deadline()
-        self._replacing = start_task(self._replace_predecessors(), "Failed to end the old workers", self._fail)
+        self._replacing = start_task(self._replace_predecessors(), "Failed to complete the deployment", self._fail)
         self._changed.set()
 
     async def _replace_predecessors(self) -> None:
@@ -554,11 +562,29 @@ class Supervisor:
             await asyncio.sleep(CHECK_INTERVAL_S)
         if self._cluster.own_entry is not None:
             await asyncio.gather(*(asyncio.to_thread(stop) for stop in stops))
+            await self._store_first_offsets()
             self._pool.restart_waits()
             log.info("The workers may join the group, because no earlier deployment is left.")
             self._pool.activate()
             self._phase = Phase.ACTIVE
             self._changed.set()
+
+    async def _store_first_offsets(self) -> None:
+        """The hold of a named stage exists by now, so retention cannot pass the offsets that this finds."""
+        while not self._pool.is_stopping:
+            try:
+                first = await asyncio.to_thread(find_first_offsets, self._spec)
+                if first.offsets:
+                    offsets = [(self._spec.source_id, *position) for position in first.offsets.items()]
+                    await self._cluster.update(first_offsets=offsets)
+                    log.info("The stage starts at these offsets, by partition: %s", first.offsets)
+                break
+            except RayQueueError as error:
+                if not is_outage(error):
+                    raise
+                self._start_problem = f"It cannot find its first offsets: {summary(error)}."
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        self._start_problem = ""
 
     async def _wait_for_empty_group(self) -> None:
         """Waits for the workers in another Ray cluster. Their supervisor stops them when it has read the entry."""

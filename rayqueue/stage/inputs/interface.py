@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from rayqueue.producer import Producer
+from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.records import Lane, Records
@@ -89,8 +90,12 @@ class StageInput(Protocol):
     def start(self, listener: OwnershipListener) -> None:
         """Begins to acquire lanes. Until then, the input does not affect any other worker."""
 
-    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult | SourceResult:
+    def read(
+        self, max_records: int, paused: Collection[Lane], timeout_s: float, room: Room = UNLIMITED_ROOM
+    ) -> ReadResult | SourceResult:
         """Returns records as soon as there are some. With `max_records=0`, it only takes part in rebalances.
+
+        `room` limits the rows of a source. The records of a topic take no room until the worker calls the function.
 
         Raises:
             InputFailed: The input cannot continue.

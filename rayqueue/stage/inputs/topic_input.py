@@ -22,6 +22,7 @@ from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.errors import OffsetOutOfRange, RayQueueError, RequestTimeout, UndecodableValue
 from rayqueue.format.json.json_columns import encode_json
 from rayqueue.producer import Producer
+from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, error_text
 from rayqueue.protocol.stages import join_targets
 from rayqueue.record_text.printed_records import table_records
@@ -128,7 +129,9 @@ class TopicInput:
 
     # Reading
 
-    def read(self, max_records: int, paused: Collection[Lane], timeout_s: float) -> ReadResult:
+    def read(
+        self, max_records: int, paused: Collection[Lane], timeout_s: float, room: Room = UNLIMITED_ROOM
+    ) -> ReadResult:
         parts: list[ReadRecords] = []
         if self._resending.is_committed:
             # This result omits the lane. The state machine then forgets its position before the next letters arrive.

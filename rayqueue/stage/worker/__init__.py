@@ -6,6 +6,7 @@ Its parts are these:
     threads         the threads, which perform the actions of the state machine
     state_machine   when to read, call, commit and give up a partition
     schedule        which records go into a call, and which ones are blamed for a failure
+    flow_control    how much the worker may write before it waits for the readers of its targets
     runner          one call, from the batch through `function` to the `results`
     output          the transaction for a checkpoint
 """

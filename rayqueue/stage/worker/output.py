@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from rayqueue._internal.error_text import summary, with_traceback
+from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
 from rayqueue.errors import (
@@ -22,10 +23,12 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
+from rayqueue.protocol.backlog import CHECK_ROOM, UNLIMITED_ROOM, CheckRoomRequest, Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -78,6 +81,15 @@ class OutputProducer(InternalProducer):
             # The user may have raised the limit since the producer looked the topic up.
             self.refresh_topic(topic.name)
             check()
+
+    def check_room(self) -> Room:
+        """Returns how much the worker may write to its targets."""
+        spec = self._spec
+        request = CheckRoomRequest(spec.group_id, None if spec.is_source else spec.source, list(spec.targets))
+        try:
+            return self._driver.run(AdminCore(self._driver.metadata).call_group(spec.group_id, CHECK_ROOM, request))
+        except UnsupportedVersion:  # The cluster runs release 0.4, which has no holds.
+            return UNLIMITED_ROOM
 
     def write(self, checkpoint: Checkpoint) -> None:
         """Begins a transaction, and adds the results and the letters. The call can be repeated after an abort."""

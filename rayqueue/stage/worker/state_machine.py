@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.health.stages import replay_advice
+from rayqueue.protocol.backlog import Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -33,6 +34,7 @@ from rayqueue.stage.inputs.interface import ReadResult, SourceResult
 from rayqueue.stage.records import RESENT_LANE, Batch, Lane, record_id
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSpec
 from rayqueue.stage.timer import Timer
+from rayqueue.stage.worker.flow_control import FlowControl
 from rayqueue.stage.worker.schedule import Call, CallSchedule, Candidate, Run
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
@@ -57,6 +59,12 @@ class Read:
 
     max_records: int
     paused: frozenset[Lane]
+    room: Room
+
+
+@dataclass(frozen=True)
+class CheckRoom:
+    """Asks the group coordinator how much the worker may write, and then calls `on_room_checked`."""
 
 
 @dataclass(frozen=True)
@@ -118,7 +126,7 @@ class End:
     is_outcome_unknown: bool = False
 
 
-Action = Read | ReleaseLanes | Rewind | StartCall | AskPeer | PrepareLetter | Commit | End
+Action = Read | CheckRoom | ReleaseLanes | Rewind | StartCall | AskPeer | PrepareLetter | Commit | End
 
 
 class Phase(enum.Enum):
@@ -226,6 +234,7 @@ class WorkerStateMachine:
         self._peers = PeerSlots()
         self._gil_timer = Timer()  # While it runs, the worker commits before each call. See `on_gil_held`.
         # The output.
+        self._flow = FlowControl(is_sink=not spec.targets)
         self._letter: PrepareLetter | None = None
         self._streak = FailureStreak()
         self._checkpoint = Checkpoint()
@@ -247,6 +256,7 @@ class WorkerStateMachine:
             return
         self._shard_count = result.shard_count
         if result.work is not None:
+            self._flow.use(result.work.results)
             self._checkpoint.add_source_work(result.work)
             self._commit_timer.fire_by(now_s + self._spec.commit_interval)
             self.successes += bool(result.work.results)
@@ -338,6 +348,9 @@ class WorkerStateMachine:
 
     # Events of the output
 
+    def on_room_checked(self, room: Room, now_s: float) -> None:
+        self._flow.end_check(room, now_s)
+
     def on_letter_prepared(self, letter: RecordContent | CallFailed, streak: int, now_s: float) -> None:
         """Handles the result of `PrepareLetter`.
 
@@ -428,6 +441,7 @@ class WorkerStateMachine:
             self._phase = Phase.ENDED
             return [self._end]
         if self._phase is Phase.PROCESSING:
+            actions += self._check_room(now_s)
             actions += self._use_input(now_s)
         return actions
 
@@ -437,6 +451,7 @@ class WorkerStateMachine:
             self._commit_timer.deadline_s,
             self._schedule.next_due_s(now_s),
             self._peers.backoff.deadline_s,
+            self._flow.next_check.deadline_s,
             self._read_pause.deadline_s,
             self._rebalance_check.deadline_s,
         ]
@@ -446,6 +461,7 @@ class WorkerStateMachine:
 
     def _release_results(self) -> None:
         while (call := self._schedule.release_next()) is not None:
+            self._flow.use(call.results)
             self._checkpoint.add_results([run.records for run in call.runs], list(call.results))
             self._commit_timer.fire_by(call.started_s + self._spec.commit_interval)
             if call.outcome is not None and call.outcome.was_called:
@@ -497,6 +513,9 @@ class WorkerStateMachine:
             return False
         if self._commit_timer.has_fired(now_s) or self._is_checkpoint_full() or self._gil_timer.is_running(now_s):
             return True
+        # No further results will join these, and the reader needs them to make room.
+        if self._flow.room.is_exhausted and self._checkpoint.results:
+            return True
         if self._phase is Phase.PROCESSING and self._input_state is not InputState.REVOKING:
             # The next call has killed a worker before, so the finished work is saved first.
             return not self._running and _has_deaths(self._schedule.plan(now_s))
@@ -530,7 +549,7 @@ class WorkerStateMachine:
     def _may_start_calls(self) -> bool:
         if self._phase is not Phase.PROCESSING or self._input_state is InputState.REVOKING:
             return False
-        return not self._is_checkpoint_full()
+        return not self._is_checkpoint_full() and not self._flow.room.is_exhausted
 
     def _local_calls(self) -> int:
         return self._calls_for_peers + sum(peer is None for peer in self._running.values())
@@ -557,6 +576,18 @@ class WorkerStateMachine:
             request = CallRequest(Batch.of([run.records for run in call.runs]), call.deaths)
             actions.append(StartCall(call, request, peer))
         return actions
+
+    def _check_room(self, now_s: float) -> list[Action]:
+        if not self._flow.is_check_due(now_s):
+            return []
+        uncommitted = list(self._checkpoint.results)
+        if self._transaction is not None:
+            uncommitted += self._transaction.checkpoint.results
+        # The response would only show the room that these results are about to take.
+        if uncommitted and self._flow.room.is_exhausted:
+            return []
+        self._flow.begin_check(uncommitted)
+        return [CheckRoom()]
 
     def _use_input(self, now_s: float) -> list[Action]:
         if self._input_state is not InputState.IDLE:
@@ -587,10 +618,13 @@ class WorkerStateMachine:
             wants_records = False
         # With all lanes paused, a read waits in vain unless a new lane appears, such as that of resent letters.
         has_only_paused = bool(paused) and self._read_positions.keys() <= paused
-        if (has_only_paused or not wants_records) and self._rebalance_check.is_running(now_s):
+        # A source without room only lists its input and serves requests.
+        lacks_room = self._spec.is_source and self._flow.room.is_exhausted
+        if (has_only_paused or lacks_room or not wants_records) and self._rebalance_check.is_running(now_s):
             return []
         self._input_state = InputState.READING
-        return [Read(max(READ_BATCHES * self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0, paused)]
+        max_records = max(READ_BATCHES * self._spec.batch_size, MIN_READ_RECORDS) if wants_records else 0
+        return [Read(max_records, paused, self._flow.room)]
 
     # Reporting
 

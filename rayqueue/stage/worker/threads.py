@@ -1,7 +1,7 @@
 """A stage's worker, which performs the actions of a `WorkerStateMachine` and makes no decisions. It does not use Ray.
 
 The thread of `run` is the only one that touches the state machine. One further thread reads the input, one writes the
-transactions, and one runs the function. Each passes its events through a queue.
+transactions, one asks for room, and one runs the function. Each passes its events through a queue.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from rayqueue.stage.worker.schedule import Call, retry_delay_s
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
+    CheckRoom,
     Commit,
     End,
     PrepareLetter,
@@ -198,11 +199,13 @@ class StageWorker:
         self._runner = CallRunner(spec, self._function, self._create_builder, links.announce)
         self._reader = ThreadPoolExecutor(1, "rayqueue-stage-input")
         self._writer = ThreadPoolExecutor(1, "rayqueue-stage-output")
+        self._room_checker = ThreadPoolExecutor(1, "rayqueue-stage-room")
         self._stopping = threading.Event()
         self._may_begin = threading.Event()  # It is set by `activate` and by `stop`.
         self._start_wait = ClusterWait(spec.label, self._stopping)
         self._input_wait = ClusterWait(spec.label, self._stopping)
         self._output_wait = ClusterWait(spec.label, self._stopping)
+        self._room_wait = ClusterWait(spec.label, self._stopping)
         self._is_constructed = False
         self._is_ready = False
         self._ready_at_s = 0.0
@@ -227,7 +230,7 @@ class StageWorker:
         snapshot = self._snapshot
         problem = snapshot.problem
         error = snapshot.error or self._output_wait.error or self._input_wait.error or self._start_wait.error
-        for cluster_wait in (self._start_wait, self._input_wait, self._output_wait):
+        for cluster_wait in (self._start_wait, self._room_wait, self._input_wait, self._output_wait):
             if cluster_wait.problem:
                 problem = cluster_wait.problem
                 error = cluster_wait.error
@@ -287,6 +290,7 @@ class StageWorker:
                 finally:
                     self._stopping.set()
                     self._mailbox.close()
+                    self._room_checker.shutdown(wait=False)  # Closing the producer ends its request.
                     self._reader.shutdown()
                     self._writer.shutdown()
         except Stopped:
@@ -385,6 +389,8 @@ class StageWorker:
         match action:
             case Read():
                 self._submit(self._reader, partial(self._read, action))
+            case CheckRoom():
+                self._submit(self._room_checker, self._check_room)
             case Rewind():
                 self._submit(self._reader, self._rewind)
             case ReleaseLanes():
@@ -424,11 +430,12 @@ class StageWorker:
 
         self._mailbox.post(handle)
 
-    # Each of the remaining methods runs on the thread for the input or the output, and returns an event.
+    # Each of the remaining methods runs on the thread for the input, the output or the room, and returns an event.
 
     def _read(self, action: Read) -> Event:
+        read = partial(self._input.read, action.max_records, action.paused, MAX_WAIT_S, action.room)
         try:
-            result = self._input_wait.retry(partial(self._input.read, action.max_records, action.paused, MAX_WAIT_S))
+            result = self._input_wait.retry(read)
         except Stopped:
             return _no_event
         except Exception as error:  # The work that is finished is committed before the stage stops.
@@ -437,6 +444,13 @@ class StageWorker:
         if isinstance(result, SourceResult):
             self._runner.meter.add_busy_time(result.busy_s)
         return lambda machine, now_s: machine.on_read(result, now_s)
+
+    def _check_room(self) -> Event:
+        try:
+            room = self._room_wait.retry(self._producer.check_room)
+        except Stopped:
+            return _no_event
+        return lambda machine, now_s: machine.on_room_checked(room, now_s)
 
     def _rewind(self) -> Event:
         self._input_wait.retry(self._input.rewind)

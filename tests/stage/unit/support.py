@@ -64,7 +64,7 @@ def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions
 
 def with_entry(spec: StageSpec) -> StageSpec:
     with closing(StageClient(spec.connection)) as client:
-        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec)))
+        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec), holds_source=spec.wants_hold))
     return spec
 
 

@@ -19,6 +19,7 @@ from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
 from rayqueue.server.groups.stages import updated_entry
 from rayqueue.stage.control import pool, rollout, supervisor
 from rayqueue.stage.control.cluster_client import deployment_of
+from rayqueue.stage.control.first_offsets import FirstOffsets
 from rayqueue.stage.control.supervisor import Supervisor
 from rayqueue.stage.messages import Fields, Message, fields_of
 from rayqueue.stage.spec import StageSpec
@@ -123,6 +124,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> FakeWorkers:
     monkeypatch.setattr(pool.private, "has_process", lambda _: True)
     monkeypatch.setattr(supervisor.stored_spec, "forget", mock.Mock())
     monkeypatch.setattr(supervisor, "find_others", lambda _: [])
+    monkeypatch.setattr(supervisor, "find_first_offsets", lambda _: FirstOffsets({}))
     monkeypatch.setattr(supervisor, "_find_needs", lambda _: [])
     monkeypatch.setattr(supervisor, "_send_update", lambda *_: None)
     for module in (pool, supervisor):

@@ -1,0 +1,118 @@
+"""The RPCs with which retention waits for stages, and stages wait for room. `rayqueue.server.backlog` has the rules."""
+
+from __future__ import annotations
+
+from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.controller import ChangeResponse
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+
+UNLIMITED = 1 << 62
+
+
+class ResetHoldRequest(ApiMessage):
+    """Creates the hold of a stage, or moves it back, so that it covers the whole topic.
+
+    The fields are those of `RetentionHoldRecord`. The request can only keep more records, so a late one is harmless.
+    """
+
+    group_id: Name
+    name: Name
+    topic_id: TopicId
+    targets: list[str]
+
+
+class AdvanceHoldRequest(ApiMessage):
+    """Sets the offsets of a hold, or releases it if they are None. It has no effect unless the hold has this epoch."""
+
+    group_id: Name
+    epoch: int
+    offsets: list[int] | None
+
+
+class BacklogQuery(FrozenApiMessage, frozen=True):
+    """Selects the records of a partition from a reader's position on."""
+
+    topic_id: TopicId
+    partition: int
+    offset: int
+
+
+class MeasureBacklogRequest(ApiMessage):
+    queries: LongList[BacklogQuery]
+
+
+class BacklogResult(ApiMessage):
+    """The backlog of one reader in one partition. All sizes are in bytes, and those in an object store are estimates.
+
+    Attributes:
+        records: The number of its offsets. Like `retention.records`, it includes markers and aborted records.
+        size: Its size.
+        excess_size: The part of that size which retention would delete without a hold.
+        is_readable: Whether it has a record that a `read_committed` consumer can read now.
+    """
+
+    records: int = 0
+    size: int = 0
+    excess_size: int = 0
+    is_readable: bool = False
+    error: int = 0
+    message: str = ""
+
+
+class MeasureBacklogResponse(ApiMessage):
+    """Has a result for each query. `spare_bytes` is `DiskSpace.spare_bytes` of the broker."""
+
+    results: list[BacklogResult]
+    spare_bytes: int
+
+
+class CheckRoomRequest(ApiMessage):
+    """Asks the coordinator of a stage's group how much one worker may write.
+
+    Attributes:
+        source: The topic that the stage reads, or None for a source.
+    """
+
+    group_id: Name
+    source: Name | None
+    targets: ShortList[Name]
+
+
+class RoomWait(FrozenApiMessage, frozen=True):
+    """Why a source or a stage pauses.
+
+    Attributes:
+        topic: The target that has no room.
+        limit: The limit that a partition has reached, such as `retention.bytes=1000`, or "" if a disk is short.
+        broker_id: The broker with that disk, or None.
+        group_id: The group of the stage whose progress ends the wait, or "" if only a person or time can end it.
+        name: The name of that stage.
+        unlimited_topics: If a disk is short, the target and the later topics without a size limit or tiering.
+    """
+
+    topic: str
+    limit: str = ""
+    broker_id: int | None = None
+    group_id: str = ""
+    name: str = ""
+    unlimited_topics: tuple[str, ...] = ()
+
+
+class Room(FrozenApiMessage, frozen=True):
+    """The bytes and the records that a worker may write before it asks again. Its last batch may exceed them."""
+
+    size: int = UNLIMITED
+    records: int = UNLIMITED
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.size <= 0 or self.records <= 0
+
+
+NO_ROOM = Room(0, 0)
+UNLIMITED_ROOM = Room()
+
+RESET_HOLD = Api(11_100, "ResetHold", ResetHoldRequest, ChangeResponse, members_only=True, min_version=4)
+ADVANCE_HOLD = Api(11_101, "AdvanceHold", AdvanceHoldRequest, ChangeResponse, members_only=True, min_version=4)
+MEASURE_BACKLOG = Api(11_102, "MeasureBacklog", MeasureBacklogRequest, MeasureBacklogResponse, min_version=4)
+CHECK_ROOM = Api(11_103, "CheckRoom", CheckRoomRequest, Room, min_version=4)

@@ -1,0 +1,163 @@
+"""Handles `CheckRoom`. It collects the measurements for `room`, and remembers the waits for the status.
+
+The coordinator of the writer's group does this, because a writer has no permission to read the offsets of other users'
+stages. A stage whose targets are not bounded buffers gets its response from the metadata alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from rayqueue.errors import NotGroupCoordinator, NotLeaderOrFollower, RayQueueError
+from rayqueue.metadata.records import PartitionRecord, RetentionHoldRecord
+from rayqueue.metadata.state import Topic
+from rayqueue.protocol import backlog as rpc
+from rayqueue.protocol.groups import OFFSET_FETCH, DescribeGroupResponse, OffsetFetchRequest
+from rayqueue.server.backlog import room
+from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
+from rayqueue.server.groups.coordinator import GroupCoordinatorShard
+from rayqueue.server.peers import PeerConnections
+from rayqueue.server.process import ServerProcess
+from rayqueue.server.shard_client import CoordinatorCaller
+
+log = logging.getLogger(__name__)
+
+MEASURE_TIMEOUT_S = 3.0
+# The status shows a wait for this time. A waiting worker repeats its request at least every second.
+WAIT_DISPLAY_S = 3.0
+# Each check can send a request to every replica actor, where it would not wait for a client's turn.
+MAX_CONCURRENT_CHECKS = 4
+
+
+class RoomService:
+    """Serves the sources and stages whose groups this process coordinates.
+
+    Args:
+        process: The group coordinator.
+        groups: Its shards.
+        peers: The connections to the replica actors.
+        coordinators: The connections to the coordinators of other groups.
+    """
+
+    def __init__(
+        self,
+        process: ServerProcess,
+        groups: CoordinatorRuntime[GroupCoordinatorShard],
+        peers: PeerConnections,
+        coordinators: CoordinatorCaller,
+    ) -> None:
+        self._process = process
+        self._groups = groups
+        self._peers = peers
+        self._coordinators = coordinators
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
+        self._waits: dict[str, rpc.RoomWait] = {}  # By the writer's group id.
+
+    def with_backlog(self, group: DescribeGroupResponse) -> DescribeGroupResponse:
+        """Adds the hold and the wait of a stage to the description of its group."""
+        if group.stage is None:
+            return group
+        state = self._process.metadata.state
+        hold = state.holds.get(group.group_id)
+        holds_source = hold is not None and hold in state.holds_on(hold.topic_id)
+        stage = replace(group.stage, holds_source=holds_source, wait=self._waits.get(group.group_id))
+        return replace(group, stage=stage)
+
+    async def check_room(self, request: rpc.CheckRoomRequest) -> rpc.Room:
+        machine = self._groups.shard_for(request.group_id).machine
+        if not machine.is_loaded:
+            raise NotGroupCoordinator("This process is not the coordinator, or is still loading. Retry later.")
+        if self._process.metadata.state.feature_level < RetentionHoldRecord.required_level:
+            return rpc.UNLIMITED_ROOM  # There are no holds yet, and a replica actor may be unable to measure.
+        workers = max(1, machine.state.group_or_empty(request.group_id).size)
+        result = room.share_of_worker(await self._find_rooms(request), workers)
+        if isinstance(result, rpc.Room):
+            return result
+        self._waits[request.group_id] = result
+        self._process.loop.call_later(WAIT_DISPLAY_S, self._forget_wait, request.group_id, result)
+        return rpc.NO_ROOM
+
+    def _forget_wait(self, group_id: str, wait: rpc.RoomWait) -> None:
+        if self._waits.get(group_id) is wait:
+            del self._waits[group_id]
+
+    async def _find_rooms(self, request: rpc.CheckRoomRequest) -> list[rpc.Room | rpc.RoomWait]:
+        state = self._process.metadata.state
+        if not request.targets or not state.topics.keys() >= set(request.targets):
+            return [rpc.Room(1, 1)]  # A source creates its target with its first batch.
+        targets = [state.topics[name] for name in dict.fromkeys(request.targets)]
+        limiting = {hold.group_id: hold for hold in room.limiting_holds(state, request.source, targets)}
+        is_source = request.source is None
+        if not limiting and not is_source:
+            return []
+        holds = dict(limiting)
+        if is_source:
+            for topic in room.downstream_topics(state, request.targets).values():
+                holds |= {hold.group_id: hold for hold in state.holds_on(topic.topic_id)}
+        async with self._slots:
+            current = await asyncio.gather(*map(self._with_committed_offsets, holds.values()))
+            backlogs, spare_bytes = await self._measure(current, targets[0] if is_source else None)
+
+        rooms = []
+        for backlog in backlogs:
+            if backlog.hold.group_id in limiting:
+                if backlog.measured.error or backlog.hold.topic_id not in state.topics_by_id:
+                    raise NotLeaderOrFollower(f"Failed to measure the room in a target. {backlog.measured.message}")
+                rooms.append(room.room_in_partition(state, backlog))
+        if is_source:
+            if not spare_bytes or targets[0].topic_id not in state.topics_by_id:
+                raise NotLeaderOrFollower(f"No replica of the target {targets[0].name!r} is available.")
+            rooms.append(room.room_on_disks(state, targets[0], backlogs, spare_bytes))
+        return rooms
+
+    async def _with_committed_offsets(self, hold: RetentionHoldRecord) -> RetentionHoldRecord:
+        """Updates a copy of a hold. The stored one is seconds old, in which a fast stage can empty a small buffer."""
+        try:
+            response = await self._coordinators.call(OFFSET_FETCH, OffsetFetchRequest(hold.group_id, None))
+        except RayQueueError as error:  # The stored offsets only make the backlog look larger.
+            log.debug("Failed to fetch the offsets of the stage %r: %s", hold.name, error)
+            return hold
+        offsets = {one.partition: one.offset for one in response.offsets if one.topic_id == hold.topic_id}
+        return replace(hold, offsets=[offsets.get(number, 0) for number in range(max(offsets, default=-1) + 1)])
+
+    async def _measure(
+        self, holds: Sequence[RetentionHoldRecord], disks_of: Topic | None
+    ) -> tuple[list[room.Backlog], dict[int, int]]:
+        """Returns the backlogs of some stages, and the spare bytes of each responding broker that has a topic's ISR."""
+        state = self._process.metadata.state
+        wanted: dict[tuple[int, int | None], list[tuple[RetentionHoldRecord, PartitionRecord]]] = defaultdict(list)
+        for hold in holds:
+            if (topic := state.topics_by_id.get(hold.topic_id)) is not None:
+                for partition in topic.partitions:
+                    wanted[partition.leader, state.slot_of(partition, partition.leader)].append((hold, partition))
+        broker_ids = set()
+        for partition in disks_of.partitions if disks_of is not None else ():
+            for broker_id in set(partition.isr) - broker_ids:
+                broker_ids.add(broker_id)
+                wanted.setdefault((broker_id, state.slot_of(partition, broker_id)), [])
+        backlogs: list[room.Backlog] = []
+        spare_bytes = {}
+
+        async def ask(broker_id: int, slot: int | None) -> None:
+            pairs = wanted[broker_id, slot]
+            queries = [rpc.BacklogQuery(one.topic_id, one.partition, hold.offset(one.partition)) for hold, one in pairs]
+            try:
+                if slot is None or (actor := state.replica_actors.get((broker_id, slot))) is None:
+                    raise NotLeaderOrFollower("A partition has no leader.")
+                request = rpc.MeasureBacklogRequest(queries)
+                response = await self._peers.call(actor, rpc.MEASURE_BACKLOG, request, MEASURE_TIMEOUT_S)
+            except RayQueueError as error:
+                results = [rpc.BacklogResult(error=error.code, message=str(error))] * len(pairs)
+            else:
+                results = response.results
+                if broker_id in broker_ids:
+                    spare_bytes[broker_id] = response.spare_bytes
+            backlogs.extend(room.Backlog(*pair, result) for pair, result in zip(pairs, results, strict=True))
+
+        await asyncio.gather(*(ask(*key) for key in wanted))
+        return backlogs, spare_bytes

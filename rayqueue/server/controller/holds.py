@@ -1,0 +1,38 @@
+"""The controller's handlers for the holds of stages. `server.backlog.holds` sends the requests, and has the rules."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rayqueue.metadata.records import Record, ReleaseHoldRecord, RetentionHoldRecord
+from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
+from rayqueue.protocol.controller import ChangeResponse
+from rayqueue.server.controller.result import ControllerResult
+
+
+def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerResult:
+    """Holds the whole topic in a new epoch. The response waits for the connected replica actors.
+
+    Raises:
+        UnknownTopicOrPartition: The topic has been deleted.
+    """
+    image.state.partition(request.topic_id, 0)
+    # After a restore, the indexes of the log can be lower than the stored epoch.
+    previous = image.state.holds.get(request.group_id)
+    epoch = image.end if previous is None else max(image.end, previous.epoch + 1)
+    hold = RetentionHoldRecord(request.group_id, request.name, request.topic_id, request.targets, epoch)
+    return ControllerResult([hold], ChangeResponse(-1), frozenset(image.state.replica_actors).copy)
+
+
+def advance_hold(state: ClusterState, request: AdvanceHoldRequest) -> ControllerResult:
+    """Moves or releases a hold, unless it has been reset since the sender read the stage's offsets."""
+    hold = state.holds.get(request.group_id)
+    records: list[Record]
+    if hold is None or hold.epoch != request.epoch or hold.offsets == request.offsets:
+        records = []
+    elif request.offsets is None:
+        records = [ReleaseHoldRecord(request.group_id)]
+    else:
+        records = [replace(hold, offsets=request.offsets)]
+    return ControllerResult(records, ChangeResponse(-1))
