@@ -21,6 +21,7 @@ def deleting_changes(before: TopicConfig, after: TopicConfig) -> list[str]:
         "retention.ms": after.deleted and _is_lower(before.retention_ms, after.retention_ms),
         "retention.bytes": after.deleted and _is_lower(before.retention_bytes, after.retention_bytes),
         "retention.records": after.deleted and _is_lower(before.retention_records, after.retention_records),
+        "retention.wait.for.stages": after.retention_wait_for_stages < before.retention_wait_for_stages,
         "remote.storage.enable": after.remote_storage_enable < before.remote_storage_enable,
         "delete.retention.ms": after.compacted and after.delete_retention_ms < before.delete_retention_ms,
         "min.compaction.lag.ms": after.compacted and after.min_compaction_lag_ms < before.min_compaction_lag_ms,

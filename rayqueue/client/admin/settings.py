@@ -158,7 +158,7 @@ class RetentionChange:
         for name, value in changes.items():
             after[name] = defaults.get(name, to_text(known[name].default)) if value is None else value
         old, new = (TopicConfig(**TopicConfig.defaults() | TopicConfig.normalize(one)) for one in (before, after))
-        return cls(topic, {name: (before[name], after[name]) for name in deleting_changes(old, new)}, new)
+        return cls(topic, {name: (before.get(name, ""), after[name]) for name in deleting_changes(old, new)}, new)
 
     @classmethod
     def of_cluster(

@@ -202,6 +202,7 @@ ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
     *("ListStoredTopics", "RebuildManifests", "CreateBackup"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
+    *("CheckRoom", "MeasureBacklog"),
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction", "UpdateStage"),
     *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }
