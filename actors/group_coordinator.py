@@ -163,6 +163,7 @@ class GroupCoordinator(BrokerActor):
         await self.register(REGISTER_GROUP_ACTOR, request)
         self.spawn(self._hanging.run())
         self.spawn(self._holds.run())
+        self.spawn(self._room.run())
         self.set_running()
 
     async def close(self) -> None:

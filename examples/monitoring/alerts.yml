@@ -247,6 +247,15 @@ groups:
           summary: "The stage of group {{ $labels.consumergroup }} is {{ $labels.kind }}."
           description: "Run 'rayqueue stage describe {{ $labels.consumergroup }}' to see the reason and the way out."
 
+      - alert: RayqueueStageEndangersDisk
+        expr: rayqueue_stage_endangers_disk == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The stage of group {{ $labels.consumergroup }} holds records that fill broker {{ $labels.broker }}."
+          description: "Run 'rayqueue stage describe {{ $labels.consumergroup }}' to see the way out."
+
       - alert: RayqueueStageGivesUpRecords
         expr: increase(rayqueue_stage_dead_letters_total[15m]) > 0
         labels:

@@ -340,6 +340,11 @@ class TopicConfig(Config, kind="topic"):
         return "delete" in self.cleanup_policy and not self.queue_enable
 
     @property
+    def is_uploading(self) -> bool:
+        """Whether new records go to an object store, after which they can leave the disks."""
+        return self.remote_storage_enable and not self.remote_log_copy_disable
+
+    @property
     def total_retention(self) -> RetentionLimits:
         """The limits at which records are deleted."""
         if not self.deleted:

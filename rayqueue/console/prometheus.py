@@ -19,7 +19,7 @@ from prometheus_client import Metric, generate_latest
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
-from rayqueue.client.admin.group_findings import stage_problem
+from rayqueue.client.admin.group_findings import endangered_broker, stage_problem
 from rayqueue.client.admin.transactions import HANGING
 from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
 from rayqueue.console.visibility import visible_sample
@@ -192,6 +192,18 @@ def _stage_problems(sample: Sample) -> Rows:
     for stage in sample.stages:
         if problem := stage_problem(stage, sample.groups[stage.group_id].description):
             yield (stage.group_id, stage.source, stage.target, problem), 1
+
+
+def _stage_waits(sample: Sample) -> Rows:
+    for stage in sample.stages:
+        if stage.wait_reason:
+            yield (stage.group_id, stage.source, stage.target, stage.waiting_for), 1
+
+
+def _endangered_disks(sample: Sample) -> Rows:
+    for stage in sample.stages:
+        if (broker_id := endangered_broker(sample.groups[stage.group_id].description)) is not None:
+            yield (stage.group_id, stage.source, stage.target, str(broker_id)), 1
 
 
 def _process(name: str, kind: str, labels: tuple[str, ...], help: str, own: Callable[[ProcessMetrics], Rows]) -> Family:
@@ -577,8 +589,38 @@ RAYQUEUE_FAMILIES = (
         "gauge",
         ("consumergroup", "source", "target", "kind"),
         "1 for each stage that `rayqueue status` reports. The kind is its state, or `overtaken` if retention has "
-        "deleted the records at which it would continue.",
+        "deleted the records at which it would continue. It is `blocked` if its wait for room needs a person, and "
+        "`holding` if its records beyond the retention do.",
         _stage_problems,
+    ),
+    _stage(
+        "rayqueue_stage_lag_seconds",
+        "Age of the oldest record that waits for the stage.",
+        lambda stage: stage.lag_seconds,
+    ),
+    _stage(
+        "rayqueue_stage_catch_up_seconds",
+        "Time that the stage needs for its present lag at its recent rate.",
+        lambda stage: stage.catch_up_seconds,
+    ),
+    _stage(
+        "rayqueue_stage_held_bytes",
+        "Estimated size of the records that retention keeps only because the stage has not processed them.",
+        lambda stage: stage.held_bytes,
+    ),
+    Family(
+        "rayqueue_stage_endangers_disk",
+        "gauge",
+        ("consumergroup", "source", "target", "broker"),
+        "1 if the stage's records beyond the retention have taken half of the space that a broker has for them.",
+        _endangered_disks,
+    ),
+    Family(
+        "rayqueue_stage_waiting_for_room",
+        "gauge",
+        ("consumergroup", "source", "target", "stage"),
+        "1 for each source or stage that pauses for room. The last label names the stage that it waits for, if any.",
+        _stage_waits,
     ),
     _stage(
         "rayqueue_stage_failed",

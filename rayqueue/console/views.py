@@ -606,7 +606,7 @@ async def resend_dead_letters(request: web.Request) -> web.Response:
 _STAGE_COLUMNS = {
     name: attrgetter(name)
     for name in (
-        *("label", "state", "source", "target", "workers"),
+        *("label", "state", "source", "target", "workers", "lag_seconds"),
         *("lag", "records_in", "records_out", "waiting_dead_letters", "busy_fraction", "mean_batch_size"),
     )
 }
@@ -681,7 +681,7 @@ async def describe_stage(request: web.Request) -> web.Response:
             "notes": stage_notes(stage, argument),
             "lag_s": group.lag_s,
             "produce_rate": group.produce_rate,
-            "catch_up_s": group.catch_up_s,
+            "catch_up_s": group.catch_up_s if stage.catch_up_seconds is None else stage.catch_up_seconds,
             "has_dead_letters": bool(letters) and VISITOR.get().may(Operation.READ, TOPIC, letters),
             "has_files": stage.kind == "files" and VISITOR.get().may(Operation.READ, TOPIC, stage.ledger),
             "member_list": replace(group.description, offsets=[]).to_dict()["members"],

@@ -65,6 +65,16 @@ class StageStatus:
         mean_batch_size: The mean number of records in a call during that time. It is also `None` if there was no call.
         ledger: The topic in which a source stores its position. It is `""` for a stage of `map_topic`.
         failed_files: The number of a source's files that have failed, have changed or are missing.
+        lag_seconds: The age of the oldest waiting record by its timestamp, or 0 without lag. It is `None` if it is
+            unknown, as for a source that lags.
+        catch_up_seconds: The time that the stage needs for its present lag at its recent rate, or `None` if that is
+            unknown. Input that arrives meanwhile does not count.
+        holds_source: Whether retention keeps the records that the stage has not processed.
+        held_bytes: An estimate of the bytes that only this hold keeps from being deleted, or `None` if it is unknown.
+        missed_records: The number of records that were deleted before the stage could process them, until it continues
+            after them. It includes any markers of transactions among them.
+        waiting_for: The name of the stage that must make room before this one writes again, or `""`.
+        wait_reason: Why it has paused for room in a target or on a disk, or `""`. `reason` includes this text.
     """
 
     name: str
@@ -92,6 +102,13 @@ class StageStatus:
     dead_letter_topic: str = ""
     deployed_ms: int = 0
     is_sink: bool = False
+    lag_seconds: float | None = None
+    catch_up_seconds: float | None = None
+    holds_source: bool = False
+    held_bytes: int | None = None
+    missed_records: int = 0
+    waiting_for: str = ""
+    wait_reason: str = ""
 
     @property
     def kind(self) -> StageKind:
@@ -202,6 +219,11 @@ def activity_cells(stage: StageStatus) -> tuple[str, str]:
     return busy, batch
 
 
+def backlog_cells(stage: StageStatus) -> tuple[str, ...]:
+    """Returns the texts for the columns `BEHIND` and `CATCH-UP` of a table. An unknown time is a dash."""
+    return tuple("-" if time_s is None else f"{time_s:,.0f}s" for time_s in (stage.lag_seconds, stage.catch_up_seconds))
+
+
 def topic_uses(stages: Sequence[StageStatus], topic: str) -> list[str]:
     """Returns a sentence for each way in which one of the stages uses a topic."""
     uses = []
@@ -230,6 +252,10 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
     notes = []
     if stage.reason and stage.state in ("starting", "running"):
         notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
+    if stage.held_bytes:
+        notes.append(f"Stage {stage.label!r} holds {stage.held_bytes:,} bytes beyond the retention of {stage.source}.")
+    if stage.name and stage.kind == "topic" and stage.lag and not stage.holds_source:
+        notes.append(f"The retention of {stage.source} does not wait for stage {stage.label!r}.")
     if stage.kind == "files":
         if stage.failed_files and argument:
             notes.append(

@@ -13,7 +13,7 @@ from typing import Any
 
 from rayqueue._internal.error_text import printable
 from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import StageStatus, activity_cells, command_argument, stage_notes
+from rayqueue.health.stages import StageStatus, activity_cells, backlog_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
 
 WIDTH = 100
@@ -719,10 +719,11 @@ class ClusterStatus:
         rows = []
         for stage in self.stages:
             lag = "-" if stage.lag is None else stage.lag
-            rows.append(
-                (stage.label, stage.state, stage.workers, lag, stage.waiting_dead_letters, *activity_cells(stage))
-            )
-        lines = _table(("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS", "BUSY", "BATCH"), rows)
+            figures = *activity_cells(stage), *backlog_cells(stage)
+            rows.append((stage.label, stage.state, stage.workers, lag, stage.waiting_dead_letters, *figures))
+        lines = _table(
+            ("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS", "BUSY", "BATCH", "BEHIND", "CATCH-UP"), rows
+        )
         for stage in self.stages:
             for note in stage_notes(stage, command_argument(stage, self.stages)):
                 lines += _wrap(note, "  - ", "    ", break_long_words=True)

@@ -60,10 +60,28 @@ class BacklogResult(ApiMessage):
 
 
 class MeasureBacklogResponse(ApiMessage):
-    """Has a result for each query. `spare_bytes` is `DiskSpace.spare_bytes` of the broker."""
+    """Has a result for each query, and describes the broker's disk. Both figures can be negative.
+
+    Attributes:
+        spare_bytes: What can be written before sources pause.
+        spare_bytes_for_held: What can be written before a partition with records beyond its retention rejects writes.
+    """
 
     results: list[BacklogResult]
     spare_bytes: int
+    spare_bytes_for_held: int
+
+
+class HeldExcess(FrozenApiMessage, frozen=True):
+    """What a stage holds beyond the retention of its source.
+
+    Attributes:
+        size: The bytes in one replica of each partition.
+        broker_id: A broker on which these records have taken half of the space that they may take, or None.
+    """
+
+    size: int = 0
+    broker_id: int | None = None
 
 
 class CheckRoomRequest(ApiMessage):
@@ -88,6 +106,7 @@ class RoomWait(FrozenApiMessage, frozen=True):
         group_id: The group of the stage whose progress ends the wait, or "" if only a person or time can end it.
         name: The name of that stage.
         unlimited_topics: If a disk is short, the target and the later topics without a size limit or tiering.
+        is_stage_running: Whether that stage has workers, or is starting some.
     """
 
     topic: str
@@ -96,6 +115,7 @@ class RoomWait(FrozenApiMessage, frozen=True):
     group_id: str = ""
     name: str = ""
     unlimited_topics: tuple[str, ...] = ()
+    is_stage_running: bool = False
 
 
 class Room(FrozenApiMessage, frozen=True):
@@ -114,5 +134,7 @@ UNLIMITED_ROOM = Room()
 
 RESET_HOLD = Api(11_100, "ResetHold", ResetHoldRequest, ChangeResponse, members_only=True, min_version=4)
 ADVANCE_HOLD = Api(11_101, "AdvanceHold", AdvanceHoldRequest, ChangeResponse, members_only=True, min_version=4)
-MEASURE_BACKLOG = Api(11_102, "MeasureBacklog", MeasureBacklogRequest, MeasureBacklogResponse, min_version=4)
+MEASURE_BACKLOG = Api(
+    11_102, "MeasureBacklog", MeasureBacklogRequest, MeasureBacklogResponse, members_only=True, min_version=4
+)
 CHECK_ROOM = Api(11_103, "CheckRoom", CheckRoomRequest, Room, min_version=4)

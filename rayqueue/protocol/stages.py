@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.backlog import RoomWait
+from rayqueue.protocol.backlog import HeldExcess, RoomWait
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 MAX_TRACEBACK_CHARACTERS = 16_384
@@ -79,10 +79,12 @@ class StageActivity(FrozenApiMessage, frozen=True):
         busy_fraction: The part of the time that a ready worker spent in calls, from 0 to 1. It is the mean over the
             ready workers.
         mean_batch_size: The mean number of records in a call, or 0 if there was no call.
+        backlog_rate: How many records or files of its lag it finishes per second, or 0 if that is unknown.
     """
 
     busy_fraction: float
     mean_batch_size: float
+    backlog_rate: Annotated[float, Since(4, ignorable=True)] = 0.0
 
 
 class LetterRange(FrozenApiMessage, frozen=True):
@@ -126,6 +128,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
         activity: The activity in the last report, or None if that report had none or went to another coordinator.
         holds_source: Whether retention keeps the records that the stage has not committed.
         wait: Why its workers have paused within the last seconds, or None.
+        excess: What its hold kept beyond the retention a few seconds ago, or None if that is unknown.
     """
 
     entry: StageEntry
@@ -133,6 +136,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
     activity: StageActivity | None = None
     holds_source: Annotated[bool, Since(4, ignorable=True)] = False
     wait: Annotated[RoomWait | None, Since(4, ignorable=True)] = None
+    excess: Annotated[HeldExcess | None, Since(4, ignorable=True)] = None
 
 
 class UpdateStageRequest(ApiMessage):

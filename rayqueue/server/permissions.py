@@ -443,7 +443,6 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     replica.LIST_OFFSETS: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_TIMESTAMPS: Permission(_queried_topics(DESCRIBE)),
     replica.COUNT_SKIPPED: Permission(_queried_topics(DESCRIBE)),
-    backlog.MEASURE_BACKLOG: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_GAPS: Permission(_queried_topics(DESCRIBE)),
     replica.FIND_WRITTEN: Permission(_queried_topics(DESCRIBE)),
     replica.DESCRIBE_PRODUCERS: Permission(_queried_topics(DESCRIBE)),

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from rayqueue.server.backlog import holds
+from rayqueue.server.backlog import holds, room_service
 from rayqueue.testing import InProcessCluster
 from tests.backlog.support import CONFIG
 
@@ -14,6 +14,7 @@ from tests.backlog.support import CONFIG
 @pytest.fixture(scope="module")
 def quick_holds() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(room_service, "EXCESS_INTERVAL_S", 0.2)
         patch.setattr(holds, "ADVANCE_INTERVAL_S", 0.03)
         yield
 

@@ -62,7 +62,6 @@ NEEDS = {
     "AlterShareOffsets": ["delete group", "read group", "read topic"],
     "UpdateStage": (*COMMIT, "write topic"),
     "CheckRoom": ("read group", "write topic"),
-    "MeasureBacklog": ("describe topic",),
     "DeleteGroups": ["delete group"],
     **dict.fromkeys(["DescribeGroup", "DescribeGroups", "ConsumerGroupDescribe"], ("describe group",)),
     **dict.fromkeys(["ShareGroupDescribe", "DescribeShareOffsets"], ("describe group",)),

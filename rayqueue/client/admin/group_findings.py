@@ -16,17 +16,22 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.groups import list_groups
-from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs
-from rayqueue.client.admin.stages import has_stage, stage_from_group
+from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs, find_timestamps
+from rayqueue.client.admin.stages import count_missed, has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
 from rayqueue.health.stages import INACTIVE_STATES, StageStatus, command_argument
 from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
+from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
 
-# The problem of an inactive stage whose next records were deleted. The other problems have the names of states.
+# The problem of an inactive stage whose next records were deleted.
 OVERTAKEN = "overtaken"
+# That of a stage that holds records beyond the retention, and is stopped or endangers a disk with them.
+HOLDING = "holding"
+# That of a writer whose wait for room no running stage will end. The other problems have the names of states.
+BLOCKED = "blocked"
 
 # The description and the advice for each problem of a stage. The reason of the stage follows the description, and
 # contains the way out that is specific to the cause.
@@ -37,8 +42,8 @@ _STAGE_TEXTS = {
     "stalled": ("is stalled.", "It continues when that code returns."),
     "waiting": ("is waiting.", "It starts as soon as Ray has the resources."),
     OVERTAKEN: (
-        "cannot continue, because records that it has not processed were deleted from {partitions}, probably by "
-        "retention.",
+        "cannot continue, because up to {missed} records that it has not processed were deleted from {partitions}, "
+        "probably by retention.",
         "Deploy it with {function} and on_missing='earliest' to process the remaining records.",
     ),
 }
@@ -68,22 +73,75 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
 
 
 def stage_problem(stage: StageStatus, group: GroupDescription) -> str:
-    """Returns the state of a stage if it needs a person, or `OVERTAKEN`, or "" if the stage has no problem."""
+    """Returns the state of a stage if it needs a person, or the name of another problem, or ""."""
     if stage.state in INACTIVE_STATES and _overtaken_offsets(stage, group):
         return OVERTAKEN
     if stage.state == "not running" and not stage.name and not stage.lag:
         return ""  # A stage without a name normally ends with the process that has started it.
-    return stage.state if stage.state in _STAGE_TEXTS else ""
+    if stage.state in _STAGE_TEXTS:
+        return stage.state
+    wait = group.stored_stage.wait if group.stored_stage is not None and stage.wait_reason else None
+    if wait is not None and (not wait.is_stage_running or wait.unlimited_topics):
+        return BLOCKED
+    if endangered_broker(group) is not None or (stage.held_bytes and stage.state == "stopped"):
+        return HOLDING
+    return ""
+
+
+def endangered_broker(group: GroupDescription) -> int | None:
+    """Returns a broker whose disk is filling up with the records that a stage holds beyond the retention, or None."""
+    stored = group.stored_stage
+    return None if stored is None or stored.excess is None else stored.excess.broker_id
+
+
+def _holding_text(stage: StageStatus, group: GroupDescription) -> str:
+    text = f"It holds {stage.held_bytes:,} bytes beyond the retention of {stage.source}."
+    if (broker_id := endangered_broker(group)) is not None:
+        text += f" They are filling the disk of broker {broker_id}, and the topic rejects writes before that is full."
+    return text
+
+
+def _holding_advice(stage: StageStatus, argument: str) -> str:
+    remedy = "Deploy it again" if stage.state == "stopped" else "Give it more workers, or add disk space"
+    deletion = f"stage delete {argument}" if argument else f"group delete {shlex.quote(stage.group_id)}"
+    return f"{remedy}. To give up those records, run 'rayqueue {deletion}', or set retention.wait.for.stages=false."
+
+
+def _blocked_advice(wait: RoomWait) -> str:
+    remedies = []
+    if wait.name and not wait.is_stage_running:
+        remedies.append(
+            f"The stage {wait.name!r} is not running. Deploy it again, or run 'rayqueue stage delete "
+            f"{shlex.quote(wait.name)}' if you no longer need it."
+        )
+    if wait.unlimited_topics:
+        remedies.append(
+            f"Run 'rayqueue topic alter-config TOPIC --config retention.bytes=SIZE' for "
+            f"{', '.join(wait.unlimited_topics)}, with a size for which all partitions fit on the disks. That deletes "
+            "the oldest records, except those that a named stage holds. To keep all records, add disk space instead."
+        )
+    elif not wait.limit:
+        remedies.append("Add disk space, delete topics, or lower their retention.bytes.")
+    return f"{' '.join(remedies)} It then continues by itself."
 
 
 def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, argument: str) -> Finding:
     """Describes the result of `stage_problem`. `argument` is the result of `command_argument`."""
-    description, advice = _STAGE_TEXTS[problem]
-    description = description.format(partitions=_names(_overtaken_offsets(stage, group)))
-    advice = advice.format(function=stage.deploying_function)
     owner = f"Stage {stage.label!r}"
     if stage.label != stage.group_id:
         owner += f" of group {stage.group_id!r}"
+    if problem == HOLDING:
+        description = f"{owner} is {stage.state}. {_holding_text(stage, group)}"
+        return Finding("stages", printable(description), printable(_holding_advice(stage, argument)))
+    if problem == BLOCKED:
+        assert group.stored_stage is not None and group.stored_stage.wait is not None
+        description = f"{owner} has no room for its output. {stage.wait_reason}"
+        return Finding("stages", printable(description), printable(_blocked_advice(group.stored_stage.wait)))
+    description, advice = _STAGE_TEXTS[problem]
+    description = description.format(partitions=_names(_overtaken_offsets(stage, group)), missed=stage.missed_records)
+    if stage.held_bytes:
+        description += f" {_holding_text(stage, group)}"
+    advice = advice.format(function=stage.deploying_function)
     if not argument:
         advice += f" If you no longer need it, run 'rayqueue group delete {shlex.quote(stage.group_id)}'."
     else:
@@ -101,7 +159,7 @@ def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, arg
 
 
 def _overtaken_offsets(stage: StageStatus, group: GroupDescription) -> list[GroupOffset]:
-    return [offset for offset in group.offsets if offset.topic == stage.source and _is_deleted(offset)]
+    return [offset for offset in group.offsets if offset.topic == stage.source and count_missed(offset)]
 
 
 def _member_findings(group: GroupDescription) -> Iterator[Finding]:
@@ -124,7 +182,7 @@ def _stream_findings(group: GroupDescription) -> Iterator[Finding]:
     """Yields the reason why a stream without members has stopped or cannot start, if there is one."""
     offsets = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STREAM_MARK]
     deletion = f"If you no longer need the stream, run 'rayqueue group delete {group.group}'."
-    if overtaken := [offset for offset in offsets if _is_deleted(offset)]:
+    if overtaken := [offset for offset in offsets if count_missed(offset)]:
         yield Finding(
             "groups",
             f"The stream of group {group.group!r} cannot continue, because records that it has not processed were "
@@ -140,10 +198,6 @@ def _stream_findings(group: GroupDescription) -> Iterator[Finding]:
                 f"Remove the cause and start the stream again. It then repeats that dataset. {deletion}",
             )
             return
-
-
-def _is_deleted(offset: GroupOffset) -> bool:
-    return offset.committed is not None and offset.start is not None and offset.committed < offset.start
 
 
 def _names(offsets: list[GroupOffset]) -> str:
@@ -184,4 +238,10 @@ async def _groups_for_status(core: AdminCore) -> list[GroupDescription]:
     for group, topics in consumed:
         ranges |= descriptions.group_ranges(group.offsets, (), topics, logs)
     skipped = await count_skipped(core, ranges, involved)
-    return [descriptions.describe_group(group, topics, logs, {}, skipped, wall_ms()) for group, topics in consumed]
+    lookups = [
+        find_timestamps(core, descriptions.first_unconsumed(one.offsets, topics, logs)) for one, topics in consumed
+    ]
+    described = []
+    for (group, topics), timestamps in zip(consumed, await core.scheduler.gather(lookups), strict=True):
+        described.append(descriptions.describe_group(group, topics, logs, timestamps, skipped, wall_ms()))
+    return described

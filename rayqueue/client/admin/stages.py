@@ -34,6 +34,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus, find_stage
+from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.protocol.stages import (
@@ -51,6 +52,8 @@ STOP_TIMEOUT_S = 60.0
 STAGE_POLL_INTERVAL_S = 0.2
 # A supervisor can die at the end of a stop's timeout, and a failover then restarts the wait for its next report.
 STOP_MARGIN_MS = 2 * SUPERVISOR_TIMEOUT_MS
+# A lower rate per second gives no estimate. Any member can report a rate, and the result must stay finite.
+MIN_RATE = 1e-6
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
@@ -116,7 +119,7 @@ def has_stage(group: DescribeGroupResponse) -> bool:
 def stage_from_group(group: GroupDescription) -> StageStatus | None:
     """Returns the stage whose progress a group stores, or None if there is none."""
     if group.stored_stage is not None:
-        return _from_entry(group, group.stored_stage)
+        return _with_backlog(_from_entry(group, group.stored_stage), group.stored_stage)
     marked = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STAGE_MARK]
     if not marked:
         return None
@@ -132,6 +135,7 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str |
     """Describes a stage by its offsets. `target` is None if it is unknown, because the offsets have only the mark."""
     offsets = [offset for offset in group.offsets if offset.topic == source]
     lags = [offset.lag for offset in offsets]
+    ages = [offset.lag_s for offset in offsets]
     commits = [progress for offset in offsets if (progress := StageProgress.decode(offset.metadata))]
     errors = list(dict.fromkeys(progress.error for progress in commits if progress.error))
     state: StageState
@@ -155,6 +159,8 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str |
         error="\n".join(errors),
         reason=errors[0].partition("\n")[0] if errors else "",
         resent=sum(progress.resent for progress in commits),
+        lag_seconds=None if not ages or None in ages else max(filter(None, ages), default=0.0),
+        missed_records=sum(map(count_missed, offsets)),
         is_blocked=any(offset.blocked_offsets for offset in offsets),
     )
     return _as_source(stage, offsets) if any(progress.origin for progress in commits) else stage
@@ -167,11 +173,14 @@ def _as_source(stage: StageStatus, offsets: list[GroupOffset]) -> StageStatus:
         if (progress := StageProgress.decode(offset.metadata)) is not None and progress.origin:
             commits.append(progress)
     lags = [progress.lag for progress in commits]
+    lag = sum(filter(None, lags)) if stage.workers and None not in lags else None
     return replace(
         stage,
         source=commits[-1].origin,
         ledger=stage.source,
-        lag=sum(filter(None, lags)) if stage.workers and None not in lags else None,
+        lag=lag,
+        lag_seconds=0.0 if lag == 0 else None,
+        missed_records=0,
         is_blocked=False,
         failed_files=sum(progress.failed_files for progress in commits),
     )
@@ -198,6 +207,36 @@ def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageStatus:
         busy_fraction=busy_fraction,
         mean_batch_size=mean_batch_size,
     )
+
+
+def count_missed(offset: GroupOffset) -> int:
+    """Returns how many offsets from a group's position on have been deleted."""
+    return 0 if offset.committed is None or offset.start is None else max(0, offset.start - offset.committed)
+
+
+def _with_backlog(status: StageStatus, stage: DescribedStage) -> StageStatus:
+    """Adds the time to catch up, the hold and the wait for room."""
+    catch_up_s = 0.0 if status.lag == 0 else None
+    if status.lag and status.workers and stage.activity is not None and stage.activity.backlog_rate > MIN_RATE:
+        catch_up_s = status.lag / stage.activity.backlog_rate
+    held_bytes = None if stage.excess is None else stage.excess.size
+    status = replace(status, catch_up_seconds=catch_up_s, holds_source=stage.holds_source, held_bytes=held_bytes)
+    # A worker asks for room even if it has nothing to write.
+    has_input = status.lag != 0 or status.is_resending
+    if stage.wait is None or not has_input or not status.workers:
+        return status
+    text = _describe_wait(stage.wait)
+    return replace(status, waiting_for=stage.wait.name, wait_reason=text, reason=f"{status.reason} {text}".lstrip())
+
+
+def _describe_wait(wait: RoomWait) -> str:
+    subject = f"It waits for the stage {wait.name!r}" if wait.name else "It has paused"
+    if wait.limit:
+        return f"{subject}, because a partition of {wait.topic} has reached {wait.limit}."
+    text = f"{subject}, because broker {wait.broker_id} is short of disk space."
+    if wait.unlimited_topics:
+        text += " Some topics of its pipeline have no retention.bytes."
+    return text
 
 
 def _recent_activity(stage: DescribedStage) -> tuple[float | None, float | None]:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from rayqueue.metadata.records import PartitionRecord, RetentionHoldRecord
 from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.backlog import UNLIMITED, BacklogResult, Room, RoomWait
+from rayqueue.protocol.backlog import UNLIMITED, BacklogResult, HeldExcess, Room, RoomWait
 
 # A source gets this fraction of a disk's room at once, because other sources and brokers can use the same disk.
 DISK_SHARE = 0.25
@@ -120,3 +120,15 @@ def share_of_worker(rooms: Iterable[Room | RoomWait], workers: int) -> Room | Ro
         size = min(size, room.size)
         records = min(records, room.records)
     return Room(max(1, size // workers), max(1, records // workers))
+
+
+def held_excess(backlogs: Sequence[Backlog], spare_bytes: Mapping[int, int]) -> HeldExcess | None:
+    """Sums up one stage's backlogs. `spare_bytes` has what each broker with those records can still hold."""
+    if any(backlog.measured.error for backlog in backlogs):
+        return None
+    total = sum(backlog.measured.excess_size for backlog in backlogs)
+    for broker_id, spare in sorted(spare_bytes.items()):
+        local = sum(backlog.measured.excess_size for backlog in backlogs if broker_id in backlog.partition.replicas)
+        if local > max(0, spare):
+            return HeldExcess(total, broker_id)
+    return HeldExcess(total)

@@ -1,4 +1,4 @@
-"""Handles `CheckRoom`. It collects the measurements for `room`, and remembers the waits for the status.
+"""Measures the backlogs of stages. It handles `CheckRoom`, and keeps the waits and the held bytes for the status.
 
 The coordinator of the writer's group does this, because a writer has no permission to read the offsets of other users'
 stages. A stage whose targets are not bounded buffers gets its response from the metadata alone.
@@ -17,7 +17,14 @@ from rayqueue.errors import NotGroupCoordinator, NotLeaderOrFollower, RayQueueEr
 from rayqueue.metadata.records import PartitionRecord, RetentionHoldRecord
 from rayqueue.metadata.state import Topic
 from rayqueue.protocol import backlog as rpc
-from rayqueue.protocol.groups import OFFSET_FETCH, DescribeGroupResponse, OffsetFetchRequest
+from rayqueue.protocol.groups import (
+    DESCRIBE_GROUP,
+    OFFSET_FETCH,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    OffsetFetchRequest,
+)
+from rayqueue.protocol.stages import SUPERVISOR_TIMEOUT_MS
 from rayqueue.server.backlog import room
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard
@@ -28,6 +35,7 @@ from rayqueue.server.shard_client import CoordinatorCaller
 log = logging.getLogger(__name__)
 
 MEASURE_TIMEOUT_S = 3.0
+EXCESS_INTERVAL_S = 3.0
 # The status shows a wait for this time. A waiting worker repeats its request at least every second.
 WAIT_DISPLAY_S = 3.0
 # Each check can send a request to every replica actor, where it would not wait for a client's turn.
@@ -57,6 +65,22 @@ class RoomService:
         self._coordinators = coordinators
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CHECKS)
         self._waits: dict[str, rpc.RoomWait] = {}  # By the writer's group id.
+        self._excess: dict[str, rpc.HeldExcess | None] = {}  # By the reader's group id.
+
+    async def run(self) -> None:
+        """Measures what the holds keep beyond the retention, so that a description never waits for a replica."""
+        while True:
+            await asyncio.sleep(EXCESS_INTERVAL_S)
+            state = self._process.metadata.state
+            excess = {}
+            for hold in list(state.holds.values()):
+                if self._groups.shard_for(hold.group_id).machine.is_loaded and state.holds_on(hold.topic_id):
+                    topic = state.topics_by_id[hold.topic_id]
+                    config = state.topic_config(topic)
+                    backlogs, disks = await self._measure([hold], None if config.is_uploading else topic)
+                    spare_bytes = {broker_id: disk.spare_bytes_for_held for broker_id, disk in disks.items()}
+                    excess[hold.group_id] = room.held_excess(backlogs, spare_bytes)
+            self._excess = excess
 
     def with_backlog(self, group: DescribeGroupResponse) -> DescribeGroupResponse:
         """Adds the hold and the wait of a stage to the description of its group."""
@@ -65,7 +89,8 @@ class RoomService:
         state = self._process.metadata.state
         hold = state.holds.get(group.group_id)
         holds_source = hold is not None and hold in state.holds_on(hold.topic_id)
-        stage = replace(group.stage, holds_source=holds_source, wait=self._waits.get(group.group_id))
+        excess = self._excess.get(group.group_id) if holds_source else rpc.HeldExcess()
+        stage = replace(group.stage, holds_source=holds_source, wait=self._waits.get(group.group_id), excess=excess)
         return replace(group, stage=stage)
 
     async def check_room(self, request: rpc.CheckRoomRequest) -> rpc.Room:
@@ -78,9 +103,23 @@ class RoomService:
         result = room.share_of_worker(await self._find_rooms(request), workers)
         if isinstance(result, rpc.Room):
             return result
+        if result.group_id:
+            result = replace(result, is_stage_running=await self._is_running(result.group_id))
         self._waits[request.group_id] = result
         self._process.loop.call_later(WAIT_DISPLAY_S, self._forget_wait, request.group_id, result)
         return rpc.NO_ROOM
+
+    async def _is_running(self, group_id: str) -> bool:
+        try:
+            group = await self._coordinators.call(DESCRIBE_GROUP, DescribeGroupRequest(group_id))
+        except RayQueueError as error:  # The stage was deleted, or the status reports its coordinator.
+            log.debug("Failed to describe the stage of group %r: %s", group_id, error)
+            return True
+        if group.members or group.stage is None:
+            return True
+        # A deployment or the replacement of a worker leaves the group empty for as long as the model loads.
+        is_supervised = group.stage.since_report_ms < SUPERVISOR_TIMEOUT_MS
+        return is_supervised and group.stage.entry.report.state in ("starting", "running")
 
     def _forget_wait(self, group_id: str, wait: rpc.RoomWait) -> None:
         if self._waits.get(group_id) is wait:
@@ -101,7 +140,7 @@ class RoomService:
                 holds |= {hold.group_id: hold for hold in state.holds_on(topic.topic_id)}
         async with self._slots:
             current = await asyncio.gather(*map(self._with_committed_offsets, holds.values()))
-            backlogs, spare_bytes = await self._measure(current, targets[0] if is_source else None)
+            backlogs, disks = await self._measure(current, targets[0] if is_source else None)
 
         rooms = []
         for backlog in backlogs:
@@ -110,6 +149,7 @@ class RoomService:
                     raise NotLeaderOrFollower(f"Failed to measure the room in a target. {backlog.measured.message}")
                 rooms.append(room.room_in_partition(state, backlog))
         if is_source:
+            spare_bytes = {broker_id: disk.spare_bytes for broker_id, disk in disks.items()}
             if not spare_bytes or targets[0].topic_id not in state.topics_by_id:
                 raise NotLeaderOrFollower(f"No replica of the target {targets[0].name!r} is available.")
             rooms.append(room.room_on_disks(state, targets[0], backlogs, spare_bytes))
@@ -127,8 +167,8 @@ class RoomService:
 
     async def _measure(
         self, holds: Sequence[RetentionHoldRecord], disks_of: Topic | None
-    ) -> tuple[list[room.Backlog], dict[int, int]]:
-        """Returns the backlogs of some stages, and the spare bytes of each responding broker that has a topic's ISR."""
+    ) -> tuple[list[room.Backlog], dict[int, rpc.MeasureBacklogResponse]]:
+        """Returns the backlogs of some stages, and a response of each available broker in the ISRs of a topic."""
         state = self._process.metadata.state
         wanted: dict[tuple[int, int | None], list[tuple[RetentionHoldRecord, PartitionRecord]]] = defaultdict(list)
         for hold in holds:
@@ -141,7 +181,7 @@ class RoomService:
                 broker_ids.add(broker_id)
                 wanted.setdefault((broker_id, state.slot_of(partition, broker_id)), [])
         backlogs: list[room.Backlog] = []
-        spare_bytes = {}
+        disks = {}
 
         async def ask(broker_id: int, slot: int | None) -> None:
             pairs = wanted[broker_id, slot]
@@ -156,8 +196,8 @@ class RoomService:
             else:
                 results = response.results
                 if broker_id in broker_ids:
-                    spare_bytes[broker_id] = response.spare_bytes
+                    disks[broker_id] = response
             backlogs.extend(room.Backlog(*pair, result) for pair, result in zip(pairs, results, strict=True))
 
         await asyncio.gather(*(ask(*key) for key in wanted))
-        return backlogs, spare_bytes
+        return backlogs, disks

@@ -6,6 +6,7 @@ import asyncio
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from time import perf_counter
 from typing import TypeVar
@@ -45,6 +46,7 @@ from rayqueue.server.replication.log_queries import offset_for_timestamp, search
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
 from rayqueue.server.replication.pending_appends import AppendOrigin, DelayedProduce
 from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.storage.disk_space import HELD_LEADER_SPACE, LOW_SPACE
 from rayqueue.server.storage.log import Log
 
 Query = TypeVar("Query")
@@ -318,12 +320,30 @@ class ReplicaApis:
 
         context = self._manager.context
         results = await self._run_lookups(request.queries, prepare, backlog.BacklogResult)
-        spare_bytes = await context.loop.run_in_executor(context.read_pool, context.disk_space.spare_bytes)
-        return backlog.MeasureBacklogResponse(results, spare_bytes)
+        await map_in_steps(self._add_expired_files, list(zip(request.queries, results, strict=True)))
+        spare_bytes = partial(context.loop.run_in_executor, context.read_pool, context.disk_space.spare_bytes)
+        return backlog.MeasureBacklogResponse(
+            results, await spare_bytes(LOW_SPACE), await spare_bytes(HELD_LEADER_SPACE)
+        )
+
+    async def _add_expired_files(self, found: tuple[backlog.BacklogQuery, backlog.BacklogResult]) -> None:
+        """Counts the held files in the store that exceed `retention.ms`. Only the manifest has their ages."""
+        query, result = found
+
+        def measure(reader: RemoteLogReader, start: int, _: int) -> int:
+            held = [file for file in reader.manifest.files if file.end_offset > start]
+            return sum(file.size for file in held if 0 <= file.max_timestamp < cutoff_ms)
+
+        with suppress(RayQueueError):  # The writers must get their room while the store is down.
+            retention_ms = self._manager.get_partition(query.topic_id, query.partition).config.total_retention.ms
+            cutoff_ms = self._manager.context.wall_ms() - retention_ms
+            if retention_ms >= 0:
+                expired = await self._look_up_remote(query, query.offset, measure)
+                result.excess_size = max(result.excess_size, expired or 0)
 
     async def _look_up_remote(
         self,
-        query: rpc.RangeQuery | rpc.TimestampQuery,
+        query: rpc.RangeQuery | rpc.TimestampQuery | backlog.BacklogQuery,
         offset: int,
         read: Callable[[RemoteLogReader, int, int], Result],
     ) -> Result | None:

@@ -241,9 +241,7 @@ class LogRetention:
         Raises:
             StorageError: The append must be rejected.
         """
-        config = self._partition.config
-        is_uploading = config.remote_storage_enable and not config.remote_log_copy_disable
-        if is_uploading or self._context.disk_space.leaves_free(size, reserves):
+        if self._partition.config.is_uploading or self._context.disk_space.leaves_free(size, reserves):
             return
         topic_id, partition = self._partition.key
         for hold in self._context.metadata.holds_on(topic_id):

@@ -104,14 +104,13 @@ class DiskSpace:
         """Returns whether appends fail or are about to, so that freeing a part of a segment is worth a copy."""
         return self.spare_bytes() <= self._rejected_bytes
 
-    def spare_bytes(self) -> int:
-        """Returns how many bytes can be written before the disk is low. The result is negative beyond that point."""
-        return self._measure().free - LOW_SPACE * self._reserve()
+    def spare_bytes(self, reserves: float = LOW_SPACE) -> int:
+        """Returns the free bytes beyond a multiple of the reserve. By default, it is negative on a disk that is low."""
+        return self._measure().free - int(reserves * self._reserve())
 
     def leaves_free(self, size: int, reserves: float) -> bool:
         """Returns whether an append leaves a multiple of the reserve free. It measures only a disk that seems short."""
-        needed = size + reserves * self._reserve()
-        return self._free_bytes >= needed or self._measure().free >= needed
+        return self._free_bytes - reserves * self._reserve() >= size or self.spare_bytes(reserves) >= size
 
     def room_for_copy(self) -> int:
         """Returns the number of bytes that the temporary copy of a segment may take."""

@@ -20,7 +20,7 @@ class FirstOffsets(NamedTuple):
 
     Attributes:
         offsets: The offset of each partition that has no committed one.
-        deleted: The number of offsets before them that the stage would have read if the topic still had them.
+        deleted: The number of offsets that the stage would have read if the topic still had them.
     """
 
     offsets: dict[int, int]
@@ -39,10 +39,14 @@ def find_first_offsets(spec: StageSpec) -> FirstOffsets:
         closing(Consumer({**spec.connection, **settings, "auto_offset_reset": policy})) as consumer,
     ):
         partitions = [(spec.source, one.partition) for one in metadata.topic(spec.source).partitions]
-        missing = [found.partition for found in consumer.committed(partitions) if found.offset is None]
+        committed = {found.partition: found.offset for found in consumer.committed(partitions)}
+        missing = [number for number, offset in committed.items() if offset is None]
+        if not missing and spec.on_missing == "error":  # A worker reports deleted records, so no leader is needed here.
+            return FirstOffsets({})
         # A group reads a partition that was added after its start from the beginning, whatever its policy.
         if policy == "earliest" or len(missing) < len(partitions):
-            starts = metadata.list_offsets(spec.source, dict.fromkeys(missing, EARLIEST_TIMESTAMP))
-            return FirstOffsets(starts, sum(starts.values()))
+            starts = metadata.list_offsets(spec.source, dict.fromkeys(committed, EARLIEST_TIMESTAMP))
+            deleted = sum(max(0, starts[number] - (offset or 0)) for number, offset in committed.items())
+            return FirstOffsets({number: starts[number] for number in missing}, deleted)
         consumer.assign(partitions)
         return FirstOffsets({number: consumer.position((spec.source, number)) for number in missing})

@@ -36,6 +36,7 @@ from rayqueue.protocol.stages import (
 )
 from rayqueue.ray_api.named_actors import is_restarted
 from rayqueue.stage.control import resources, stored_spec
+from rayqueue.stage.control.activity import BacklogRate
 from rayqueue.stage.control.autoscaler import Autoscaler, explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient, deployment_of, stage_report
 from rayqueue.stage.control.first_offsets import find_first_offsets
@@ -63,8 +64,8 @@ from rayqueue.stage.waiting import is_outage
 log = logging.getLogger("rayqueue.stage")
 
 CLUSTER_TIMEOUT_S = 5.0
-# A stage with a fixed number of workers checks this often whether its source has gained partitions.
-PARTITIONS_CHECK_INTERVAL_S = 10.0
+# A stage with a fixed number of workers reads its lag and the number of its partitions this often.
+DESCRIBE_INTERVAL_S = 5.0
 # After a failure of the stage, the other workers have this time to finish their batches.
 FAILURE_GRACE_S = 30.0
 # A deployment fails if this many workers die before one has constructed the class.
@@ -79,6 +80,7 @@ class _ClusterView:
         problem: Why the cluster has not responded since the supervisor started, or "".
         stage: The description of the stage, or None if there is none or the cluster did not respond.
         partitions: The number of partitions in the source, or 0 if it is unknown.
+        backlog_rate: The speed that the descriptions show.
         described_s: The monotonic time of the last request for the description. The supervisor sends one at its start.
     """
 
@@ -87,6 +89,7 @@ class _ClusterView:
         self.problem = ""
         self.stage: StageStatus | None = None
         self.partitions = 0
+        self.backlog_rate = BacklogRate()
         self.described_s = time.monotonic()
         self._spec = spec
         self._has_responded = False
@@ -139,6 +142,8 @@ class _ClusterView:
             self.stage = None
         else:
             self.partitions = client.partition_count(self._spec.source)
+        if self.stage is not None:
+            self.backlog_rate.observe(time.monotonic(), self.stage)
         return self.stage
 
     async def _connect(self) -> StageClient:
@@ -252,7 +257,7 @@ class Supervisor:
             is_sink=not spec.targets,
             dead_letter_topic=spec.dead_letter_topic or "",
             state=state,
-            reason=report.reason,
+            reason=" ".join(filter(None, [report.reason, status.wait_reason if state == "running" else ""])),
             error=self._error(),
             workers=ready,
             pending_workers=report.pending_workers,
@@ -368,7 +373,7 @@ class Supervisor:
     async def _send(self, report: StageReport) -> bool:
         """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""
         busy_actors = self._pool.busy_actors()[:MAX_SHORT_LIST]
-        activity = self._pool.activity.summarize(time.monotonic())
+        activity = self._pool.activity.summarize(time.monotonic(), self._cluster.backlog_rate.per_second)
         has_failed_to_start = self._has_failed_to_deploy and not self._is_restarted
         return await self._cluster.try_update(
             report=report, busy_actors=busy_actors, activity=activity, has_failed_to_start=has_failed_to_start
@@ -617,7 +622,7 @@ class Supervisor:
             return
         autoscaler = self._autoscaler
         cluster = self._cluster
-        interval_s = PARTITIONS_CHECK_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
+        interval_s = DESCRIBE_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
         if time.monotonic() - cluster.described_s >= interval_s:
             await cluster.describe()
         if not autoscaler.is_fixed and cluster.stage is not None and cluster.stage.lag is not None:

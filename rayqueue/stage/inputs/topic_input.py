@@ -18,12 +18,14 @@ from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.conversion.record_layout import KEY, key_column_of
 from rayqueue.consumer import Consumer, InternalConsumer
+from rayqueue.data.connection import connect
 from rayqueue.data.record_consumer import RecordConsumer
 from rayqueue.errors import OffsetOutOfRange, RayQueueError, RequestTimeout, UndecodableValue
 from rayqueue.format.json.json_columns import encode_json
 from rayqueue.producer import Producer
 from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, error_text
+from rayqueue.protocol.replica import EARLIEST_TIMESTAMP
 from rayqueue.protocol.stages import join_targets
 from rayqueue.record_text.printed_records import table_records
 from rayqueue.stage.calls import CallFailed, Cause
@@ -157,7 +159,7 @@ class TopicInput:
             self._pause_only(paused)
             table = self._consumer.consume_arrow(max_records, timeout_s)
         except OffsetOutOfRange as error:
-            reason = "The source no longer has the stage's next record"
+            reason = f"The source no longer has the stage's next record{self._describe_missed()}"
             advice = "To continue with its oldest record, deploy the stage with on_missing='earliest'."
             raise InputFailed(CallFailed.of_deployment(reason, advice, error)) from error
         except UndecodableValue as error:  # Decoding the record again would have the same result.
@@ -169,6 +171,14 @@ class TopicInput:
         except Exception:  # The lookup of a target can fail, after which the same records must be read again.
             self._consumer.driver.run(self._consumer.core.discard_latest_result())
             raise
+
+    def _describe_missed(self) -> str:
+        """Returns a clause with the number of deleted offsets, or "" if the log ends before the position instead."""
+        positions = self._partition_positions()
+        with connect(self._spec.connection) as (metadata, _):
+            starts = metadata.list_offsets(self._spec.source, dict.fromkeys(positions, EARLIEST_TIMESTAMP))
+        missed = sum(max(0, starts[partition] - position) for partition, position in positions.items())
+        return f", and this worker has missed up to {missed} records" if missed else ""
 
     def _pause_only(self, paused: Collection[Lane]) -> None:
         states = list(self._consumer.core.subscriptions.assignment.values())

@@ -29,7 +29,7 @@ def test_writer_waits_for_the_slowest_stage_in_the_fullest_partition(env: Env) -
     write(env, topic, 5, partition=1)  # A plain producer does not pause.
     fast.commit(5, partition=1)
     assert writer.room() == NO_ROOM
-    assert writer.described().wait == RoomWait(topic, "retention.records=3", None, slow.name, slow.name)
+    assert writer.described().wait == RoomWait(topic, "retention.records=3", None, slow.name, slow.name, (), True)
     slow.commit(3, partition=1)
     assert writer.room().records == 1
 

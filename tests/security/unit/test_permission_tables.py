@@ -202,7 +202,7 @@ ONLY_NATIVE = {
     *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
     *("ListStoredTopics", "RebuildManifests", "CreateBackup"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
-    *("CheckRoom", "MeasureBacklog"),
+    "CheckRoom",
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction", "UpdateStage"),
     *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }

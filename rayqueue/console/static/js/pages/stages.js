@@ -24,9 +24,10 @@ export function lagText(stage, formatNumber) {
 }
 
 /** Returns the text and the tone of the badge for a stage. */
-export function stageState({ state, problem, failed_files }) {
+export function stageState({ state, problem, failed_files, waiting_for }) {
   if (problem) return { text: problem === state ? state : `${state}, ${problem}`, tone: problemTone(problem) };
   if (failed_files > 0) return { text: `${state}, ${format.count(failed_files, "failed file")}`, tone: "warning" };
+  if (waiting_for) return { text: `waits for ${waiting_for}`, tone: "neutral" };
   return { text: state, tone: state === "running" ? "good" : "neutral" };
 }
 
@@ -56,6 +57,7 @@ const COLUMNS = [
   { title: "Target", sort: "target", cell: (stage) => (stage.is_sink ? badge("sink") : targetLinks(stage)) },
   figure("Workers", "workers", format.number),
   { title: "Lag", sort: "lag", numeric: true, cell: (stage) => lagText(stage, format.number) },
+  figure("Behind", "lag_seconds", format.duration),
   figure("In", "records_in", format.number),
   figure("Out", "records_out", format.number),
   figure("Dead letters", "waiting_dead_letters", format.number),
@@ -120,6 +122,7 @@ function sourceStats(source) {
   const unit = readsFiles ? lagUnit(source) : `${lagUnit(source)} in the other cluster`;
   return [
     stat("Lag", format.number(source.lag), source.lag != null && unit),
+    source.catch_up_seconds > 0 && stat("Time to catch up", format.duration(source.catch_up_seconds)),
     readsFiles && stat("Failed files", format.number(source.failed_files), "also changed or missing"),
     stat("Dead letters", format.number(source.waiting_dead_letters), `${format.number(source.dead_letters)} in total`),
   ];
