@@ -16,6 +16,8 @@ import rayqueue
 from rayqueue.errors import TopicAlreadyExists
 
 LONG_DOCUMENT_WORDS = 100
+# The source and the stages pause while this much waits in a partition, so the files can be larger than the disks.
+BUFFER = {"retention.bytes": 256 << 20}
 SCHEMAS = {
     "documents": pa.schema({"id": pa.int64(), "text": pa.string()}),
     "word-counts": pa.schema({"id": pa.int64(), "words": pa.int32()}),
@@ -40,16 +42,16 @@ def deploy(landing: str) -> list[rayqueue.Stage]:
         for topic, schema in SCHEMAS.items():
             # Unlike exist_ok, this also accepts a topic that has gained partitions since its creation.
             with contextlib.suppress(TopicAlreadyExists):
-                admin.create_topic(topic, 3, schema=schema)
+                admin.create_topic(topic, 3, schema=schema, config=BUFFER)
     reviews = rayqueue.Queue(name="reviews", format="json")
 
-    return [
-        rayqueue.ingest_files(landing, "documents", name="load", dead_letter_topic="dlq.load", num_cpus=0.25),
-        rayqueue.map_topic(count_words, "documents", "word-counts", name="count", num_cpus=0.25),
-        rayqueue.map_topic(
-            request_reviews, "word-counts", None, name="request-reviews", fn_args=[reviews], num_cpus=0.25
-        ),
-    ]
+    # Retention waits for a stage from its deployment on, so each reader is deployed before its writer.
+    sink = rayqueue.map_topic(
+        request_reviews, "word-counts", None, name="request-reviews", fn_args=[reviews], num_cpus=0.25
+    )
+    count = rayqueue.map_topic(count_words, "documents", "word-counts", name="count", num_cpus=0.25)
+    load = rayqueue.ingest_files(landing, "documents", name="load", dead_letter_topic="dlq.load", num_cpus=0.25)
+    return [load, count, sink]
 
 
 def main() -> None:

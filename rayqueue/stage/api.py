@@ -183,7 +183,8 @@ def map_topic(
         on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results for one transaction.
-        name: Makes the stage outlive this process. Any process can then find it with `get_stage`.
+        name: Makes the stage outlive this process. Any process can then find it with `get_stage`. The source's
+            retention waits for a named stage until you delete it.
         ray_remote_args: Further options for the workers' actors, as a dict.
         **settings: Consumer and producer settings, such as `cluster`, `auto_offset_reset` or `compression_type`. A new
             group starts at the beginning of the source by default. As in `map_batches`, you can also pass the actor

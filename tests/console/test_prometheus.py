@@ -147,12 +147,14 @@ def test_upload_alert_depends_on_the_interval_of_the_topic(tmp_path: Path) -> No
 @needs_prometheus
 def test_stage_raises_one_alert_for_a_lasting_problem(tmp_path: Path) -> None:
     series = {
+        'rayqueue_stage_endangers_disk{consumergroup="d", broker="0"}': "1x10",
         'rayqueue_stage_failed{consumergroup="a"}': "1x10",
         'rayqueue_stage_problem{consumergroup="a", kind="failed"}': "1x10",
         'rayqueue_stage_problem{consumergroup="b", kind="not running"}': "1x10",
         'rayqueue_stage_problem{consumergroup="c", kind="retrying"}': "_x7 1x3",
     }
     expected = [
+        {"labels": '{alertname="RayqueueStageEndangersDisk", consumergroup="d"}', "value": 1},
         {"labels": '{alertname="RayqueueStageFailed", consumergroup="a"}', "value": 1},
         {"labels": '{alertname="RayqueueStageProblem", consumergroup="b"}', "value": 1},
     ]

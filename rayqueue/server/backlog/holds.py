@@ -34,7 +34,7 @@ from rayqueue.server.groups.coordinator import GroupCoordinatorShard, ReadHoldOf
 log = logging.getLogger(__name__)
 
 # A busy stage adds one record to the metadata log in this time. The disks keep what it has processed meanwhile.
-ADVANCE_INTERVAL_S = 2.0
+ADVANCE_INTERVAL_S = 1.0
 
 
 class HoldManager:

@@ -156,7 +156,7 @@ class RoomService:
         return rooms
 
     async def _with_committed_offsets(self, hold: RetentionHoldRecord) -> RetentionHoldRecord:
-        """Updates a copy of a hold. The stored one is seconds old, in which a fast stage can empty a small buffer."""
+        """Updates a copy of a hold. The stored one is a second old, and a fast stage empties a small buffer sooner."""
         try:
             response = await self._coordinators.call(OFFSET_FETCH, OffsetFetchRequest(hold.group_id, None))
         except RayQueueError as error:  # The stored offsets only make the backlog look larger.
@@ -175,7 +175,7 @@ class RoomService:
             if (topic := state.topics_by_id.get(hold.topic_id)) is not None:
                 for partition in topic.partitions:
                     wanted[partition.leader, state.slot_of(partition, partition.leader)].append((hold, partition))
-        broker_ids = set()
+        broker_ids: set[int] = set()
         for partition in disks_of.partitions if disks_of is not None else ():
             for broker_id in set(partition.isr) - broker_ids:
                 broker_ids.add(broker_id)
