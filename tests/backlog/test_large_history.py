@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import rayqueue
+from rayqueue.ray_api import private
 from rayqueue.testing import wait_until
 from tests.backlog.support import limit_disks
 from tests.support.env import TIMEOUT, Env, unique_name
@@ -101,7 +102,8 @@ def test_each_row_has_one_result_through_kills(start_cluster, monkeypatch, tmp_p
             pipeline.wait_for(lambda share=share: len(pipeline.sunk()) > share * pipeline.rows)
             for name in victims:
                 (worker,) = env.admin.describe_group(name).members
-                os.kill(worker.pid, signal.SIGKILL)
+                (actor,) = [actor for actor in private.actor_table() if actor.actor_id == worker.ray_actor_id]
+                os.kill(actor.pid, signal.SIGKILL)
             env.cluster.stop_group_coordinator(0)
             env.cluster.start_group_coordinator(0)
         pipeline.finish(stages)

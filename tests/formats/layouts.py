@@ -53,7 +53,7 @@ from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.format.tiered import manifests, parquet_files
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
-from rayqueue.ingest import kafka_api
+from rayqueue.ingest import files, kafka_api
 from rayqueue.ingest.files.state import shard_of
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
