@@ -621,6 +621,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
     def get_watermark_offsets(self, partition: PartitionLike, timeout: Duration | None = None) -> Watermarks:
         """Returns the log start offset and the high watermark of a partition.
 
+        With `read_committed`, the second offset is the last stable offset, which an open transaction holds back.
+
         Args:
             partition: Any partition. It does not have to be assigned.
             timeout: The maximum time to wait, in seconds. The default is `request.timeout.ms`.

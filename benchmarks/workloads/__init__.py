@@ -71,6 +71,7 @@ WORKLOADS: list[Workload] = [
     transactions.STAGE,
     stages.PARTITIONS,
     stages.BUSY,
+    stages.BUFFER,
     stages.MODEL,
     sources.LARGE,
     sources.SMALL,

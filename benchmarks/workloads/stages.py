@@ -1,7 +1,7 @@
 """How well a stage uses its model: the latency with many partitions, the workers' busy time, and a real model.
 
 Each function adds the times of its call to its results, so the figures exclude the start of the workers. The models of
-the first two workloads only sleep, so the number of cores does not limit them.
+all but the last workload only sleep, so the number of cores does not limit them.
 """
 
 from __future__ import annotations
@@ -35,6 +35,9 @@ BUSY_ONE_PARTITION = Metric(
 BUSY_HOT_KEY = Metric(
     "stage_busy_hot_key", "The same with 70% of the records on one key", "%", higher_is_better=True, target_ratio=0.8
 )
+BUFFERED_RATE = Metric(
+    "stage_buffer", "A slow stage behind a full bounded buffer", "records/s", higher_is_better=True, target_ratio=0.95
+)
 MODEL_RATE = Metric(
     "stage_model", "An embedding model over a backlog", "records/s", higher_is_better=True, target_ratio=0.95
 )
@@ -44,6 +47,8 @@ LATENCY_RECORDS_PER_S = 500
 WORKERS = 4
 BACKLOG_RECORDS = 8_000
 BACKLOG_BATCH_SIZE = 64
+BUFFERED_RECORDS = 2_560
+BUFFER_RECORDS = 4 * BACKLOG_BATCH_SIZE
 MODEL_RECORDS = 640
 MODEL_BATCH_SIZE = 32
 TIMEOUT_S = 300.0
@@ -176,6 +181,36 @@ def run_busy(session: Session) -> dict[Metric, Figure]:
     return {metric: Figure(values, "always busy", [100.0]) for metric, values in session.alternate(turns).items()}
 
 
+# A bounded buffer
+
+
+def _buffered_rate(session: Session, system: RayqueueSystem, limit: int) -> float:
+    """Returns the rate of a slow stage whose input a fast stage writes. A limit of -1 never pauses the fast one."""
+    count = int(session.scaled(BUFFERED_RECORDS))
+    options = {"batch_size": BACKLOG_BATCH_SIZE}
+    with (
+        system.topic(1, {"schema": _EVENTS}) as source,
+        system.topic(1, {"schema": _EVENTS}) as buffer,
+        system.topic(1, {"schema": f"{_EVENTS},{_TIMES}"}) as target,
+        rayqueue.AdminClient(**system.connection) as admin,
+        running_stage(system, _sleep, buffer, target, name=buffer, fn_args=[0.0, 0.004], **options),
+    ):
+        admin.alter_topic_config(buffer, {"retention.records": limit})
+        with (
+            running_stage(system, lambda batch: batch, source, buffer, **options),
+            rayqueue.Producer(**system.connection) as producer,
+        ):
+            producer.produce_batch(source, pa.table({"user": ["user"] * count, "sent": np.zeros(count)}))
+            return count / _span_s(_results(system, target, count))
+
+
+def run_buffer(session: Session) -> dict[Metric, Figure]:
+    system = session.rayqueue(brokers=1)
+    turns = {limit: functools.partial(_buffered_rate, session, system, limit) for limit in (BUFFER_RECORDS, -1)}
+    rates = session.alternate(turns)
+    return {BUFFERED_RATE: Figure(rates[BUFFER_RECORDS], "no limit", rates[-1])}
+
+
 # A real model
 
 
@@ -230,4 +265,5 @@ def run_model(session: Session) -> dict[Metric, Figure]:
 
 PARTITIONS = Workload("stage-latency", [LATENCY], run_latency)
 BUSY = Workload("stage-busy", [BUSY_ONE_PARTITION, BUSY_HOT_KEY], run_busy)
+BUFFER = Workload("stage-buffer", [BUFFERED_RATE], run_buffer)
 MODEL = Workload("stage-model", [MODEL_RATE], run_model)

@@ -93,7 +93,7 @@ class Pipeline:
 @pytest.mark.parametrize("brokers", [1, pytest.param(3, marks=pytest.mark.soak)])
 def test_each_row_has_one_result_through_kills(start_cluster, monkeypatch, tmp_path: Path, brokers: int) -> None:
     limit_disks(monkeypatch, DISK_BYTES)
-    env = start_cluster(brokers=brokers, config={"broker.session.timeout.ms": "20s"})
+    env = start_cluster(brokers=brokers, config={"broker.session.timeout.ms": "10s"})
     pipeline = Pipeline(env, tmp_path, 10 * brokers * DISK_BYTES, BUFFER)
     with pipeline.running() as stages:
         pipeline.wait_for(lambda: stages[2].status().waiting_for == pipeline.names[3])
@@ -112,7 +112,7 @@ def test_each_row_has_one_result_through_kills(start_cluster, monkeypatch, tmp_p
 
 def test_load_without_limits_pauses_until_the_advice_is_followed(start_cluster, monkeypatch, tmp_path: Path) -> None:
     limit_disks(monkeypatch, DISK_BYTES)
-    env = start_cluster(config={"broker.session.timeout.ms": "20s"})
+    env = start_cluster(config={"broker.session.timeout.ms": "10s"})
     pipeline = Pipeline(env, tmp_path, DISK_BYTES, {})
     with pipeline.running() as stages:
         pipeline.wait_for(lambda: (status := stages[0].status()).wait_reason and not status.waiting_for)
