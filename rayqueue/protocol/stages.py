@@ -12,8 +12,9 @@ from typing import Annotated
 
 import msgspec
 
-from rayqueue.protocol.api import Api, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
+from rayqueue.protocol.backlog import HeldExcess, RoomWait
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
@@ -78,10 +79,12 @@ class StageActivity(FrozenApiMessage, frozen=True):
         busy_fraction: The part of the time that a ready worker spent in calls, from 0 to 1. It is the mean over the
             ready workers.
         mean_batch_size: The mean number of records in a call, or 0 if there was no call.
+        backlog_rate: How many records or files of its lag it finishes per second, or 0 if that is unknown.
     """
 
     busy_fraction: float
     mean_batch_size: float
+    backlog_rate: Annotated[float, Since(4, ignorable=True)] = 0.0
 
 
 class LetterRange(FrozenApiMessage, frozen=True):
@@ -123,11 +126,17 @@ class DescribedStage(FrozenApiMessage, frozen=True):
     Attributes:
         since_report_ms: The time since the last report or deployment, or since the coordinator has loaded the group.
         activity: The activity in the last report, or None if that report had none or went to another coordinator.
+        holds_source: Whether retention keeps the records that the stage has not committed.
+        wait: Why its workers have paused within the last seconds, or None.
+        excess: What its hold kept beyond the retention a few seconds ago, or None if that is unknown.
     """
 
     entry: StageEntry
     since_report_ms: int
     activity: StageActivity | None = None
+    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
+    wait: Annotated[RoomWait | None, Since(4, ignorable=True)] = None
+    excess: Annotated[HeldExcess | None, Since(4, ignorable=True)] = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -145,6 +154,11 @@ class UpdateStageRequest(ApiMessage):
         concurrency: The lowest and the highest number of workers.
         letters: Offsets to which the stored ranges advance.
         activity: Accompanies `report`, and is ignored without it.
+        holds_source: Whether `deployment` asks for a hold on its source. Any other deployment releases the hold.
+        first_offsets: The topic id, the partition and the offset at which `deployment_id` starts. A partition that
+            already has an offset keeps it.
+        has_failed_to_start: Whether `deployment_id` has failed before a worker could join the group. Its first offsets
+            are then deleted.
     """
 
     group_id: Name
@@ -157,6 +171,9 @@ class UpdateStageRequest(ApiMessage):
     concurrency: tuple[WorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
     activity: StageActivity | None = None
+    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
+    first_offsets: Annotated[LongList[tuple[TopicId, int, int]], Since(4, ignorable=True)] = []
+    has_failed_to_start: Annotated[bool, Since(4, ignorable=True)] = False
 
 
 class UpdateStageResponse(ApiMessage):
