@@ -149,6 +149,8 @@ class Visibility:
             offsets = [replace(offset, metadata="") for offset in offsets]
             members = [replace(member, problem="") for member in members]
             stored_stage = None
+        if stored_stage is not None and stored_stage.wait is not None:
+            stored_stage = msgspec.structs.replace(stored_stage, wait=stored_stage.wait.restricted(self.sees_topic))
         description = replace(group.description, members=members, offsets=offsets, stored_stage=stored_stage)
         if len(offsets) == len(group.description.offsets):
             return replace(group, description=description)

@@ -71,8 +71,8 @@ class StageStatus:
             unknown. Input that arrives meanwhile does not count.
         holds_source: Whether retention keeps the records that the stage has not processed.
         held_bytes: An estimate of the bytes that only this hold keeps from being deleted, or `None` if it is unknown.
-        missed_records: The number of records that were deleted before the stage could process them, until it continues
-            after them. It includes any markers of transactions among them.
+        missed_records: The number of records that were deleted before the stage could process them. It includes those
+            that it has skipped with `on_missing="earliest"`, and any markers of transactions among them.
         waiting_for: The name of the stage that must make room before this one writes again, or `""`.
         wait_reason: Why it has paused for room in a target or on a disk, or `""`. `reason` includes this text.
     """
@@ -252,6 +252,8 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
     notes = []
     if stage.reason and stage.state in ("starting", "running"):
         notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
+    if stage.missed_records:
+        notes.append(f"Up to {stage.missed_records:,} records were deleted before stage {stage.label!r} read them.")
     if stage.held_bytes:
         notes.append(f"Stage {stage.label!r} holds {stage.held_bytes:,} bytes beyond the retention of {stage.source}.")
     if stage.name and stage.kind == "topic" and stage.lag and not stage.holds_source:

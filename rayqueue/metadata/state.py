@@ -541,6 +541,8 @@ class ClusterState:
         topic = self.topics_by_id.get(topic_id)
         if topic is None or topic.overrides.get(WAIT_FOR_STAGES, self.topic_defaults.get(WAIT_FOR_STAGES)) == "false":
             return []
+        if self.is_read_only(topic_id):  # The cluster that owns the files deletes them, and does not know these holds.
+            return []
         return [hold for hold in list(self.holds.values()) if hold.topic_id == topic_id]
 
     def retention_limit(self, topic_id: bytes, partition: int) -> int:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
 from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.controller import ChangeResponse
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 UNLIMITED = 1 << 62
+HIDDEN_TOPIC = "a topic that you may not describe"
 
 
 class ResetHoldRequest(ApiMessage):
@@ -116,6 +121,11 @@ class RoomWait(FrozenApiMessage, frozen=True):
     name: str = ""
     unlimited_topics: tuple[str, ...] = ()
     is_stage_running: bool = False
+
+    def restricted(self, sees_topic: Callable[[str], bool]) -> RoomWait:
+        """Hides the later topics that a user may not describe. They can belong to the stages of other users."""
+        names = [name if sees_topic(name) else HIDDEN_TOPIC for name in self.unlimited_topics]
+        return replace(self, unlimited_topics=tuple(dict.fromkeys(names)))
 
 
 class Room(FrozenApiMessage, frozen=True):

@@ -301,6 +301,8 @@ def _restrict_group(caller: Caller, _: Any, response: groups.DescribeGroupRespon
     stage = response.stage
     if stage is not None and not caller.may(DESCRIBE, TOPIC, stage.entry.deployment.source):
         stage = None
+    if stage is not None and stage.wait is not None:
+        stage = replace(stage, wait=stage.wait.restricted(lambda name: caller.may(DESCRIBE, TOPIC, name)))
     return replace(response, members=members, offsets=_visible(caller, response.offsets), stage=stage)
 
 

@@ -144,7 +144,8 @@ def _warn_of_deleted_input(spec: StageSpec) -> None:
 
 
 def _warn_without_hold(spec: StageSpec, metadata: MetadataClient, client: StageClient) -> None:
-    if not spec.wants_hold or metadata.topic(spec.source).configs.get(WAIT_FOR_STAGES) == "false":
+    source = metadata.topic(spec.source)
+    if not spec.wants_hold or source.is_read_only or source.configs.get(WAIT_FOR_STAGES) == "false":
         return
     try:
         if client.current_deployment_id(spec.group_id) != spec.deployment_id or client.holds_source(spec.group_id):

@@ -14,7 +14,7 @@ from rayqueue.stage.control.activity import BacklogRate
 from rayqueue.testing import wait_until
 from tests.backlog.support import BUFFER, CONFIG, IdleStage, expect_start, limit_disks, write
 from tests.console.support import Api, Scrape
-from tests.stage.unit.support import running
+from tests.stage.unit.support import running, wait_for_progress
 from tests.support.env import TIMEOUT, Env
 from tests.support.tiering_support import TIERED, wait_until_only_remote
 
@@ -53,6 +53,25 @@ def test_overtaken_stage_reports_what_it_has_missed(env: Env) -> None:
     stage.update(report=StageReport("failed"))
     assert env.admin.describe_stage(stage.name).missed_records == 5
     assert "5 records" in problems_of(stage)[0]
+
+
+def test_stage_that_skips_deleted_records_keeps_their_number(env: Env) -> None:
+    topic = env.topic()
+    stage = IdleStage(env, topic, on_missing="earliest")
+    for runs in (1, 2):
+        env.fill(topic, 8)
+        env.admin.delete_records({(topic, 0): 8 * runs - 3})
+        with running(stage.spec) as run:
+            wait_for_progress(env, stage.spec, run, 3 * runs)
+        assert env.admin.describe_stage(stage.name).missed_records == 5 * runs
+
+
+def test_preview_shows_whether_a_change_keeps_the_held_records(env: Env) -> None:
+    topic = env.topic()
+    env.fill(topic, 1)
+    for waits in (True, False):
+        (affected,) = env.admin.preview_config_change({"retention.bytes": 1, "retention.wait.for.stages": waits}, topic)
+        assert affected.keeps_held_records == waits
 
 
 def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env) -> None:

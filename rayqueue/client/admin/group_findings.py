@@ -26,11 +26,12 @@ from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
 from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
 
-# The problem of an inactive stage whose next records were deleted.
+# Most problems of a stage have the name of its state. These are the others.
+# The stage is inactive, and its next records were deleted.
 OVERTAKEN = "overtaken"
-# That of a stage that holds records beyond the retention, and is stopped or endangers a disk with them.
+# The stage holds records beyond the retention, and is stopped or endangers a disk with them.
 HOLDING = "holding"
-# That of a writer whose wait for room no running stage will end. The other problems have the names of states.
+# The stage waits for room, and no running stage will make enough of it.
 BLOCKED = "blocked"
 
 # The description and the advice for each problem of a stage. The reason of the stage follows the description, and
@@ -138,7 +139,8 @@ def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, arg
         description = f"{owner} has no room for its output. {stage.wait_reason}"
         return Finding("stages", printable(description), printable(_blocked_advice(group.stored_stage.wait)))
     description, advice = _STAGE_TEXTS[problem]
-    description = description.format(partitions=_names(_overtaken_offsets(stage, group)), missed=stage.missed_records)
+    overtaken = _overtaken_offsets(stage, group)
+    description = description.format(partitions=_names(overtaken), missed=sum(map(count_missed, overtaken)))
     if stage.held_bytes:
         description += f" {_holding_text(stage, group)}"
     advice = advice.format(function=stage.deploying_function)

@@ -19,7 +19,7 @@ from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
-from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
+from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
 from rayqueue.errors import ConfigError, UnsupportedVersion
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.protocol.controller import (
@@ -80,12 +80,14 @@ class AffectedTopic:
         records: The number of records that the topic has, or `None` if a leader did not respond.
         expired_records: The number of those records that are already beyond the new retention limits. It is an
             estimate, because retention deletes whole segments. It is `None` if it is unknown, as for compaction.
+        keeps_held_records: Whether the topic still keeps the records that a named stage holds, if there are any.
     """
 
     topic: str
     changes: dict[str, tuple[str, str]]
     records: int | None
     expired_records: int | None
+    keeps_held_records: bool = False
 
     def __str__(self) -> str:
         changes = ", ".join(f"{name} from {before} to {after}" for name, (before, after) in self.changes.items())
@@ -95,6 +97,8 @@ class AffectedTopic:
             effect = f"It has {self.records:,} records."
         else:
             effect = f"About {self.expired_records:,} of its {self.records:,} records are already beyond the limits."
+        if self.keeps_held_records:
+            effect += " Records that a named stage holds stay until it has processed them."
         return f"{self.topic}: changes {changes}. {effect}"
 
     def to_dict(self) -> dict[str, Any]:
@@ -187,12 +191,15 @@ class RetentionChange:
             topic: The description of the topic's logs.
             first_recent: For each partition, the first offset that is younger than `max_age_ms`, or -1 if none is.
         """
+        # A hold stops only the retention limits. A cluster of release 0.4 has neither holds nor their setting.
+        only_limits = self.changes.keys() <= {"retention.ms", "retention.bytes", "retention.records"}
+        keeps_held = only_limits and self.topic.configs.get(WAIT_FOR_STAGES) == "true"
         if any(partition.records is None for partition in topic.partitions):
-            return AffectedTopic(topic.name, self.changes, None, None)
+            return AffectedTopic(topic.name, self.changes, None, None, keeps_held)
         expired = None
         if not self.config.compacted:
             expired = sum(self._expired(one, first_recent.get(one.partition)) for one in topic.partitions)
-        return AffectedTopic(topic.name, self.changes, topic.records, expired)
+        return AffectedTopic(topic.name, self.changes, topic.records, expired, keeps_held)
 
     def _expired(self, partition: PartitionDescription, first_recent: int | None) -> int:
         config = self.config

@@ -72,6 +72,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         origin: What a source reads, or "" for a stage of `map_topic`. The partition is then a shard of its ledger.
         lag: The number of files or Kafka records that wait in the shard, or None if it is unknown.
         failed_files: The number of the shard's files that need a person.
+        missed: The number of deleted offsets that the stage has skipped with `on_missing="earliest"`.
     """
 
     target: str
@@ -85,6 +86,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
     origin: str = ""
     lag: int | None = None
     failed_files: int = 0
+    missed: int = 0
 
     def encode(self) -> str:
         """Returns the metadata string."""
@@ -160,7 +162,7 @@ def _from_offsets(group: GroupDescription, name: str, source: str, target: str |
         reason=errors[0].partition("\n")[0] if errors else "",
         resent=sum(progress.resent for progress in commits),
         lag_seconds=None if not ages or None in ages else max(filter(None, ages), default=0.0),
-        missed_records=sum(map(count_missed, offsets)),
+        missed_records=sum(map(count_missed, offsets)) + sum(progress.missed for progress in commits),
         is_blocked=any(offset.blocked_offsets for offset in offsets),
     )
     return _as_source(stage, offsets) if any(progress.origin for progress in commits) else stage

@@ -169,6 +169,7 @@ class Fetcher:
         self._scheduler = metadata.scheduler
         self._config = config
         self._out_of_range_reset = options.out_of_range_reset or config.auto_offset_reset
+        self._on_deleted = options.on_deleted
         self._subscriptions = subscriptions
         self._on_change = on_change
         self._on_error = on_error
@@ -708,6 +709,8 @@ class Fetcher:
         strategy = self._out_of_range_reset
         if position < state.log_start:
             problem += f" The records at {state.log_start - position} offsets were deleted before they were read."
+            if self._on_deleted is not None:
+                self._on_deleted(state.partition, range(position, state.log_start))
             if not self._config.has_reset_policy:
                 strategy = "earliest"  # The default of "latest" would also skip all records that remain.
         self._warn(f"{problem} Resetting to {strategy}.")

@@ -20,6 +20,7 @@ class ConsumerOptions:
         is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then
             keeps its partitions until the coordinator rejects it, so it must write only in transactions.
         columns: The only columns that the consumer can return, or None for all.
+        on_deleted: Called with a partition's number and the deleted offsets that a reset of its position skips.
     """
 
     create_layout: Callable[..., TopicLayout] | None = None
@@ -27,6 +28,7 @@ class ConsumerOptions:
     watermarks_only: bool = False
     is_supervised: bool = False
     columns: tuple[str, ...] | None = None
+    on_deleted: Callable[[int, range], None] | None = None
 
 
 DEFAULT_OPTIONS = ConsumerOptions()

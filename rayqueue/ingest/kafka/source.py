@@ -37,6 +37,7 @@ from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.inputs.resending import RESEND_CHECK_INTERVAL_S, Resender, source_of, timestamp_of
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, StageSpec
+from rayqueue.stage.timer import Timer
 
 POLL_INTERVAL_S = 2.0
 RETRY_DELAY_S = 1.0
@@ -78,7 +79,7 @@ class KafkaSource:
         self._assigned: dict[int, Partition] = {}  # The partitions that the consumer fetches, by their numbers.
         self._poll: Future[TopicState] | None = None
         self._fetch: _Fetch | None = None
-        self._continue_s = 0.0  # After an outage, the fetch waits until this time.
+        self._fetch_backoff = Timer()  # After an outage, the fetch waits while this timer runs.
 
     @property
     def problem(self) -> str:
@@ -129,12 +130,12 @@ class KafkaSource:
         if self._fetch is None:
             return waited_s
         started_s = time.monotonic()
-        if started_s < self._continue_s:
+        if self._fetch_backoff.is_running(started_s):
             time.sleep(timeout_s)
         else:
             wait([self._fetch.check], timeout_s)
         waited_s += time.monotonic() - started_s
-        if time.monotonic() >= self._continue_s and self._fetch.check.done():
+        if not self._fetch_backoff.is_running(time.monotonic()) and self._fetch.check.done():
             self._continue_fetch(step, self._fetch)
         return waited_s
 
@@ -196,10 +197,10 @@ class KafkaSource:
         except KafkaFailed as error:  # The records stay in memory until a check of the topic's id succeeds.
             self.state.report(Activity.FETCH, self._outage(error))
             fetch.check = self._start_check(fetch.parts)
-            self._continue_s = time.monotonic() + RETRY_DELAY_S
+            self._fetch_backoff = Timer(time.monotonic() + RETRY_DELAY_S)
         except SchemaRegistryUnavailable as error:
             self.state.report(Activity.FETCH, f"It is waiting for the schema registry: {summary(error)}.")
-            self._continue_s = time.monotonic() + RETRY_DELAY_S
+            self._fetch_backoff = Timer(time.monotonic() + RETRY_DELAY_S)
         else:
             self.state.problems.pop(Activity.FETCH, None)
             if not fetch.parts:
@@ -270,7 +271,7 @@ class KafkaSource:
     def _resend(self, step: Step) -> None:
         """Adds the next resent letters to a step, if the worker owns shard 0 and has committed the earlier ones."""
         resending = self.state.resending
-        if resending is None or resending.is_committing or time.monotonic() < resending.check_s:
+        if resending is None or resending.is_committing or resending.backoff.is_running(time.monotonic()):
             return
         try:
             taken = self._resender.take(resending.committed)
@@ -279,13 +280,13 @@ class KafkaSource:
             self.state.report(
                 Activity.RESEND, f"It cannot process the dead letters that were resent: {summary(error)}."
             )
-            resending.check_s = time.monotonic() + MAX_RETRY_DELAY_S
+            resending.backoff = Timer(time.monotonic() + MAX_RETRY_DELAY_S)
             return
         self.state.problems.pop(Activity.RESEND, None)
         if taken is None:
             # Without a dead-letter topic, only a request from before the deployment can be waiting.
             interval_s = RESEND_CHECK_INTERVAL_S if self._spec.dead_letter_topic else MAX_RETRY_DELAY_S
-            resending.check_s = time.monotonic() + interval_s
+            resending.backoff = Timer(time.monotonic() + interval_s)
             return
         for partition, outcome in outcomes:
             if isinstance(outcome, RecordContent):

@@ -29,6 +29,7 @@ from rayqueue.protocol.ledger import (
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.inputs.resending import ResendPosition
+from rayqueue.stage.timer import Timer
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -139,12 +140,12 @@ class _Resending:
 
     Attributes:
         committed: The last position in the ledger.
-        check_s: The time at which the worker next asks for letters.
+        backoff: The worker does not ask for letters while this timer runs.
         is_committing: Whether a step has letters whose position the worker has not read back from the ledger yet.
     """
 
     committed: ResendPosition | None = None
-    check_s: float = 0.0
+    backoff: Timer = field(default_factory=Timer)
     is_committing: bool = False
 
 

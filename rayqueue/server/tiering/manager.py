@@ -366,6 +366,10 @@ class RemoteLogManager:
         response = await self._process.coordinator.call(rpc.COMMIT_REMOTE_LOG, request, COORDINATOR_TIMEOUT_S)
         await self._metadata.wait_for(response.index, METADATA_WAIT_S)
 
+    async def retention_limit(self, topic_id: bytes, partition: int) -> int:
+        await catch_up_with_metadata(self._process)
+        return self._metadata.state.retention_limit(topic_id, partition)
+
     # Descriptors
 
     def _schedule_descriptors(self) -> list[Hashable]:

@@ -15,6 +15,7 @@ An uploader lives for one leader epoch. It starts from the newest manifest in th
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Sequence
@@ -83,6 +84,9 @@ class UploadServices(Protocol):
 
     async def commit(self, request: rpc.CommitRemoteLogRequest) -> None:
         """Sends a request to the controller."""
+
+    async def retention_limit(self, topic_id: bytes, partition: int) -> int:
+        """Returns `ClusterState.retention_limit` from metadata that is as new as the controller's."""
 
 
 @dataclass(frozen=True)
@@ -186,6 +190,8 @@ class PartitionUploader:
             changed = await self._upload(changed, state)
         elif self._may_merge and changed == manifest:  # A merge that keeps failing must not hold back other changes.
             changed = await self._merge(changed, state)
+        if changed.start_offset > manifest.start_offset and await self._is_held(changed.start_offset, manifest, state):
+            return  # The next step starts again from what the store has.
         if changed != manifest or self._has_orphans:
             has_garbage = self._has_orphans or not set(manifest.retired) <= set(changed.retired)
             manifest = await self._append(changed)
@@ -334,6 +340,11 @@ class PartitionUploader:
         expired = count_expired(manifest.files, state.config, status.last_stable_offset, self._services.wall_ms())
         ends = [file.end_offset for file in manifest.files[:expired] if file.end_offset <= state.retention_limit]
         return max([start, *ends])
+
+    async def _is_held(self, start: int, manifest: Manifest, state: UploadState) -> bool:
+        """Returns whether a new hold forbids a start offset. With a slow store, `state` can be minutes old."""
+        limit = await self._services.retention_limit(self._topic_id, self._partition)
+        return self._start_offset(manifest, dataclasses.replace(state, retention_limit=limit)) < start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
         if file.sequence > state.oldest_needed:

@@ -90,7 +90,9 @@ class TopicInput:
             out_of_range_reset="none" if spec.on_missing == "error" else "earliest",
             is_supervised=True,
             columns=columns.selected,
+            on_deleted=self._add_gap,
         )
+        self._gaps: dict[int, list[range]] = {}  # The deleted offsets that the consumer has skipped, by partition.
         self._consumer = InternalConsumer(options, config)
         self._record_reader = RecordReader(spec.source, spec.connection)
         self._resender = Resender(spec, self._consumer)
@@ -170,11 +172,22 @@ class TopicInput:
 
     def _describe_missed(self) -> str:
         """Returns a clause with the number of deleted offsets, or "" if the log ends before the position instead."""
-        positions = self._partition_positions()
+        positions = self._consumer.known_positions()
         with connect(self._spec.connection) as (metadata, _):
             starts = metadata.list_offsets(self._spec.source, dict.fromkeys(positions, EARLIEST_TIMESTAMP))
         missed = sum(max(0, starts[partition] - position) for partition, position in positions.items())
         return f", and this worker has missed up to {missed} records" if missed else ""
+
+    def _add_gap(self, partition: int, gap: range) -> None:
+        """Keeps skipped offsets until a commit passes them. After a rewind, a gap replaces those that it covers."""
+        commit = self._committed.get(partition)
+        counted_until = 0 if commit is None or commit.offset is None else commit.offset
+        earlier = [one for one in self._gaps.get(partition, ()) if counted_until < one.stop <= gap.start]
+        self._gaps[partition] = [*earlier, gap]
+
+    def _count_missed(self, partition: int, start: int, end: int) -> int:
+        """Returns how many offsets from `start` to `end` the consumer has skipped because they were deleted."""
+        return sum(max(0, min(end, gap.stop) - max(start, gap.start)) for gap in self._gaps.get(partition, ()))
 
     def _pause_only(self, paused: Collection[Lane]) -> None:
         states = list(self._consumer.core.subscriptions.assignment.values())
@@ -280,6 +293,7 @@ class TopicInput:
             error=error_text(error),
             resent=old.resent + resent.records_in,
             resend_position=resend_position,
+            missed=old.missed + self._count_missed(partition, old_offset or 0, checkpoint.positions.get(partition, 0)),
         )
         return _Commit(checkpoint.positions.get(partition, old_offset), progress)
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+
 import pytest
 
 from rayqueue import errors
@@ -11,6 +14,7 @@ from rayqueue.protocol.backlog import NO_ROOM
 from rayqueue.protocol.stages import StageReport
 from rayqueue.protocol.versions import in_version
 from rayqueue.server.backlog import holds
+from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 from rayqueue.stage.control.first_offsets import find_first_offsets
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import wait_until
@@ -114,6 +118,29 @@ def test_store_keeps_the_held_records_and_the_disks_do_not(env: Env) -> None:
     expect_start(env, topic, 5)
     assert len(env.read(topic)) == 5
     assert IdleStage(env, env.topic(), topic).room() == NO_ROOM
+
+
+def test_hold_stops_an_expiry_that_has_waited_for_the_store(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = env.topic(config=TIERED)
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    is_waiting, is_deployed = threading.Event(), threading.Event()
+    step = PartitionUploader.step
+
+    async def slow_step(uploader: PartitionUploader, state: UploadState) -> None:
+        if state.descriptor.name == topic and state.config.retention_records == 0:
+            is_waiting.set()
+            await asyncio.to_thread(is_deployed.wait, TIMEOUT)
+        await step(uploader, state)
+
+    monkeypatch.setattr(PartitionUploader, "step", slow_step)
+    env.admin.alter_topic_config(topic, {"retention.records": 0})
+    assert is_waiting.wait(TIMEOUT)
+    IdleStage(env, topic)
+    is_deployed.set()
+    env.fill(topic, 5)
+    wait_until_only_remote(env, topic)
+    assert len(env.read(topic)) == 10
 
 
 def test_tombstone_stays_until_the_stage_has_committed_it(env: Env) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from rayqueue import errors
-from rayqueue.protocol.backlog import NO_ROOM, UNLIMITED_ROOM, RoomWait
+from rayqueue import AdminClient, errors
+from rayqueue.protocol.backlog import HIDDEN_TOPIC, NO_ROOM, UNLIMITED_ROOM, RoomWait
 from rayqueue.server.backlog import holds
+from rayqueue.server.storage.disk_space import DiskSpace
 from rayqueue.testing import wait_until
 from tests.backlog.support import BUFFER, CONFIG, RECORD_BYTES, IdleStage, limit_disks, write
 from tests.stage.unit.support import NUMBERS, running, wait_for_progress
@@ -120,3 +121,14 @@ def test_source_leaves_room_for_the_results_of_its_backlog(start_cluster, monkey
     assert source.room() == NO_ROOM and source.described().wait.name == stage.name
     stage.commit(25)
     assert not source.room().is_exhausted
+
+
+def test_wait_does_not_name_the_topics_of_another_user(secure, monkeypatch) -> None:
+    ledger, target, secret = (secure.topic() for _ in range(3))
+    IdleStage(secure, target, secret, connection=secure.login(secure.user("all topic *", "read group *")))
+    login = secure.login(secure.user(f"read topic {ledger}", f"write topic {target}", "read group *"))
+    source = IdleStage(secure, ledger, target, open_source=len, connection=login)
+    monkeypatch.setattr(DiskSpace, "spare_bytes", lambda *_: 0)
+    with AdminClient(login) as admin:
+        wait = wait_until(lambda: source.room() and admin.describe_group(source.name).stored_stage.wait, TIMEOUT)
+    assert set(wait.unlimited_topics) == {target, HIDDEN_TOPIC}

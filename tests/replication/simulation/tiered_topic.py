@@ -20,6 +20,7 @@ from rayqueue.format.tiered.reader import MetadataCache, RemoteLogReader
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.protocol.backlog import UNLIMITED
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 from tests.replication.simulation.broker import MEMBER_TOKEN, TOPIC, Broker
 from tests.replication.simulation.checker import Checker, KeyValue, decode_records
@@ -174,6 +175,9 @@ class Uploads:
 
     async def read(self, request: rpc.ReadForUploadRequest) -> rpc.ReadForUploadResponse:
         return await self._call_replica(rpc.READ_FOR_UPLOAD, request)
+
+    async def retention_limit(self, topic_id: bytes, partition: int) -> int:
+        return UNLIMITED  # This simulation has no stages.
 
     async def commit(self, request: rpc.CommitRemoteLogRequest) -> None:
         future = self._loop.create_future()

@@ -31,6 +31,7 @@ from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import tiering as rpc
+from rayqueue.protocol.backlog import UNLIMITED
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.controller.tiering import commit_remote_log
 from rayqueue.server.tiering import restore
@@ -155,6 +156,9 @@ class Broker:
         data = bytes(batch.metadata) + bytes(batch.body)
         entry = pack_entry(batch.header, 0, len(data), len(batch.metadata))
         return rpc.ReadForUploadResponse(entry, data, first, last + 1)
+
+    async def retention_limit(self, topic_id: bytes, partition: int) -> int:
+        return UNLIMITED  # This simulation has no stages.
 
     async def commit(self, request: rpc.CommitRemoteLogRequest) -> None:
         await pause()
