@@ -191,6 +191,7 @@ class Simulation:
             "zombie": partial(self._with_worker, "expired the session of", self._expire_session),
             **self._world.faults("aborted commits", "unknown commits", "slow commits", "failed lookups"),
             **self._world.faults("slow polls", "failed polls", "failed reads", "unfit rows"),
+            **self._world.grants.faults(),
             **self._origin.faults(),
         }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from random import Random
 from unittest.mock import Mock
@@ -17,11 +17,15 @@ from rayqueue.ingest.files import source as file_source
 from rayqueue.ingest.files.source import FileOptions, FileSource
 from rayqueue.ingest.files.stores import DirectoryFiles
 from rayqueue.ingest.source import Step
+from rayqueue.protocol.backlog import NO_ROOM, UNLIMITED_ROOM
 from rayqueue.protocol.ledger import FileEntry, RetryRequest, decode_file_entry
 from rayqueue.stage.inputs.interface import InputFailed
 from tests.ingest.simulation.checker import Checker
 from tests.ingest.simulation.cluster import Cluster, Consumer
+from tests.ingest.simulation.files import Files
+from tests.ingest.simulation.kafka import Kafka
 from tests.ingest.simulation.simulation import random_spec
+from tests.ingest.simulation.worker import Worker
 from tests.ingest.simulation.world import Target, World
 
 
@@ -49,6 +53,33 @@ def test_input_waits_for_open_offsets_after_a_rewind_and_for_the_worker_in_a_reb
     cluster.targets.clear()
     consumer.run_callback()
     listener.on_revoked.assert_called_once_with([0])
+
+
+@pytest.mark.parametrize("create_origin", [Files, Kafka])
+def test_paused_source_writes_no_rows_and_updates_its_lag(world, monkeypatch, create_origin):
+    checker = Checker()
+    cluster = Cluster(world, checker)
+    origin = create_origin(world, cluster, checker)
+    monkeypatch.setattr(ledger_input, "connect", lambda _: nullcontext((cluster, None)))
+    monkeypatch.setattr(ledger_input, "time", Mock(monotonic=lambda: world.now_s))
+    monkeypatch.setattr(ledger_input, "random", world.random)
+
+    def lag_after_more_input(room):
+        monkeypatch.setattr(world.grants, "draw", lambda: (room, 1_000))
+        for _ in range(3):
+            origin.produce()
+        world.scheduler.sleep(5_000_000)
+        return checker.total("lag")
+
+    with ExitStack() as stack:
+        for change in origin.patches():
+            stack.enter_context(change)
+        Worker("worker", world, cluster, origin.open_source(), Mock())
+        first_lag = lag_after_more_input(NO_ROOM)
+        assert 0 < first_lag < lag_after_more_input(NO_ROOM)
+        assert checker.row_count == 0
+        assert lag_after_more_input(UNLIMITED_ROOM) == 0
+        assert checker.row_count and not origin.unfinished()
 
 
 def read_step(world, directory, entry=None, expectation=None):

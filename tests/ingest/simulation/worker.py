@@ -10,11 +10,22 @@ from unittest.mock import patch
 from rayqueue.errors import RequestTimeout
 from rayqueue.ingest import ledger_input
 from rayqueue.ingest.source import Source
+from rayqueue.protocol.backlog import Room
 from rayqueue.stage.checkpoint import CommitOutcome
 from rayqueue.stage.inputs.interface import InputFailed
-from rayqueue.stage.worker.state_machine import Action, Commit, End, Read, ReleaseLanes, Rewind, WorkerStateMachine
+from rayqueue.stage.worker.state_machine import (
+    Action,
+    CheckRoom,
+    Commit,
+    End,
+    Read,
+    ReleaseLanes,
+    Rewind,
+    WorkerStateMachine,
+)
 from tests.ingest.simulation.cluster import Cluster, Consumer, Transaction
 from tests.ingest.simulation.world import World
+from tests.stage.simulation.room import RoomAccount
 
 POLL_INTERVAL_S = 0.2
 MAX_READ_S = 0.06
@@ -32,6 +43,7 @@ class Worker:
         self._cluster = cluster
         self._on_ended = on_ended
         self._machine = WorkerStateMachine(world.spec)
+        self._room = RoomAccount(world.grants, self._on_room_checked)
         self._deadline_s = math.inf
         self._is_in_callback = False
         with patch.object(ledger_input, "InternalConsumer", self.consumer.configure):
@@ -40,6 +52,7 @@ class Worker:
         self._post(lambda: None)
 
     def stop(self) -> None:
+        self._room.is_stopping = True
         self._post(self._machine.on_stop)
 
     def kill(self) -> None:
@@ -63,14 +76,19 @@ class Worker:
     def _perform(self, action: Action) -> None:
         match action:
             case Read():
+                assert self._room.has_room or action.room.is_exhausted, f"no room: {self.name} starts {action}"
                 self._world.within(0.002, self._read, action)
+            case CheckRoom():
+                self._room.request()
             case ReleaseLanes():
+                self._room.is_rebalancing = False
                 self._is_in_callback = False
             case Rewind():
                 self._log("rewinds")
                 self._input.rewind()
                 self._world.within(0.005, self._post, self._machine.on_rewound)
             case Commit(checkpoint):
+                self._room.on_commit_started(checkpoint)
                 transaction = Transaction(checkpoint)
                 self._input.add_progress(checkpoint, transaction)
                 self._log(f"commits {transaction.entries}")
@@ -81,12 +99,18 @@ class Worker:
             case _:
                 raise AssertionError(f"A source has no action {action}.")
 
+    def _on_room_checked(self, room: Room) -> None:
+        self._log(f"receives {room}")
+        self._post(lambda: self._machine.on_room_checked(room, self._world.now_s))
+
     def _on_commit_ended(self, outcome: CommitOutcome) -> None:
         self._log(f"has the outcome {outcome.name}")
+        self._room.on_commit_ended(outcome)
         self._post(lambda: self._machine.on_commit_ended(outcome, self._world.now_s))
 
     def on_revoked(self, lanes: Collection[int]) -> None:
         self._log(f"must release {lanes}")
+        self._room.is_rebalancing = True
         self._is_in_callback = True
         self._post(partial(self._machine.on_revoked, lanes))
 
@@ -107,10 +131,12 @@ class Worker:
         if after_callback is not None:
             after_callback()
         try:
-            result = self._input.read(action.max_records, action.paused, MAX_READ_S)
+            result = self._input.read(action.max_records, action.paused, MAX_READ_S, action.room)
         except RequestTimeout:
             world.within(MAX_READ_S, self._read, action)
         except InputFailed as error:
             self._post(partial(self._machine.on_input_failed, error.failure))
         else:
+            has_rows = result.work is not None and result.work.results
+            assert not (has_rows and action.room.is_exhausted), f"no room: {self.name} has read rows"
             world.within(MAX_READ_S, self._post, lambda: self._machine.on_read(result, world.now_s))

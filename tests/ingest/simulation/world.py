@@ -19,6 +19,7 @@ from rayqueue.ingest.target import Converted
 from rayqueue.protocol.dead_letters import Failure, RecordContent
 from rayqueue.stage.spec import StageSpec
 from tests.simulation.framework import Injected, Scheduler, Trace, increase
+from tests.stage.simulation.room import Grants
 
 # The text of a row is unique. It has the form "<file or partition>:<number>".
 Row = bytes
@@ -37,6 +38,7 @@ class World:
         self.shards = random.choice((1, 2, 3))
         self.scheduler = Scheduler(random)
         self.trace = Trace(self.scheduler, trace)
+        self.grants = Grants(self.scheduler, random)
         self.unfit: set[Row] = set()
         self._faults: Counter[str] = Counter()
         self._affected: Counter[str] = Counter()

@@ -7,12 +7,14 @@ from typing import Any
 
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.records import Records
+from rayqueue.stage.worker.flow_control import FlowControl
 from rayqueue.stage.worker.schedule import CallSchedule
 from rayqueue.stage.worker.state_machine import WorkerStateMachine
 from tests.simulation.framework import Mutants
 
 _add_results = Checkpoint.add_results
 _on_commit_ended = WorkerStateMachine.on_commit_ended
+_is_drained = WorkerStateMachine._is_drained
 _callable_rows = CallSchedule._callable_rows
 _wait_or_give_up = CallSchedule._wait_or_give_up
 
@@ -23,6 +25,10 @@ def drained_without_commit(machine: WorkerStateMachine) -> bool:
 
 def drained_with_running_calls(machine: WorkerStateMachine) -> bool:
     return machine._letter is None and machine._is_committed()
+
+
+def drained_only_with_room(machine: WorkerStateMachine) -> bool:
+    return _is_drained(machine) and not machine._flow.room.is_exhausted
 
 
 def add_results_in_front(checkpoint: Checkpoint, sources: list[Records], results: list[Any]) -> None:
@@ -73,4 +79,7 @@ MUTANTS: Mutants = {
     "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda _: None),
     "the read-ahead has no limit": (CallSchedule, "_needs_probe_records", lambda *_: True),
     "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
+    "results take no room": (FlowControl, "use", lambda *_: None),
+    "a grant ignores uncommitted results": (FlowControl, "_count", lambda *_: None),
+    "a rebalance waits for room": (WorkerStateMachine, "_is_drained", drained_only_with_room),
 }

@@ -182,6 +182,7 @@ class Simulation:
             "outage": partial(self._outage, range(SHARDS)),
             "outage of a shard": partial(self._outage, [0]),
             "long outage": self._long_outage,
+            **self._supervisor.grants.faults(),
         }
 
     def _with_worker(self, inject: Callable[[Worker], Injected | None]) -> Injected | None:

@@ -28,6 +28,9 @@ EXPECTED = {
     "lanes stay tied to a delayed one": ("delayed lane", ["unreachable record"], CONCURRENT),
     "the read-ahead has no limit": ("unbounded memory", ["slow call"], {**CONCURRENT, "batch_size": 1}),
     "a retry has no deadline": ("missed wake-up", ["outage"], {}),
+    "results take no room": ("no room", ["tiny room"], CONCURRENT),
+    "a grant ignores uncommitted results": ("no room", ["tiny room", "late room"], CONCURRENT),
+    "a rebalance waits for room": ("stall", ["no room", "rebalance"], {**CONCURRENT, "max_workers": 2}),
 }
 QUICK_MUTANTS = {"a revoked partition is committed", "results are reordered"}
 

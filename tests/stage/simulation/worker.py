@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Collection
 from functools import partial
 
+from rayqueue.protocol.backlog import Room
 from rayqueue.stage.calls import CallDeclined, CallRequest, CallSuspected, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.failures import SUSPICION_S, CrashTracker
@@ -16,6 +17,7 @@ from rayqueue.stage.worker.schedule import Call
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
+    CheckRoom,
     Commit,
     End,
     PrepareLetter,
@@ -28,6 +30,7 @@ from rayqueue.stage.worker.state_machine import (
 from tests.stage.simulation.checker import Checker, Ownership, letter_of
 from tests.stage.simulation.cluster import Group, Member
 from tests.stage.simulation.function import Function
+from tests.stage.simulation.room import Grants, RoomAccount
 from tests.stage.simulation.source import Kind, Record
 from tests.stage.simulation.world import World
 
@@ -46,6 +49,7 @@ class Supervisor:
         self.checker = Checker(world)
         self.group = Group(world, self.checker)
         self.function = Function(world, self.checker)
+        self.grants = Grants(world.scheduler, world.random)
         self.crashes = CrashTracker()
         self.workers: dict[str, Worker] = {}
         self._started = 0
@@ -88,6 +92,7 @@ class Worker:
         self._checker = supervisor.checker
         self._machine = WorkerStateMachine(self._world.spec, self._world.source.forwards_tombstones)
         self._ownership = Ownership()
+        self._room = RoomAccount(supervisor.grants, self._on_room_checked)
         self._deadline_s = -math.inf
         self._blocked_events: list[Callable[[], None]] | None = None  # It is a list while a call holds the GIL.
         self._gil_held_s = -math.inf
@@ -118,6 +123,7 @@ class Worker:
     # Faults
 
     def stop(self) -> None:
+        self._room.is_stopping = True
         self._post(self._machine.on_stop)
 
     def kill(self) -> None:
@@ -189,7 +195,10 @@ class Worker:
         match action:
             case Read():
                 self.member.read(action)
+            case CheckRoom():
+                self._room.request()
             case ReleaseLanes():
+                self._room.is_rebalancing = False
                 self._log(f"releases {self._revoked}")
                 self._checker.on_released(self._ownership, self._revoked)
                 self.member.release()
@@ -206,6 +215,7 @@ class Worker:
             case PrepareLetter():
                 world.after(world.latency_s(), self._post, partial(self._on_letter_prepared, action))
             case Commit(checkpoint):
+                self._room.on_commit_started(checkpoint)
                 self._commit(checkpoint)
             case End():
                 self._log(f"ends with {action}")
@@ -218,6 +228,7 @@ class Worker:
 
     def on_revoked(self, lanes: Collection[Lane]) -> None:
         self._log(f"must release {lanes}")
+        self._room.is_rebalancing = True
         self._revoked = lanes
         self._post(partial(self._machine.on_revoked, lanes))
 
@@ -260,8 +271,13 @@ class Worker:
             self.member, checkpoint, lambda outcome: self._post(partial(self._on_commit_ended, outcome))
         )
 
+    def _on_room_checked(self, room: Room) -> None:
+        self._log(f"receives {room}")
+        self._post(lambda: self._machine.on_room_checked(room, self._world.now_s))
+
     def _on_commit_ended(self, outcome: CommitOutcome) -> None:
         self._log(f"has the outcome {outcome.name}")
+        self._room.on_commit_ended(outcome)
         self._is_committing = False
         self._machine.on_commit_ended(outcome, self._world.now_s)
         if outcome is CommitOutcome.REJECTED:
@@ -275,6 +291,7 @@ class Worker:
         records = self._world.source.decode(action.request.batch)
         if self._world.trace.on:
             self._log(f"starts call {action.call.number} in {action.peer or 'itself'} with {records}")
+        assert self._room.has_room or not self._world.spec.targets, f"no room: {self.name} starts a call"
         self._checker.on_call_started(self._ownership, records, self._is_lost)
 
         def on_end(outcome: Outcome | None) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from rayqueue.protocol.backlog import NO_ROOM, UNLIMITED_ROOM, Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallSuspected, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -15,6 +16,7 @@ from rayqueue.stage.records import RESENT_LANE
 from rayqueue.stage.worker import state_machine
 from rayqueue.stage.worker.state_machine import (
     AskPeer,
+    CheckRoom,
     Commit,
     End,
     PrepareLetter,
@@ -35,15 +37,16 @@ class Worker:
     def __init__(self, lane: int = 0, **settings: Any) -> None:
         self.machine = WorkerStateMachine(replace(SPEC, batch_size=1, max_retries=0, **settings))
         self.now_s = 0.0
+        self.machine.on_room_checked(UNLIMITED_ROOM, self.now_s)
         self.machine.on_read(ReadResult([ReadRecords(records_of(range(3), lane))], {lane: 3}), self.now_s)
         first, *self.calls = self.expect(Commit, *[StartCall] * settings.get("max_batches_in_flight", 1))
         assert first.checkpoint.positions == {lane: 0}
         self.end_commit()
 
     def expect(self, *kinds: type) -> list[Any]:
-        """Lets a second pass, and asserts the kinds of the next actions other than reads."""
+        """Lets a second pass, and asserts the kinds of the next actions other than reads and checks for room."""
         self.now_s += 1
-        actions = [action for action in self.machine.actions(self.now_s) if not isinstance(action, Read)]
+        actions = [action for action in self.machine.actions(self.now_s) if not isinstance(action, Read | CheckRoom)]
         assert tuple(map(type, actions)) == kinds
         return actions
 
@@ -74,6 +77,36 @@ def content(commit: Commit) -> tuple[int, int, int]:
     """Returns the position, the number of results and the number of letters."""
     checkpoint = commit.checkpoint
     return checkpoint.positions[0], len(checkpoint.results), len(checkpoint.letters)
+
+
+# Room
+
+
+def paused_worker() -> Worker:
+    """Returns a worker whose first result has used up its room, and was committed before `commit_interval`."""
+    worker = Worker(commit_interval=60.0)
+    worker.machine.on_room_checked(Room(records=1), worker.now_s)
+    worker.end_call()
+    assert content(*worker.expect(Commit)) == (1, 1, 0)
+    worker.end_commit()
+    assert worker.machine.actions(worker.now_s) == [CheckRoom()]
+    return worker
+
+
+def test_worker_starts_no_call_until_it_has_room() -> None:
+    worker = paused_worker()
+    worker.machine.on_room_checked(NO_ROOM, worker.now_s)
+    worker.expect()
+    worker.machine.on_room_checked(Room(records=1), worker.now_s)
+    worker.expect(StartCall)
+
+
+def test_pause_delays_neither_a_rebalance_nor_a_stop() -> None:
+    worker = paused_worker()
+    worker.machine.on_revoked([0])
+    worker.expect(ReleaseLanes)
+    worker.machine.on_stop()
+    worker.expect(End)
 
 
 # Commits
