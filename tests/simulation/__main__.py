@@ -1,4 +1,4 @@
-"""Runs the simulations of Raft, the coordinators, partitions, groups, transactions, stages, sources and backups.
+"""Runs the simulations of Raft, the coordinators, partitions, groups, transactions, stages, sources, holds and backups.
 
 The same seed always produces the same run.
 """
@@ -18,6 +18,8 @@ from multiprocessing import get_context
 from typing import Any
 
 from rayqueue.actors.cpus import usable_cpus
+from tests.backlog.simulation import holds, retention
+from tests.backlog.simulation import mutants as holds_mutants
 from tests.backup.simulation import mutants as backups_mutants
 from tests.backup.simulation import simulation as backups
 from tests.controller.simulation import simulation as coordinators
@@ -52,6 +54,8 @@ SIMULATIONS: Mapping[str, Any] = {
     "stages": stages.Simulation,
     "file-sources": partial(sources.Simulation, Files),
     "kafka-sources": partial(sources.Simulation, Kafka),
+    "holds": holds.Simulation,
+    "held-partitions": retention.Simulation,
     "backups": backups.Simulation,
 }
 MUTANTS: Mapping[str, Mutants] = {
@@ -67,6 +71,8 @@ MUTANTS: Mapping[str, Mutants] = {
     "stages": stages_mutants.MUTANTS,
     "file-sources": sources_mutants.FILE_MUTANTS,
     "kafka-sources": sources_mutants.KAFKA_MUTANTS,
+    "holds": holds_mutants.HOLD_MUTANTS,
+    "held-partitions": holds_mutants.RETENTION_MUTANTS,
     "backups": backups_mutants.MUTANTS,
 }
 

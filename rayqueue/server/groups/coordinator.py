@@ -511,8 +511,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             case ConfirmExpiration():
                 self._respond(request.call, share_group is not None and self._has_expired(share_group))
             case ReadHoldOffsets():
-                group = self.state.group_or_empty(message.group_id)
-                self._respond(request.call, stages.hold_offsets(group, message.topic_id))
+                self._respond(request.call, self._hold_offsets(message))
             case AlterShareOffsetsRequest():
                 self._respond(request.call, self._prepare_share_offsets(message))
             case WriteGroupMarkerRequest():
@@ -624,6 +623,14 @@ class GroupCoordinatorShard(CoordinatorShard):
                 if member.ray_process.actor_id in busy_actors:
                     self._renew_session(group, member_id)
         return UpdateStageResponse(entry)
+
+    def _hold_offsets(self, message: ReadHoldOffsets) -> list[int] | None:
+        # A commit that moved forward at its arrival moves back if another one overtakes it during its verification.
+        unverified: list[CommittedOffset] = []
+        for commit in self._unverified.values():
+            if commit.request.group_id == message.group_id:
+                unverified += commit.request.offsets
+        return stages.hold_offsets(self.state.group_or_empty(message.group_id), message.topic_id, unverified)
 
     def _update_first_offsets(self, group: ConsumerGroup, request: UpdateStageRequest) -> None:
         """Stores or deletes the offsets at which a deployment starts. They have the deployment as their committer."""

@@ -83,16 +83,22 @@ def _advance(stored: list[LetterRange], changes: list[LetterRange]) -> list[Lett
     return [ranges[key] for key in sorted(ranges)]
 
 
-def hold_offsets(group: ConsumerGroup, topic_id: bytes) -> list[int] | None:
-    """Returns the offsets for the hold of a group's stage, or None if the hold must be released."""
+def hold_offsets(group: ConsumerGroup, topic_id: bytes, unverified: Iterable[CommittedOffset] = ()) -> list[int] | None:
+    """Returns the offsets for the hold of a group's stage, or None if the hold must be released.
+
+    `unverified` has the offsets of the group's commits that wait for their transaction coordinators.
+    """
     offsets = {key.partition: stored.offset for key, stored in group.offsets.items() if key.topic_id == topic_id}
     # The stage has been deleted, or its first deployment has failed.
     if group.stage is None or not group.stage.deployment.name or (group.stage.report.state == "failed" and not offsets):
         return None
     # An open transaction can move an offset back. If it moves one forward, it can still be aborted.
+    undecided = list(unverified)
     for key, pending in group.pending_offsets.items():
-        if key.topic_id == topic_id and key.partition in offsets:
-            offsets[key.partition] = min(offsets[key.partition], pending.offset.offset)
+        undecided.append(CommittedOffset(key.topic_id, key.partition, pending.offset.offset))
+    for commit in undecided:
+        if commit.topic_id == topic_id and commit.partition in offsets:
+            offsets[commit.partition] = min(offsets[commit.partition], commit.offset)
     return [max(0, offsets.get(partition, 0)) for partition in range(max(offsets, default=-1) + 1)]
 
 

@@ -258,6 +258,8 @@ class ReplicaApis:
 
     async def _find_offset(self, query: rpc.OffsetQuery) -> rpc.OffsetResult:
         partition = self._manager.get_partition(query.topic_id, query.partition)
+        if query.timestamp == rpc.EARLIEST_TIMESTAMP:
+            await partition.retention.wait_until_holds_apply()
         log = partition.leader_log()
         limit = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed)).limit
         if query.leader_epoch > partition.leader_epoch:

@@ -1,15 +1,17 @@
 """Deletes the records of a replica that have expired, that the leader has deleted, or that a client wants deleted.
 
-No record expires at or after the hold of a stage. Two further rules cover a hold that is just being created:
+No record expires at or after the hold of a stage. Three further rules cover a hold that is just being created:
 
 * A replica catches up with the metadata before it deletes expired records. It can be cut off from the coordinators
   without knowing that, and lead the partition later.
 * A follower leaves the expiry to its leader, unless its disk is low. A new stage starts at the leader's first offset,
   and must still find that record after a failover.
+* A deletion that began before the hold ends before the leader reports that first offset.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import shlex
 from collections.abc import Callable
@@ -76,6 +78,7 @@ class LogRetention:
         self._on_deleted = on_deleted
         self._queued = False
         self._is_catching_up = False
+        self._enforcement_lock = asyncio.Lock()  # Unlike the disk's lock, it is free during a flush.
         self._expired_offset = 0  # Where the log would have started after the last check if it had no holds.
 
     def schedule(self) -> None:
@@ -84,8 +87,14 @@ class LogRetention:
             self._queued = True
             self._context.spawn(self._enforce())
 
+    async def wait_until_holds_apply(self) -> None:
+        """Waits for a running deletion if the topic has a hold, because that deletion can be older than the hold."""
+        if self._context.metadata.holds_on(self._partition.key[0]):
+            async with self._enforcement_lock:
+                return
+
     async def _enforce(self, knows_holds: bool = False) -> None:
-        async with self._disk.lock:
+        async with self._disk.lock, self._enforcement_lock:
             self._queued = False
             log = self._unified.log
             if log is None or not self._unified.is_usable(log) or self._unified.busy:

@@ -63,9 +63,10 @@ def test_paused_source_writes_no_rows_and_updates_its_lag(world, monkeypatch, cr
     monkeypatch.setattr(ledger_input, "connect", lambda _: nullcontext((cluster, None)))
     monkeypatch.setattr(ledger_input, "time", Mock(monotonic=lambda: world.now_s))
     monkeypatch.setattr(ledger_input, "random", world.random)
+    monkeypatch.setattr(world.grants, "draw", Mock(return_value=(NO_ROOM, 1_000)))
 
     def lag_after_more_input(room):
-        monkeypatch.setattr(world.grants, "draw", lambda: (room, 1_000))
+        world.grants.draw.return_value = (room, 1_000)
         for _ in range(3):
             origin.produce()
         world.scheduler.sleep(5_000_000)

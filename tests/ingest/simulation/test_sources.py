@@ -19,18 +19,18 @@ HANDOVERS = ["rebalance", "zombie", "slow commits"]
 # The source, the anomaly that each bug causes, the faults that expose it, and the seed at which the search starts.
 EXPECTED = {
     "the ledger is read uncommitted": (Kafka, "lost row", ["zombie"], 0),
-    "loading ends at the last stable offset": (Kafka, "duplicate", ["crash", *HANDOVERS], 7),
-    "loading ends at the group's offset": (Files, "duplicate", ["rebalance", "stop"], 10),
-    "a released shard is not loaded again": (Kafka, "lost row", ["zombie"], 5),
+    "loading ends at the last stable offset": (Kafka, "duplicate", ["crash", *HANDOVERS], 0),
+    "loading ends at the group's offset": (Files, "duplicate", ["rebalance", "stop"], 3),
+    "a released shard is not loaded again": (Kafka, "lost row", ["zombie"], 2),
     "an entry is written without an offset": (Files, "unfenced entry", ["appended file", "needless retry"], 0),
     "work is kept after a lost session": (Files, "duplicate", HANDOVERS, 6),
     "an unknown commit is repeated": (Files, "duplicate", ["unknown commits"], 0),
-    "the checksum is ignored": (Files, "mixed versions", ["replaced file", "appended file", "retry"], 2),
+    "the checksum is ignored": (Files, "mixed versions", ["replaced file", "appended file", "retry"], 0),
     "an old listing applies to a returned shard": (
         Files,
         "stale listing",
         ["rebalance", "slow polls", "appended file"],
-        18,
+        10,
     ),
     "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"], 0),
     "the topic id is ignored": (Kafka, "foreign row", ["other topic"], 0),

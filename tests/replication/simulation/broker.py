@@ -19,7 +19,7 @@ from rayqueue.format.log.checkpoint import CHECKPOINT_FILE, marker_path
 from rayqueue.format.log.segment import DATA_SUFFIX
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Identity
-from rayqueue.protocol.controller import RegisterBroker, RegisterReplicaActor
+from rayqueue.protocol.controller import MetadataRequest, RegisterBroker, RegisterReplicaActor
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.server.network import scheduler as net_scheduler
 from rayqueue.server.network.server import Server
@@ -318,6 +318,15 @@ class ReplicaProcess:
             raise response
         return response
 
+    async def catch_up(self) -> None:
+        """Acts like `catch_up_with_metadata`."""
+        response = await self._call(None, MetadataRequest([]), 1.0)
+        deadline_s = self.loop.time() + 1.0
+        while self._index < response.index:
+            if self.loop.time() > deadline_s:
+                raise BrokerNotAvailable("The metadata is behind.")
+            await asyncio.sleep(0.01)
+
     def _send_heartbeat(self) -> None:
         broker_id = self._broker.broker_id
         if not self._stopping:
@@ -355,6 +364,9 @@ class ReplicaProcess:
             return
         manager.apply_metadata(self._state, records, is_snapshot)
         manager.when_opened(self._logs_opened)
+        if self._broker.coordinator.tracks_progress:
+            broker_id = self._broker.broker_id
+            self._broker.network.send(broker_id, COORDINATOR, Heartbeat(broker_id, self.incarnation, self._index))
 
     # The clean-shutdown file
 

@@ -83,6 +83,7 @@ class Coordinator:
         commit_delay_us: The additional time that a commit takes.
         response_loss: The probability that a response is lost.
         on_commit: Called with the records of each entry after it was committed.
+        tracks_progress: Whether the controller learns which records each broker has applied. Some responses need that.
     """
 
     def __init__(self, network: TcpNetwork, trace: Trace, config: BrokerConfig) -> None:
@@ -90,6 +91,7 @@ class Coordinator:
         self.image = MetadataImage()
         self.epoch = self.commits = self.lost_responses = self.commit_delay_us = 0
         self.response_loss = 0.0
+        self.tracks_progress = False
         self.on_commit: Callable[[Sequence[Record]], None] = lambda records: None
         self._network, self._scheduler, self._random = network, network.scheduler, network.random
         self._trace = trace
@@ -208,6 +210,8 @@ class Coordinator:
             self.process.post(controller.SessionOpened(heartbeat.incarnation))
         session.last_heartbeat_us = self._scheduler.now_us
         session.index = max(session.index, heartbeat.index)
+        if self.tracks_progress:
+            self.process.post(controller.Applied(heartbeat.incarnation, session.index))
         if session.index < self.image.end and not self.process.paused:
             self._publish(heartbeat.incarnation, session)
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from rayqueue.errors import RayQueueError, RequestTimeout
+from rayqueue.server.coordinator_runtime.records import EncodedRecord
 from tests.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Clock, Injected, increase
 from tests.simulation.runtime.leaders import InternalPartition, Leaders
@@ -26,6 +27,7 @@ class Coordinators:
         topics: The names of the internal topics.
         clocks: The clock of each broker.
         on_start: Adds the runtimes to a new process.
+        on_append: Receives the records of each batch that is added to one of the logs.
 
     Attributes:
         logs: The only partition of each topic.
@@ -40,8 +42,9 @@ class Coordinators:
         topics: Sequence[str],
         clocks: Mapping[int, Clock],
         on_start: Callable[[CoordinatorProcess], None],
+        on_append: Callable[[list[EncodedRecord]], None] = lambda _: None,
     ) -> None:
-        self.logs = {topic: InternalPartition(min(clocks), lambda _: None) for topic in topics}
+        self.logs = {topic: InternalPartition(min(clocks), on_append) for topic in topics}
         self.processes: dict[int, CoordinatorProcess] = {}
         self.fault_rate = 0.0
         self.faulty_messages = 0
