@@ -15,9 +15,9 @@ from typing import Any
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LIST_OFFSETS, ListOffsetsRequest, OffsetQuery
-from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.replica_manager import ReplicaManager
-from tests.replication.simulation.broker import Broker
+from rayqueue.server.storage.log import Log
+from tests.replication.simulation.broker import Broker, ReplicaProcess
 from tests.replication.simulation.clients import is_expected
 from tests.replication.simulation.coordinator import TOPIC_ID
 from tests.replication.simulation.event_loop import EventLoop
@@ -45,8 +45,9 @@ KINDS = (
 )
 
 
-def _is_deleting(retention: LogRetention) -> bool:
-    return retention._is_catching_up or retention._enforcement_lock.locked()
+def _may_be_deleting(process: ReplicaProcess) -> bool:
+    retentions = [partition.retention for partition in process.partitions]
+    return process._stopping or any(one._is_catching_up or one._enforcement_lock.locked() for one in retentions)
 
 
 class Simulation:
@@ -65,6 +66,7 @@ class Simulation:
         self._replicas = {broker_id: broker.replicas[0] for broker_id, broker in world.brokers.items()}
         self._position: int | None = None  # The next offset of the stage, if one has started.
         self._leaders = [world.coordinator.partitions[0].leader]  # All that the partition has had, in order.
+        self._logs: dict[Broker, Log] = {}  # The latest ones. The checker misses a deletion during a shutdown.
         world.coordinator.on_commit = partial(self._on_commit, world.coordinator.on_commit)
         world.coordinator.tracks_progress = True
         for broker in world.brokers.values():
@@ -117,6 +119,10 @@ class Simulation:
 
     def _check_regularly(self) -> None:
         record = self._world.coordinator.partitions[0]
+        for broker in self._world.brokers.values():
+            for partition in broker.process.partitions:
+                if partition.log is not None:
+                    self._logs[broker] = partition.log
         if self._position is not None:
             for broker_id in record.isr:
                 replica = self._replicas[broker_id]
@@ -164,9 +170,9 @@ class Simulation:
         """
         former = [self._world.brokers[broker_id] for broker_id in self._leaders[:-1]]
         for broker in former:
-            while broker.alive and any(_is_deleting(one.retention) for one in broker.process.partitions):
+            while broker.alive and _may_be_deleting(broker.process):
                 await asyncio.sleep(POLL_S)
-        return max((broker.replicas[0].start for broker in former), default=0)
+        return max((log.start_offset for broker, log in self._logs.items() if broker in former), default=0)
 
     async def _call(self, request: Any) -> None:
         """Sends a request to each new controller until one has responded."""
