@@ -19,7 +19,7 @@ from rayqueue.testing import wait_until
 from tests.backlog.support import limit_disks
 from tests.support.env import TIMEOUT, Env, unique_name
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("ray_connection")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("ray_connection", "quick_holds")]
 
 DISK_BYTES = 16 << 20
 ROW_BYTES = 32 << 10

@@ -103,7 +103,9 @@ def _holding_text(stage: StageStatus, group: GroupDescription) -> str:
 
 
 def _holding_advice(stage: StageStatus, argument: str) -> str:
-    remedy = "Deploy it again" if stage.state == "stopped" else "Give it more workers, or add disk space"
+    remedy = f"Give the stage {stage.waiting_for or stage.label!r} more workers, or add disk space"
+    if stage.state == "stopped":
+        remedy = "Deploy it again"
     deletion = f"stage delete {argument}" if argument else f"group delete {shlex.quote(stage.group_id)}"
     return f"{remedy}. To give up those records, run 'rayqueue {deletion}', or set retention.wait.for.stages=false."
 

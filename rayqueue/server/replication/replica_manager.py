@@ -674,6 +674,7 @@ class ReplicaManager:
     async def _clean_logs(self, partitions: list[Partition]) -> None:
         context = self.context
         self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
+        knows_holds = await self._catch_up_for_cleaning(partitions)
         for partition in partitions:
             log = partition.log
             wall_ms = context.wall_ms()
@@ -690,7 +691,7 @@ class ReplicaManager:
                 wall_ms,
                 bounds.limit,
                 producer_ids,
-                partition.tombstone_limit(),
+                partition.tombstone_limit() if knows_holds or not _may_be_held(partition) else 0,
                 bounds.aborted,
             )
             try:
@@ -702,6 +703,19 @@ class ReplicaManager:
                 elif log.failed:
                     partition.health.handle_disk_error(log, "compact the log", error)
             partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
+
+    async def _catch_up_for_cleaning(self, partitions: list[Partition]) -> bool:
+        """Returns whether the metadata is up to date. Only then may tombstones that a stage can need expire."""
+        wall_ms = self.context.wall_ms()
+        logs = [partition.log for partition in partitions if _may_be_held(partition)]
+        if not any(log is not None and needs_cleaning(log, wall_ms) for log in logs):
+            return False
+        try:
+            await self.context.catch_up()
+        except RayQueueError as error:
+            logger.debug("Compaction keeps the tombstones, because the metadata may lack a hold: %s", error)
+            return False
+        return True
 
     async def _cleaning_failed(self, partition: Partition, log: Log, error: RayQueueError) -> None:
         partition.health.handle_disk_error(log, "compact the log", error)
@@ -774,6 +788,10 @@ async def _run_steps(steps: Iterator[None], connection: ServerConnection) -> Non
             await asyncio.sleep(0)
     finally:
         connection.resume_reading()
+
+
+def _may_be_held(partition: Partition) -> bool:
+    return partition.config.retention_wait_for_stages and partition.topic.name not in INTERNAL_TOPICS
 
 
 def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoint]:

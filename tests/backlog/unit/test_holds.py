@@ -13,6 +13,7 @@ from rayqueue.data.connection import connect
 from rayqueue.protocol.backlog import NO_ROOM
 from rayqueue.protocol.stages import StageReport
 from rayqueue.protocol.versions import in_version
+from rayqueue.server import cluster_service
 from rayqueue.server.backlog import holds
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 from rayqueue.stage.control.first_offsets import find_first_offsets
@@ -143,18 +144,28 @@ def test_hold_stops_an_expiry_that_has_waited_for_the_store(env: Env, monkeypatc
     assert len(env.read(topic)) == 10
 
 
-def test_tombstone_stays_until_the_stage_has_committed_it(env: Env) -> None:
+def test_tombstone_stays_until_the_stage_has_committed_it(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     compacted = {"cleanup.policy": "compact", "delete.retention.ms": 0, "min.cleanable.dirty.ratio": 0}
     topic = env.topic(config=compacted | {"segment.bytes": 1024})
     stage = IdleStage(env, topic)
     for key in (b"committed", b"held"):
         env.default_producer.produce(topic, None, key).result(TIMEOUT)
-    stage.commit(1)
 
     def keys() -> set[bytes]:
         env.fill(topic, 1, size=RECORD_BYTES, key=b"other")
         return {message.key for message in env.read(topic)}
 
+    attempts = []
+
+    async def fail_to_catch_up(*_: object) -> None:
+        attempts.append(None)
+        raise errors.BrokerNotAvailable("No coordinator is active.")
+
+    with monkeypatch.context() as patch:  # A replica that may lack a hold keeps all tombstones.
+        patch.setattr(cluster_service, "call_and_catch_up", fail_to_catch_up)
+        stage.commit(1)
+        wait_until(lambda: keys() and len(attempts) >= 5, TIMEOUT)
+        assert b"committed" in keys()
     wait_until(lambda: b"committed" not in keys(), TIMEOUT)
     assert b"held" in keys()
 
