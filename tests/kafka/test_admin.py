@@ -245,7 +245,7 @@ def test_described_settings_can_be_copied_to_another_topic(env):
     create(connection, source)
     described = describe(connection, source["name"])
     values = {name: entry["value"] for name, entry in described.items() if not entry["read_only"]}
-    assert len(values) == 34 and values.items() >= KAFKA_SETTINGS.items()
+    assert len(values) == 35 and values.items() >= KAFKA_SETTINGS.items()
 
     copy = new_topic(configs=values)
     create(connection, copy)

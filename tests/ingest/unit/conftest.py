@@ -1,17 +1,17 @@
-"""The cluster that the tests of a stage's worker share."""
+"""The cluster for the tests of a source's worker."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable
 
 import pytest
 
-from rayqueue.testing import InProcessCluster
+from rayqueue.stage.worker import threads
 from tests.support.env import Env
 
 
-@pytest.fixture(scope="package")
-def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
-    with InProcessCluster(tmp_path_factory.mktemp("cluster")) as cluster, closing(Env(cluster)) as env:
-        yield env
+@pytest.fixture
+def env(start_cluster: Callable[..., Env], monkeypatch: pytest.MonkeyPatch) -> Env:
+    """A cluster for one test. A shared one would get slower with each ledger and each source that a test leaves."""
+    monkeypatch.setattr(threads, "MAX_WAIT_S", 0.03)  # An idle source notices a request or a stop after this time.
+    return start_cluster(config={"offsets.topic.num.partitions": 1})

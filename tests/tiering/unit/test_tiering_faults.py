@@ -24,6 +24,7 @@ from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, describe_file
 from rayqueue.format.tiered.store import open_store
+from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.groups import STREAM_MARK
 from rayqueue.server.replication.log_retention import LogRetention
@@ -81,8 +82,9 @@ def test_retention_keeps_records_while_tiering_is_being_enabled(
     for time in (0, 10, 20):
         fill(log, 2, now_ms=time, timestamp=time)
     log.config = TopicConfig.parse({"remote.storage.enable": True, "local.retention.ms": 100})
-    partition: Any = SimpleNamespace(remote=remote, config=log.config if has_new_settings else TopicConfig.parse({}))
-    context, unified = Mock(wall_ms=lambda: 1000), Mock(high_watermark=6)
+    config = log.config if has_new_settings else TopicConfig.parse({})
+    partition: Any = SimpleNamespace(key=(b"", 0), record=Mock(leader=0), remote=remote, config=config)
+    context, unified = Mock(wall_ms=lambda: 1000, broker_id=0, metadata=ClusterState()), Mock(high_watermark=6)
     retention = LogRetention(context, partition, Mock(), unified, Mock(), lambda: 0, tuple, lambda: None)
     assert retention.find_deletion(log, is_disk_low=False).offset == 0
     log.abort()
