@@ -623,6 +623,11 @@ class InternalProducer(Producer):
         """The state and the operations of the producer. A forked child gets a new core."""
         return self._core
 
+    @property
+    def driver(self) -> BlockingDriver:
+        """Runs further requests on the producer's connections."""
+        return self._driver
+
     def run_transactional(self, start: Callable[[TransactionManager], Operation[T]]) -> T:
         """Runs the operation that `start` returns for the producer's transactions, and returns its result."""
         return self._driver.run(start(self._transactions()))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_position
@@ -20,7 +22,7 @@ from rayqueue.cli.options import (
     unique,
     yes_option,
 )
-from rayqueue.errors import GroupNotFound
+from rayqueue.errors import GroupNotFound, StageNotFound
 
 if TYPE_CHECKING:
     from rayqueue.client.admin.descriptions import GroupDescription, GroupMember, GroupOffset
@@ -265,8 +267,8 @@ def seek(
 def delete(group: str, topics: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Delete a group and its committed offsets.
 
-    Stop all consumers of the group first. The records in the topics are not affected. A share group also loses its
-    settings.
+    Stop all consumers of the group first. The records in the topics are not affected, but retention no longer waits
+    for a stage of the group. A share group also loses its settings.
 
     Examples:
 
@@ -274,8 +276,14 @@ def delete(group: str, topics: tuple[str, ...], yes: bool, as_json: bool, connec
         rayqueue group delete stats
         rayqueue group delete stats --topic clicks --yes
     """
+    from rayqueue.health.stages import release_warning
+
     with connection.admin() as admin:
         if not yes:
+            with suppress(StageNotFound):
+                stage = admin.describe_stage(group)
+                if stage.group_id == group and stage.holds_source and not topics:
+                    output.info(printable(release_warning(stage)))
             selection = f"the offsets for {', '.join(topics)} of " if topics else ""
             confirm(f"Permanently delete {selection}group {group}?")
         if topics:

@@ -290,7 +290,7 @@ def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -
     """Stop a stage, and permanently delete its progress.
 
     Its topics remain, except for the ledger of a source. A new stage with the same name starts at the beginning of its
-    input, so it writes every result again.
+    input, so it writes every result again. Retention no longer keeps the records that the stage has not processed.
 
     Examples:
 
@@ -298,12 +298,16 @@ def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -
         rayqueue stage delete embed
         rayqueue stage delete embed --yes
     """
+    from rayqueue.health.stages import release_warning
+
     with connection.admin() as admin:
         stage = admin.describe_stage(name)
         if not yes:
             records = output.count_text(stage.records_in, "record")
             output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
             output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
+            if stage.holds_source:
+                output.info(printable(release_warning(stage)))
             confirm(f"Permanently delete stage {name} with its progress?")
         with output.on_interrupt(INTERRUPT_NOTE):
             admin.delete_stage(name)

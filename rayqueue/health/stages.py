@@ -239,6 +239,15 @@ def topic_uses(stages: Sequence[StageStatus], topic: str) -> list[str]:
     return uses
 
 
+def release_warning(stage: StageStatus) -> str:
+    """Returns what the deletion of a stage with a hold means for the records of its source."""
+    count = "the" if stage.lag is None else f"the {stage.lag:,}"
+    return (
+        f"Retention may then delete {count} records of {stage.source} that stage {stage.label!r} has not processed, "
+        "and the topic's writers no longer wait for it."
+    )
+
+
 def replay_advice(group_id: str) -> str:
     """Returns how to repair a sink without resending its dead letters."""
     return (
@@ -254,10 +263,13 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
         notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
     if stage.missed_records:
         notes.append(f"Up to {stage.missed_records:,} records were deleted before stage {stage.label!r} read them.")
-    if stage.held_bytes:
+    if stage.held_bytes and stage.lag and stage.state in ("starting", "running"):  # Otherwise its finding has this.
         notes.append(f"Stage {stage.label!r} holds {stage.held_bytes:,} bytes beyond the retention of {stage.source}.")
     if stage.name and stage.kind == "topic" and stage.lag and not stage.holds_source:
-        notes.append(f"The retention of {stage.source} does not wait for stage {stage.label!r}.")
+        notes.append(
+            f"The retention of {stage.source} does not wait for stage {stage.label!r}. That needs "
+            "retention.wait.for.stages, and a successful deployment by a user who may write or alter the topic."
+        )
     if stage.kind == "files":
         if stage.failed_files and argument:
             notes.append(

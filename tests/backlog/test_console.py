@@ -15,6 +15,7 @@ from rayqueue.testing import wait_until
 from tests.backlog.support import BUFFER, CONFIG, IdleStage, expect_start, limit_disks, write
 from tests.console.support import Api, Scrape
 from tests.stage.unit.support import running, wait_for_progress
+from tests.support.cli_support import USAGE_ERROR, Cli
 from tests.support.env import TIMEOUT, Env
 from tests.support.tiering_support import TIERED, wait_until_only_remote
 
@@ -41,6 +42,16 @@ def test_wait_is_a_problem_only_while_the_reader_is_stopped(env: Env) -> None:
         reader.update(report=StageReport("stopped"))
         (problem,) = wait_until(lambda: problems_of(writer), TIMEOUT)
         assert f"rayqueue stage delete {reader.name}" in problem
+        assert env.admin.describe_stage(writer.name).catch_up_seconds is None
+
+
+@pytest.mark.parametrize("command", ["stage", "group"])
+def test_deletion_shows_the_held_records_before_its_confirmation(env: Env, command: str) -> None:
+    topic = env.topic()
+    stage = IdleStage(env, topic)
+    env.fill(topic, 7)
+    assert f"7 records of {topic}" in Cli(env.servers)(command, "delete", stage.name, status=USAGE_ERROR).stderr
+    assert stage.described().holds_source
 
 
 def test_overtaken_stage_reports_what_it_has_missed(env: Env) -> None:

@@ -98,7 +98,7 @@ def endangered_broker(group: GroupDescription) -> int | None:
 def _holding_text(stage: StageStatus, group: GroupDescription) -> str:
     text = f"It holds {stage.held_bytes:,} bytes beyond the retention of {stage.source}."
     if (broker_id := endangered_broker(group)) is not None:
-        text += f" They are filling the disk of broker {broker_id}, and the topic rejects writes before that is full."
+        text += f" Broker {broker_id} is running out of space for them, and the topic then rejects writes."
     return text
 
 
@@ -107,7 +107,10 @@ def _holding_advice(stage: StageStatus, argument: str) -> str:
     if stage.state == "stopped":
         remedy = "Deploy it again"
     deletion = f"stage delete {argument}" if argument else f"group delete {shlex.quote(stage.group_id)}"
-    return f"{remedy}. To give up those records, run 'rayqueue {deletion}', or set retention.wait.for.stages=false."
+    return (
+        f"{remedy}. To let retention delete the records that it has not processed, run 'rayqueue {deletion}' or "
+        f"'rayqueue topic alter-config {stage.source} --config retention.wait.for.stages=false'."
+    )
 
 
 def _blocked_advice(wait: RoomWait) -> str:
@@ -125,7 +128,7 @@ def _blocked_advice(wait: RoomWait) -> str:
         )
     elif not wait.limit:
         remedies.append("Add disk space, delete topics, or lower their retention.bytes.")
-    return f"{' '.join(remedies)} It then continues by itself."
+    return f"{' '.join(remedies)} The waiting stage then continues by itself."
 
 
 def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, argument: str) -> Finding:
@@ -151,8 +154,8 @@ def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, arg
     else:
         if stage.error:
             advice += f" Run 'rayqueue stage describe {argument}' to see the last error."
-        # Only the entry of a stage can store that it was stopped, and a stopped stage is overtaken all the same.
-        if problem != OVERTAKEN and group.stored_stage is not None:
+        # Only the entry of a stage can store that it was stopped, and a stop changes nothing about retention.
+        if problem != OVERTAKEN and not stage.held_bytes and group.stored_stage is not None:
             advice += f" To leave it stopped, run 'rayqueue stage stop {argument}'."
         if stage.state in INACTIVE_STATES:
             advice += f" If you no longer need it, run 'rayqueue stage delete {argument}'."

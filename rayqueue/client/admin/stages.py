@@ -227,6 +227,8 @@ def _with_backlog(status: StageStatus, stage: DescribedStage) -> StageStatus:
     has_input = status.lag != 0 or status.is_resending
     if stage.wait is None or not has_input or not status.workers:
         return status
+    if not stage.wait.is_stage_running:  # Its earlier rate shows nothing about the end of this wait.
+        status = replace(status, catch_up_seconds=None)
     text = _describe_wait(stage.wait)
     return replace(status, waiting_for=stage.wait.name, wait_reason=text, reason=f"{status.reason} {text}".lstrip())
 

@@ -27,11 +27,11 @@ PREEMPTION_BACKOFF_S = 300.0
 
 
 class Step(enum.Enum):
-    """What a candidate does next."""
+    """What a candidate does next. Each value is a sentence for the log."""
 
-    WAIT = enum.auto()
-    STORE = enum.auto()  # It stores its deployment in the entry, which ends the current one.
-    WITHDRAW = enum.auto()  # It ends without changing the entry.
+    WAIT = "The deployment waits."
+    STORE = "The deployment becomes the current one."
+    WITHDRAW = "The deployment ends without changing the stage."
 
 
 class Decision(NamedTuple):

@@ -438,7 +438,7 @@ class Supervisor:
             await self._cluster.describe()
             await self._notice_remote_successor()
             step, reason = self._decide()
-            self._log_change("Next step of the rollout", f"{step.name.lower()}. {reason}")
+            self._log_change("Rollout", f"{step.value} {reason}")
         # A cancellation also takes effect while the cluster is down.
         if step is Step.WITHDRAW or self._rollout.is_cancelled:
             self._rollout.cancel()
@@ -625,6 +625,8 @@ class Supervisor:
         interval_s = DESCRIBE_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
         if time.monotonic() - cluster.described_s >= interval_s:
             await cluster.describe()
+        if cluster.stage is not None and self._spec.targets:
+            self._log_change("Room", cluster.stage.wait_reason or "It does not wait for room.")
         if not autoscaler.is_fixed and cluster.stage is not None and cluster.stage.lag is not None:
             useful = cluster.partitions if self._spec.ordered_calls else MAX_SCALED_WORKERS
             autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage.lag, useful)

@@ -87,7 +87,7 @@ class OutputProducer(InternalProducer):
         spec = self._spec
         request = CheckRoomRequest(spec.group_id, None if spec.is_source else spec.source, list(spec.targets))
         try:
-            return self._driver.run(AdminCore(self._driver.metadata).call_group(spec.group_id, CHECK_ROOM, request))
+            return self.driver.run(AdminCore(self.driver.metadata).call_group(spec.group_id, CHECK_ROOM, request))
         except UnsupportedVersion:  # The cluster runs release 0.4, which has no holds.
             return UNLIMITED_ROOM
 

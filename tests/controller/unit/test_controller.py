@@ -26,12 +26,14 @@ from rayqueue.metadata.records import (
     LoweredMinIsrRecord,
     ReadOnlyRemoteLogRecord,
     Record,
+    ReleaseHoldRecord,
     RemoteDeletionRecord,
     RemoteLogRecord,
     RemotePointerRecord,
     RemoveSubjectVersionRecord,
     RemoveUserRecord,
     RestoreRecord,
+    RetentionHoldRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
@@ -535,10 +537,18 @@ def test_random_snapshots_cover_every_record_type() -> None:
     # test_tiering covers these.
     kinds |= {RemoteLogRecord, ReadOnlyRemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}
     kinds.add(RemoveSubjectVersionRecord)
-    kinds |= {BackupRecord, RestoreRecord}  # The next test covers these.
+    kinds |= {BackupRecord, RestoreRecord, RetentionHoldRecord, ReleaseHoldRecord}  # The next tests cover these.
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}
+
+
+def test_snapshot_has_the_holds_that_were_not_released() -> None:
+    image = MetadataImage()
+    kept = RetentionHoldRecord("kept", "stage", bytes(16), ["target"], epoch=3, offsets=[5])
+    for record in (kept, RetentionHoldRecord("released", "other", bytes(16), [], 4), ReleaseHoldRecord("released")):
+        image.replay(record)
+    assert MetadataImage.load(image.dump()).state.holds == {"kept": kept}
 
 
 def test_snapshot_has_the_state_of_the_backup_and_of_the_last_restore() -> None:

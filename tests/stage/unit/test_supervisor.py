@@ -394,7 +394,7 @@ def test_decisions_go_to_the_file_and_only_warnings_to_standard_error(
     for handler in pool.log.handlers:
         handler.close()
     logged = (tmp_path / "rayqueue-stage-a_b.log").read_text()
-    for event in ("rollout: store", "may join", "low on memory", "fenced", "from 1 to 2 workers. A user"):
+    for event in ("becomes the current one", "may join", "low on memory", "fenced", "from 1 to 2 workers. A user"):
         assert logged.count(event) == 1, logged
     (warning,) = capsys.readouterr().err.splitlines()
     assert "low on memory" in warning
