@@ -606,7 +606,7 @@ async def resend_dead_letters(request: web.Request) -> web.Response:
 _STAGE_COLUMNS = {
     name: attrgetter(name)
     for name in (
-        *("label", "state", "source", "target", "workers", "lag_seconds"),
+        *("label", "state", "source", "target", "workers"),
         *("lag", "records_in", "records_out", "waiting_dead_letters", "busy_fraction", "mean_batch_size"),
     )
 }

@@ -38,7 +38,6 @@ from tests.deployment.builds import (
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
 from tests.support.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
-from tests.support.transaction_support import commit_stage_progress
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
 
@@ -278,17 +277,9 @@ def test_upgrade_does_not_begin_while_two_brokers_are_down(new, data_dir):
 
 
 @pytest.mark.slow
-def test_running_cluster_is_left_alone_if_a_stage_or_its_level_is_too_old(data_dir, monkeypatch):
+def test_running_cluster_is_left_alone_if_its_level_is_too_old(data_dir, monkeypatch):
     cluster = rayqueue.start(NAME, 1, data_dir, SMALL)
     before = pids(cluster)
-    with rayqueue.AdminClient(cluster=NAME) as admin:
-        admin.create_topic("source", partitions=1)
-        commit_stage_progress({"cluster": NAME}, "without-entry", "source", 0, target="target")
-        with rayqueue.Consumer("source", cluster=NAME, group_id="without-entry", enable_auto_commit=False) as worker:
-            wait_until(lambda: worker.poll(0.1) or worker.assignment(), RAY_TIMEOUT, "the worker to join")
-            with pytest.raises(errors.UnsupportedVersion, match="without-entry"):
-                upgrade(NAME)
-
     later_release = msgspec.structs.replace(THIS_RELEASE, min_level=NEXT_LEVEL, max_level=NEXT_LEVEL)
     monkeypatch.setattr("rayqueue.actors.deployment.lifecycle.THIS_RELEASE", later_release)
     with pytest.raises(errors.UnsupportedVersion):

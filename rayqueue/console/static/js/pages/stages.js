@@ -57,7 +57,6 @@ const COLUMNS = [
   { title: "Target", sort: "target", cell: (stage) => (stage.is_sink ? badge("sink") : targetLinks(stage)) },
   figure("Workers", "workers", format.number),
   { title: "Lag", sort: "lag", numeric: true, cell: (stage) => lagText(stage, format.number) },
-  figure("Behind", "lag_seconds", format.duration),
   figure("In", "records_in", format.number),
   figure("Out", "records_out", format.number),
   figure("Dead letters", "waiting_dead_letters", format.number),
