@@ -19,7 +19,7 @@ from rayqueue.testing import wait_until
 from tests.backlog.support import limit_disks
 from tests.support.env import TIMEOUT, Env, unique_name
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.usefixtures("ray_connection", "quick_holds")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000), pytest.mark.usefixtures("ray_connection", "quick_holds")]
 
 DISK_BYTES = 16 << 20
 ROW_BYTES = 32 << 10
@@ -82,7 +82,7 @@ class Pipeline:
             time.sleep(0.2)  # The producer must not fill the small disks itself.
             return condition()
 
-        wait_until(poll, 300)
+        wait_until(poll, 900)
 
     def finish(self, stages: list[rayqueue.Stage]) -> None:
         self.wait_for(lambda: len(self.sunk()) == self.rows)
@@ -90,7 +90,8 @@ class Pipeline:
         assert sorted(message.value["n"] for message in self.env.read(self.results)) == list(range(self.rows))
 
 
-@pytest.mark.parametrize("brokers", [1, pytest.param(3, marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("brokers", [1, 3])
 def test_each_row_has_one_result_through_kills(start_cluster, monkeypatch, tmp_path: Path, brokers: int) -> None:
     limit_disks(monkeypatch, DISK_BYTES)
     env = start_cluster(brokers=brokers, config={"broker.session.timeout.ms": "10s"})

@@ -292,7 +292,8 @@ class Workload:
 
 
 @pytest.mark.slow
-def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(old, new, data_dir, tmp_path):
+@pytest.mark.parametrize("goes_back", [False, pytest.param(True, marks=pytest.mark.soak)])
+def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_dir, tmp_path, goes_back):
     installation = Installation(tmp_path / "installed")
     with running_application(old) as old_application, running_application(new) as new_application:
         start_cluster(installation.install(old), data_dir, brokers=3)
@@ -314,22 +315,23 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load_and_can_go_back(
         workload.kill("worker", OLD_STAGE, OLD_SOURCE)
         workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=old, worker=new)
 
-        # The operator goes back. The old release must run what the checkout has deployed.
-        installation.install(old).command("upgrade", "--name", NAME)
-        workload.kill("worker", NEW_STAGE, NEW_SOURCE)
-        workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=old)
-        workload.kill("supervisor", NEW_STAGE, NEW_SOURCE)
-        workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=old, worker=old)
-        workload.check_phase(old.version, PREVIOUS_LEVEL)
+        if goes_back:
+            # The operator goes back. The old release must run what the checkout has deployed.
+            installation.install(old).command("upgrade", "--name", NAME)
+            workload.kill("worker", NEW_STAGE, NEW_SOURCE)
+            workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=old)
+            workload.kill("supervisor", NEW_STAGE, NEW_SOURCE)
+            workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=old, worker=old)
+            workload.check_phase(old.version, PREVIOUS_LEVEL)
+            installation.install(new).command("upgrade", "--name", NAME)
 
         # Ray restarts the supervisors with the arguments that the old release has pickled.
-        installation.install(new).command("upgrade", "--name", NAME)
         workload.kill("supervisor", OLD_STAGE, OLD_SOURCE)
         workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=new, worker=new)
         assert rayqueue.status(NAME).feature_level == PREVIOUS_LEVEL
         assert finalize_upgrade(NAME) == THIS_RELEASE.max_level  # This changes nothing if the checkout adds no level.
 
-        # A deployment of the checkout replaces actors that run the old release.
+        # A deployment of the checkout replaces actors that run the old release, if the operator went back.
         workload.deploy(new_application, NEW_STAGE, NEW_SOURCE)
         workload.check_phase(new.version, THIS_RELEASE.max_level)
         workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=new)

@@ -119,8 +119,10 @@ def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: 
     assert finding.subject == "stages" and REASON in finding.description
 
     status = cli.json("status", status=1)
-    assert status["problems"] == [str(finding)] and status["stages"] == cli.json("stage", "list")
-    assert ["embed", state, "0", "3", "0", "-", "-"] in [line.split() for line in cli.lines("status", status=1)]
+    listed = cli.json("stage", "list")
+    assert 0 < status["stages"][0].pop("lag_seconds") <= listed[0].pop("lag_seconds")
+    assert status["problems"] == [str(finding)] and status["stages"] == listed
+    assert ["embed", state, "0", "3", "0", "-", "-"] in [line.split()[:7] for line in cli.lines("status", status=1)]
     described = cli(*advised(finding)["describe"]).stdout
     assert REASON in described and all(line in described for line in TRACEBACK.split("\n"))
 
@@ -434,9 +436,9 @@ def test_activity_is_shown_everywhere(env: Env, cli: Cli):
     join(env, stage)
     stage.update(report=StageReport("running"), activity=StageActivity(0.75, 12.5))
     assert activity_of(env) == (0.75, 12.5)
-    for command in (["status"], ["stage", "list"]):
+    for command, columns in [(["status"], slice(5, 7)), (["stage", "list"], slice(-2, None))]:
         rows = [line.split() for line in cli.lines(*command)]
-        assert [row[-2:] for row in rows if "embed" in row] == [["75%", "12.5"]]
+        assert [row[columns] for row in rows if "embed" in row] == [["75%", "12.5"]]
     described = cli("stage", "describe", "embed").stdout
     assert "75%" in described and "12.5" in described
     api = sampled(env.cluster.console_url, stage.source)

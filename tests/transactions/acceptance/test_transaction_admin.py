@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest.mock import ANY
 
 import pytest
 
@@ -178,7 +179,7 @@ def test_stage_is_described_from_its_group(env, topic):
     commit_stage_progress({"bootstrap_servers": env.servers}, group, topic, 1, target="out", name=name, error="broken")
     stage = env.admin.describe_stage(name)
     assert (stage.group_id, stage.source, stage.target, stage.state, stage.lag) == (group, topic, "out", "failed", 2)
-    assert stage.to_dict() in cli.json("stage", "list")
+    assert stage.to_dict() | {"lag_seconds": ANY} in cli.json("stage", "list")  # The records age in between.
     assert "broken" in cli("stage", "describe", group).stdout
 
     take(env.consumer(topic, group_id=group, enable_auto_commit=False), 1)
