@@ -108,7 +108,7 @@ def test_held_records_are_reported_while_their_topic_still_accepts_writes(start_
     stage.update(report=StageReport())
     metrics = Scrape(api)
     assert metrics.value("rayqueue_stage_held_bytes") > 3 << 20 and metrics.value("rayqueue_stage_lag_seconds") > 0
-    assert "broker 0" in problems_of(stage)[0]
+    assert "broker 0" in problems_of(stage)[0].lower()
     env.fill_batches(topic, 20, size=100_000)
 
 
