@@ -544,7 +544,11 @@ class Partition:
     def tombstone_limit(self) -> int:
         """Returns the offset from which compaction must keep tombstones, because a follower or a stage lacks them."""
         copied = self.high_watermark if self.leader is None else self.leader.tombstone_limit()
-        return min(copied, self._context.metadata.retention_limit(*self.key))
+        return min(copied, self.retention_limit())
+
+    def retention_limit(self) -> int:
+        """Returns the offset from which stages hold the records. Any thread may call this method."""
+        return self._context.metadata.retention_limit(*self.key)
 
     async def delete_records(self, offset: int, deadline_s: float, followers_deadline_s: float | None) -> int:
         """Deletes the records below `offset` on all in-sync replicas, and returns the new start offset (KIP-107).

@@ -693,6 +693,7 @@ class ReplicaManager:
                 producer_ids,
                 partition.tombstone_limit() if knows_holds or not _may_be_held(partition) else 0,
                 bounds.aborted,
+                partition.retention_limit,
             )
             try:
                 await context.loop.run_in_executor(context.cleaner_pool, clean)

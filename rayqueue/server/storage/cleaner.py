@@ -309,6 +309,7 @@ class LogCleaner:
         producer_ids: Collection[int] | None,
         tombstone_limit: int = NO_LIMIT,
         aborted: AbortedTransactions = NO_ABORTED_TRANSACTIONS,
+        retention_limit: Callable[[], int] = lambda: NO_LIMIT,
     ) -> bool:
         """Compacts a log if that is due, and returns whether any segment was replaced.
 
@@ -322,6 +323,8 @@ class LogCleaner:
                 sequence numbers from the log. None keeps it for all producers.
             tombstone_limit: Tombstones at or above this offset do not expire.
             aborted: The aborted transactions with records below `stable_offset`.
+            retention_limit: Returns the offset from which stages hold the records now. A stage can be deployed or
+                rewound during a long pass. The call then ends before it removes a tombstone that the stage needs.
 
         Raises:
             CorruptRecord: A batch is corrupt. Its segment is unchanged.
@@ -329,7 +332,7 @@ class LogCleaner:
         """
         if not log.config.compacted:
             return False
-        cleaning = _Cleaning(self, log, now_ms, stable_offset, producer_ids, tombstone_limit, aborted)
+        cleaning = _Cleaning(self, log, now_ms, stable_offset, producer_ids, tombstone_limit, aborted, retention_limit)
         try:
             cleaning.run()
         except (_Interrupted, OffsetOutOfRange):
@@ -345,7 +348,7 @@ class LogCleaner:
 
 
 class _Interrupted(Exception):
-    """The log was truncated or closed, or a segment that is being cleaned was deleted."""
+    """The log was truncated or closed, or a segment that is being cleaned was deleted or came under a hold."""
 
 
 class _Chunk(NamedTuple):
@@ -399,6 +402,7 @@ class _Cleaning:
         producer_ids: Collection[int] | None,
         tombstone_limit: int,
         aborted: AbortedTransactions,
+        retention_limit: Callable[[], int],
     ) -> None:
         self.replaced = False
         self._cleaner = cleaner
@@ -409,6 +413,7 @@ class _Cleaning:
         self._producer_ids = producer_ids
         self._tombstone_limit = tombstone_limit
         self._aborted = aborted
+        self._retention_limit = retention_limit
         # The state of the current pass.
         self._offset_map = OffsetMap(0)
         self._end = 0
@@ -576,6 +581,8 @@ class _Cleaning:
             horizon = self._write_group(group, writer)
             writer.finish()
             with self._locked(group):
+                if horizon and horizon > self._retention_limit():
+                    raise _Interrupted
                 log.replace_segments(group, writer, horizon)
             self.replaced = True
         finally:

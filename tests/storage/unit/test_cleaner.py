@@ -175,6 +175,19 @@ def test_tombstones_from_the_limit_on_do_not_expire(directory: Path) -> None:
     assert (list(read_all(log)), log.tombstone_horizon) == ([1, 2], 1)
 
 
+@pytest.mark.parametrize(("hold", "remaining"), [(0, [0, 1, 2]), (1, [1, 2]), (2, [2])])
+def test_hold_that_appears_during_a_pass_keeps_its_tombstones(directory: Path, hold: int, remaining: list[int]) -> None:
+    log = compacted_log(directory)
+    write_segment(log, (b"first", None), (b"second", None))
+    clean(log, now_ms=5000)
+    write_segment(log, (b"other", b"v" * 10_000))
+    limits = [NO_LIMIT]
+    cleaner = LogCleaner(1 << 20, lambda size: limits.append(hold), (3, 4))
+    for _ in range(2):  # Only the second pass knows the hold from its start.
+        cleaner.clean(log, 9000, NO_LIMIT, None, limits[-1], retention_limit=lambda: limits[-1])
+    assert list(read_all(log)) == remaining
+
+
 def write_transaction(log: Log, record: Record, is_commit: bool = True) -> None:
     """Appends a batch of producer 7 and its marker, and closes the segment."""
     log.append([batch_of(log.end_offset, [record], producer=7, attributes=TRANSACTIONAL)], 1000)
