@@ -128,7 +128,7 @@ def _blocked_advice(wait: RoomWait) -> str:
         )
     elif not wait.limit:
         remedies.append("Add disk space, delete topics, or lower their retention.bytes.")
-    return f"{' '.join(remedies)} The waiting stage then continues by itself."
+    return f"{' '.join(remedies)} The waiting stage resumes automatically when there is room."
 
 
 def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, argument: str) -> Finding:

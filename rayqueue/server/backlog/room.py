@@ -5,8 +5,8 @@ Two things limit a writer:
 * A topic with a size limit is a bounded buffer. A partition is full when the backlog of a stage that holds it reaches
   the limit. It is never full while that stage has nothing to read, because only a further write could change that.
 * A source leaves enough of each disk for the results that the later stages will write for their backlogs. The estimate
-  is that each of them writes as many bytes to each target as it reads. A stage ignores the disks, because it works a
-  backlog off.
+  is that each of them writes as many bytes to each target as it reads. A stage ignores the disks, because it reduces
+  a backlog.
 
 The writer does not know which partitions its next records go to, so it gets the room of the fullest one.
 """
@@ -51,7 +51,7 @@ def limiting_holds(state: ClusterState, source: str | None, targets: Iterable[To
     for target in targets:
         if state.topic_config(target).total_retention.has_size_limit:
             for hold in state.holds_on(target.topic_id):
-                # In a cycle whose topics are all full, each stage would wait for the next one for good.
+                # The stages of a cycle would deadlock if all of their topics were full.
                 if source not in downstream_topics(state, hold.targets):
                     holds.append(hold)
     return holds
