@@ -28,7 +28,7 @@ from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.waiting import ClusterWait
-from rayqueue.stage.worker.output import OutputProducer
+from rayqueue.stage.worker.output import OutputProducer, check_rows
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -121,10 +121,7 @@ class Target:
     def _convert_all(self, raw: pa.Table, parse: Parse) -> pa.RecordBatch:
         topic = self.topic
         rows = topic.convert_table(parse(raw, topic.schema))
-        is_compacted = "compact" in topic.info.configs.get("cleanup.policy", "")
-        if is_compacted and topic.schemas.version_of(rows).record_keys(rows).null_count:
-            # The leader would reject the whole transaction.
-            raise UnfitRows(f"The row has no key, but topic {self.name!r} is compacted.")
+        check_rows(topic, rows)
         return rows
 
     def _divide(self, raw: pa.Table, parse: Parse, place: str) -> Iterator[Converted]:

@@ -111,8 +111,7 @@ def map_topic(
 
     The results of each partition are written in order. Results with a key go to the key's partition. Results without
     one follow their source partition if the function passes the `partition` column on, or with `keep_key_and_headers`
-    or `batch_by_partition`. Otherwise they keep their order only between rebalances, unless the target has one
-    partition.
+    or `batch_by_partition`. Otherwise the results of each call go to the target's next partition.
 
     The call returns when one worker has constructed the class. If the name or the group already has a stage, that
     version keeps running until then, and also after a failure. Its workers then have a minute to finish their batches,

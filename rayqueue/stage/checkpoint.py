@@ -32,8 +32,6 @@ class Checkpoint:
         counts: The figures of each lane. The results of a call with several lanes count for the first one.
         errors: Why the stage stops at the position of a lane.
         positions: The position of the next record to process, for each lane in which anything has changed.
-        home_partition: The source partition that results follow if they have neither a key nor a known partition. It
-            changes only in a rebalance.
         size: The memory of the results and the letters, in bytes.
         ledger_entries: The records that a source writes to its ledger, by their shards and keys.
         ledger_offsets: The offset and the metadata that a source commits for each of its shards.
@@ -44,7 +42,6 @@ class Checkpoint:
     counts: dict[Lane, Counts] = field(default_factory=dict)
     errors: dict[Lane, str] = field(default_factory=dict)
     positions: dict[Lane, int] = field(default_factory=dict)
-    home_partition: int = 0
     size: int = 0
     ledger_entries: dict[tuple[Lane, bytes], bytes] = field(default_factory=dict)
     ledger_offsets: dict[Lane, tuple[int, str]] = field(default_factory=dict)
@@ -79,5 +76,5 @@ class Checkpoint:
 class CommitOutcome(enum.Enum):
     COMMITTED = enum.auto()
     ABORTED = enum.auto()  # Nothing was written, and the same checkpoint can be tried again.
-    REJECTED = enum.auto()  # Nothing was written, because the worker no longer owns one of the lanes.
+    REJECTED = enum.auto()  # Nothing was written, because the worker has lost a lane or a target rejects a record.
     UNKNOWN = enum.auto()  # Only the stored positions show the outcome, to the next worker.

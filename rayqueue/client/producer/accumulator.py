@@ -231,11 +231,14 @@ class ProducerTopic:
                 f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
                 f"{key_column!r}. Omit key_column."
             )
-        converter = self._converter
-        table = converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
-        for columns in converter.schema.limited_columns(table):
-            check_row_sizes(columns, self.max_message_bytes, self.name)
+        table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
+        self.check_sizes(table)
         return table
+
+    def check_sizes(self, table: pa.RecordBatch) -> None:
+        """Raises `RecordTooLarge` if a row of a converted table exceeds `max.message.bytes`."""
+        for columns in self.schemas.version_of(table).limited_columns(table):
+            check_row_sizes(columns, self.max_message_bytes, self.name)
 
     def _is_key_column(self, name: Any) -> bool:
         schema = self.schema

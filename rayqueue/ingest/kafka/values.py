@@ -15,7 +15,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.data.reader import RangeReader
 from rayqueue.data.topic_range import TopicRange
@@ -82,13 +81,13 @@ class RecordConverter:
     def convert(self, records: pa.Table, target: Target, place: str) -> Iterator[Converted]:
         """Works like `Target.convert`. It can also raise `SchemaRegistryUnavailable`."""
         if self._reader is None:
-            yield from target.convert(records, partial(self._parse, target, None), place)
+            yield from target.convert(records, partial(self._parse, None), place)
             return
         start = 0
         for decoded in self._decode(records):
             # A part of the records finds its decoded values by these numbers.
             step = records.slice(start, decoded.num_rows).append_column("row", [np.arange(decoded.num_rows)])
-            yield from target.convert(step, partial(self._parse, target, decoded), place)
+            yield from target.convert(step, partial(self._parse, decoded), place)
             start += decoded.num_rows
 
     def _decode(self, records: pa.Table) -> Iterator[pa.Table]:
@@ -99,10 +98,9 @@ class RecordConverter:
         for rows in self._reader.decode(stored):
             yield TableBuilder().build([rows], (*rows.layout.value_columns, rows.layout.metadata_columns.rescued_error))
 
-    def _parse(self, target: Target, decoded: pa.Table | None, records: pa.Table, schema: LogSchema) -> pa.Table:
+    def _parse(self, decoded: pa.Table | None, records: pa.Table, schema: LogSchema) -> pa.Table:
         if pc.any(records["is_damaged"]).as_py():
             raise UnfitRows("The name of a header is not UTF-8.")
-        _check_timestamps(records, target)
         if not self._is_typed:
             return records.select(DEFAULT_SCHEMA.names)
         if decoded is None:
@@ -113,20 +111,6 @@ class RecordConverter:
         table = table.append_column(schema.names.key, records["key"])
         table = table.append_column(schema.names.headers, records["headers"])
         return table.append_column(schema.names.tombstone, records["value"].is_null())
-
-
-def _check_timestamps(records: pa.Table, target: Target) -> None:
-    """Raises `UnfitRows` for a timestamp because of which the leader would reject the whole transaction."""
-    settings = target.topic.info.configs
-    if settings["message.timestamp.type"] == "LogAppendTime":  # The leader replaces the timestamps.
-        return
-    timestamps = records["timestamp"].cast(pa.int64()).to_numpy()
-    now_ms = wall_ms()
-    distances = {"after": int(timestamps.max()) - now_ms, "before": now_ms - int(timestamps.min())}
-    for side, distance_ms in distances.items():
-        name = f"message.timestamp.{side}.max.ms"
-        if distance_ms > int(settings[name]):
-            raise UnfitRows(f"The timestamp is {distance_ms} ms {side} now, which exceeds the target's {name}.")
 
 
 def _parse_json(values: pa.ChunkedArray, schema: LogSchema) -> pa.Table:

@@ -19,13 +19,13 @@ from rayqueue.format.codec import plain
 from rayqueue.format.codec.types import KafkaBatch
 from rayqueue.format.ipc import Bytes
 from rayqueue.format.log.batches import int64_values
+from rayqueue.format.log.record_rules import accepted_timestamps
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.protocol.kafka import records
 from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
 from rayqueue.protocol.kafka.json_records import MISSING_KEY, InvalidJsonRecord, JsonCodec
-from rayqueue.server.replication.log_validator import accepted_timestamps
 
 log = logging.getLogger(__name__)
 

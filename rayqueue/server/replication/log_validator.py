@@ -31,8 +31,6 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CorruptRecord,
-    InvalidRecord,
-    InvalidTimestamp,
     ProtocolError,
     RecordTooLarge,
     SchemaMismatch,
@@ -41,7 +39,6 @@ from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_CODES,
     COMPRESSION_MASK,
-    HAS_RESCUED,
     NO_PRODUCER,
     OPTIONAL_COLUMNS,
     SUBSTITUTE_CODEC,
@@ -52,10 +49,10 @@ from rayqueue.format.batch_header import (
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import empty_message, encode_batch, int64_values
 from rayqueue.format.log.projection import layout_converter
+from rayqueue.format.log.record_rules import check_summary
 from rayqueue.format.schema.column_types import offset_width
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schema.row_sizes import find_oversized_row
-from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.protocol.replica import ProduceBatch
 
 # Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
@@ -187,20 +184,10 @@ class LogValidator:
             raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
         if low != batch.min_timestamp or high != batch.max_timestamp:
             raise ProtocolError(f"The batch has timestamps from {low} to {high}, but the request declares others.")
-        _check_timestamps(low, high, config, now_ms)
-        if null_keys and "compact" in config.cleanup_policy:
-            raise InvalidRecord(
-                f"{null_keys} of {rows} records have no key, but the topic is compacted "
-                f"(cleanup.policy={config.cleanup_policy}). Give every record a key."
-            )
+        check_summary(config, now_ms, layout.attributes, rows, null_keys, low, high)
         validated = ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size, layout)
         if not self._typed:
             return validated
-        if layout.attributes & HAS_RESCUED and config.schema_validation != "lenient":
-            raise SchemaMismatch(
-                "The batch has rescued records, which do not fit the schema. Remove them, or set the topic's "
-                "schema.validation to lenient."
-            )
         return validated if target == layout else self._convert(validated, records, compression, target)
 
     def must_decompress(self, data: ipc.Bytes, config: TopicConfig, is_from_converter: bool) -> bool:
@@ -319,34 +306,6 @@ def _check_empty_arrays(array: pa.Array) -> None:
             raise SchemaMismatch(f"An empty array of the type {kind} has no valid offset. Give it the offset 0.")
     for index in range(kind.num_fields):
         _check_empty_arrays(array.field(index) if pa.types.is_struct(kind) else array.values)
-
-
-def accepted_timestamps(config: TopicConfig, now_ms: int) -> tuple[int, int]:
-    """Returns the smallest and the largest timestamp that `_check_timestamps` accepts."""
-    if config.message_timestamp_type != "CreateTime":
-        return MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS
-    earliest = max(MIN_TIMESTAMP_MS, now_ms - config.message_timestamp_before_max_ms)
-    return earliest, min(MAX_TIMESTAMP_MS, now_ms + config.message_timestamp_after_max_ms)
-
-
-def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:
-    """Checks the smallest and the largest timestamp of a batch."""
-    if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:
-        raise InvalidTimestamp(
-            f"Timestamps must be between {MIN_TIMESTAMP_MS} and {MAX_TIMESTAMP_MS} ms, not {low} to {high}."
-        )
-    if config.message_timestamp_type != "CreateTime":
-        return
-    if high - now_ms > config.message_timestamp_after_max_ms:
-        raise InvalidTimestamp(
-            f"The timestamp {high} is {high - now_ms} ms ahead of the broker's clock. Correct the timestamp, or "
-            f"raise the topic's message.timestamp.after.max.ms ({config.message_timestamp_after_max_ms})."
-        )
-    if now_ms - low > config.message_timestamp_before_max_ms:
-        raise InvalidTimestamp(
-            f"The timestamp {low} is {now_ms - low} ms behind the broker's clock. Correct the timestamp, or raise "
-            f"the topic's message.timestamp.before.max.ms ({config.message_timestamp_before_max_ms})."
-        )
 
 
 def _attributes_error(batch: ProduceBatch, compression: str) -> ProtocolError:

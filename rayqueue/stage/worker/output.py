@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CommitOutcomeUnknown,
+    InvalidRecord,
     PartitionNotOwned,
     RayQueueError,
     RecordTooLarge,
+    SchemaMismatch,
     StaleMemberEpoch,
     TransactionAbortable,
     UnknownMember,
@@ -26,6 +32,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES
+from rayqueue.format.log.record_rules import check_records
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.backlog import CHECK_ROOM, UNLIMITED_ROOM, CheckRoomRequest, Room
@@ -40,6 +47,19 @@ log = logging.getLogger("rayqueue.stage")
 
 # The group rejects the offsets of a member that has lost their partitions with these errors.
 _OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
+# A topic rejects a record with these errors.
+_REJECTIONS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
+
+
+def check_rows(target: ProducerTopic, rows: pa.RecordBatch) -> None:
+    """Raises the error with which the leader would reject converted rows, and with them the whole transaction."""
+    config = _parse_settings(tuple(target.info.configs.items()))
+    check_records(config, wall_ms(), target.schemas.version_of(rows), rows)
+
+
+@lru_cache
+def _parse_settings(settings: tuple[tuple[str, str], ...]) -> TopicConfig:
+    return TopicConfig.parse(dict(settings))
 
 
 class OutputProducer(InternalProducer):
@@ -70,17 +90,41 @@ class OutputProducer(InternalProducer):
         """Returns whether any target has a column."""
         return any(column in self.find_target_columns(name, [column]) for name in self._spec.targets)
 
+    def convert_result(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch:
+        """Returns a result in its stored form, or raises the error with which the target would reject it."""
+        rows = self.call_core(self.core.convert_table, target, table, None, inherited)
+        self._check_current(target, partial(check_rows, target, rows))
+        return rows
+
     def check_letter(self, letter: RecordContent) -> None:
         """Raises `RecordTooLarge` if the dead-letter topic would reject a letter."""
         assert self._spec.dead_letter_topic is not None
         topic = self.find_target(self._spec.dead_letter_topic)
         check = partial(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
+        self._check_current(topic, check)
+
+    def _check_current(self, topic: ProducerTopic, check: Callable[[], object]) -> None:
+        with suppress(*_REJECTIONS):
+            check()
+            return
+        # The user may have changed the setting since the producer looked the topic up.
+        self.refresh_topic(topic.name)
+        check()
+
+    def accepts(self, checkpoint: Checkpoint) -> bool:
+        """Fetches the settings of the topics, and returns whether the records of a checkpoint still pass the checks."""
+        for name in list(self.core.topics):
+            self.refresh_topic(name)
         try:
-            check()
-        except RecordTooLarge:
-            # The user may have raised the limit since the producer looked the topic up.
-            self.refresh_topic(topic.name)
-            check()
+            for result in checkpoint.results:
+                target = self.find_target(result.topic)
+                target.check_sizes(result.rows)
+                check_rows(target, result.rows)
+            for letter in checkpoint.letters:
+                self.check_letter(letter)
+        except _REJECTIONS:
+            return False
+        return True
 
     def check_room(self) -> Room:
         """Returns how much the worker may write to its targets."""
@@ -96,13 +140,13 @@ class OutputProducer(InternalProducer):
         self.begin_transaction()
         self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
         for result in checkpoint.results:
-            self.append_table(result.topic, self._route(result, checkpoint.home_partition))
+            self.append_table(result.topic, self._route(result))
         for letter in checkpoint.letters:
             assert self._spec.dead_letter_topic is not None
             self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
 
-    def _route(self, result: Result, home_partition: int) -> list[TopicBatch]:
-        """Rows without keys go to a partition that depends only on their source, so that they keep their order."""
+    def _route(self, result: Result) -> list[TopicBatch]:
+        """Rows without keys follow their source partition, which keeps their order, or else go to the next one."""
         target = self.find_target(result.topic)
         rows = result.rows
         if result.partition is not None:
@@ -118,9 +162,10 @@ class OutputProducer(InternalProducer):
             return self.core.route_table(target, rows, None)
         if target.typed and target.layout_of(rows).attributes & HAS_TOMBSTONES:
             target.check_tombstone_is_routable()
-        sources = result.source_partitions
+        partitions = result.source_partitions % target.partition_count
         # A negative number is `UNKNOWN_PARTITION`, or a value that the function has put into the column.
-        partitions = np.where(sources < 0, home_partition, sources) % target.partition_count
+        if (is_unknown := result.source_partitions < 0).any():
+            partitions[is_unknown] = target.partitioner.next_partition()
         if keys is not None:
             by_key = partitions_of_keys(keys, target.partition_count)
             partitions = np.where(by_key == UNASSIGNED, partitions, by_key)
@@ -148,7 +193,12 @@ def commit(
                 raise
             wait.retry(producer.abort_transaction)
             # The group has given a partition to another worker, which processes these records again.
-            if isinstance(error.__cause__, _OWNERSHIP_ERRORS):
+            must_rewind = isinstance(error.__cause__, _OWNERSHIP_ERRORS)
+            if isinstance(error.__cause__, _REJECTIONS):
+                # A setting has changed since the check, so processing the records again finds those that fail now. If
+                # all still pass, a broker's clock or metadata differs, and new calls would only give the same results.
+                must_rewind = not wait.retry(partial(producer.accepts, checkpoint))
+            if must_rewind:
                 log.warning("A worker of a stage continues from its last commit after this error: %s", error)
                 wait.clear()
                 return CommitOutcome.REJECTED
@@ -165,6 +215,7 @@ def commit(
 def _is_transient(error: RayQueueError) -> bool:
     """Returns whether another transaction can succeed."""
     if isinstance(error, TransactionAbortable):
-        # The leader has rejected a record, or the target was deleted. The same would happen again.
-        return not isinstance(error.__cause__, ValueError | UnknownTopicOrPartition)
+        # An invalid request or a deleted target would fail in the same way again.
+        cause = error.__cause__
+        return isinstance(cause, _REJECTIONS) or not isinstance(cause, ValueError | UnknownTopicOrPartition)
     return error.retriable

@@ -12,7 +12,8 @@ import pyarrow as pa
 from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
-from rayqueue.errors import SchemaMismatch
+from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch
+from rayqueue.format.batch_header import HAS_TOMBSTONES
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.stage.calls import UNKNOWN_PARTITION, Result
 from rayqueue.stage.inputs import tombstones
@@ -50,7 +51,7 @@ class ResultBuilder:
 
         Raises:
             InvalidResult: The value has none of these forms, or has the wrong columns.
-            RayQueueError: A value does not fit its column, or a row is too large.
+            RayQueueError: A value does not fit its column, or the target would reject a row.
         """
         if _is_empty(part):
             return
@@ -102,13 +103,15 @@ class ResultBuilder:
                 self._row_counts[name] += rows.num_rows
 
     def _convert(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch:
-        producer = self._producer
         try:
-            return producer.call_core(producer.core.convert_table, target, table, None, inherited)
+            rows = self._producer.convert_result(target, table, inherited)
         except SchemaMismatch as error:
             if error.has_wrong_columns:
                 raise InvalidResult(str(error)) from error
             raise
+        if target.typed and target.layout_of(rows).attributes & HAS_TOMBSTONES:
+            target.check_tombstone_is_routable()
+        return rows
 
     def _implied_partitions(self, start: int, count: int) -> npt.NDArray[np.int64]:
         """Returns the source partitions of results that lack the column `partition`."""
@@ -147,6 +150,8 @@ class ResultBuilder:
         try:
             target.check_tombstone_is_routable()
             rows = self._convert(target, tombstones.tombstone_rows(target.schema, deleted[KEY].to_pylist()), inherited)
+        except (InvalidRecord, RecordTooLarge):
+            raise  # The target rejects only this tombstone, for example because it has no key.
         except (ValueError, OverflowError, SchemaMismatch) as error:
             raise InvalidResult(
                 f"A tombstone cannot be forwarded to {target.name!r}: {str(error).rstrip('.')}. Handle tombstones in "

@@ -528,7 +528,6 @@ class WorkerStateMachine:
         for lane, position in positions.items():
             if position != self._committed.get(lane) or lane in checkpoint.counts or lane in checkpoint.errors:
                 checkpoint.positions[lane] = position
-        checkpoint.home_partition = min((lane for lane in positions if lane != RESENT_LANE), default=0)
         self._committed = positions
         self._checkpoint = Checkpoint()
         self._commit_timer.cancel()

@@ -105,15 +105,9 @@ def test_leader_epoch_reaches_the_entry_and_returns_in_a_seek(monkeypatch: pytes
     assert (start.offset, start.leader_epoch) == (5, 7)
 
 
-@pytest.mark.parametrize("record", [{"timestamp": 0, "is_damaged": True}, {"timestamp": 2**50, "is_damaged": False}])
-def test_record_that_cannot_be_copied_unchanged_does_not_fit(record: dict[str, Any]) -> None:
+def test_record_that_cannot_be_copied_unchanged_does_not_fit() -> None:
     target = Mock(convert=lambda raw, parse, _: [parse(raw, None)])
-    target.topic.info.configs = {
-        "message.timestamp.type": "CreateTime",
-        "message.timestamp.before.max.ms": 2**60,
-        "message.timestamp.after.max.ms": 1000,
-    }
-    records = pa.Table.from_pylist([record], topic.RECORDS_SCHEMA)
+    records = pa.Table.from_pylist([{"timestamp": 0, "is_damaged": True}], topic.RECORDS_SCHEMA)
     with pytest.raises(UnfitRows):
         list(RecordConverter("topic", {}, {}).convert(records, target, "place"))
 

@@ -18,7 +18,7 @@ from rayqueue import TopicPartition, errors
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.data.connection import connect
 from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.stage.calls import UNKNOWN_PARTITION, CallRequest, Cause, Outcome, Result
+from rayqueue.stage.calls import CallRequest, Cause, Outcome, Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.inputs import topic_input
 from rayqueue.stage.inputs.interface import InputFailed, ReadRecords
@@ -82,6 +82,10 @@ def test_commit_that_has_timed_out_is_requested_again() -> None:
 )
 def test_only_the_owner_may_repeat_an_aborted_transaction(cause: type[Exception], outcome: CommitOutcome) -> None:
     assert commit_with([abortable(cause(""))]) == (outcome, ["abort_transaction"])
+
+
+def test_rejection_that_the_settings_do_not_explain_repeats_no_call() -> None:
+    assert commit_with([abortable(errors.InvalidTimestamp(""))])[0] is CommitOutcome.ABORTED
 
 
 @pytest.mark.parametrize("error", [errors.ProducerFenced(""), abortable(errors.UnknownTopicOrPartition(""))])
@@ -405,10 +409,10 @@ def test_results_are_copied_and_follow_their_source_partition_in_order(env: Env,
     member = join(spec)
     (result,) = member.call(member.read()).results
     buffer[:] = -1
-    first = Result(result.topic, result.rows.slice(0, 2), np.array([1, UNKNOWN_PARTITION]))
+    first = Result(result.topic, result.rows.slice(0, 2), np.array([1, 3]))
     second = Result(result.topic, result.rows.slice(2), np.array([1]))
 
-    member.commit(Checkpoint(results=[first, second], home_partition=0))
+    member.commit(Checkpoint(results=[first, second]))
 
     written = env.read(result.topic, isolation_level="read_uncommitted")
     assert sorted((one.partition, one.offset, one.value["n"]) for one in written) == [(0, 0, 1), (1, 0, 0), (1, 1, 2)]

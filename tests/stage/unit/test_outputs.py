@@ -18,6 +18,9 @@ import pyarrow.compute as pc
 import pytest
 
 from rayqueue import errors
+from rayqueue.ingest.target import Target
+from rayqueue.stage.waiting import ClusterWait
+from rayqueue.stage.worker.output import OutputProducer
 from rayqueue.stage.worker.threads import StageWorker
 from rayqueue.testing import wait_until
 from tests.stage.unit.support import (
@@ -89,14 +92,11 @@ def test_results_without_keys_follow_their_source_partition(
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-@pytest.mark.slow
-def test_results_of_unknown_origin_stay_in_order_in_one_partition(env: Env) -> None:
-    spec = new_spec(env, lambda batch: batch.select(["n"]), count=30, partitions=3)
+def test_results_of_unknown_origin_fill_the_partitions_in_turn(env: Env) -> None:
+    spec = new_spec(env, lambda batch: batch.select(["n"]), 12, batch_size=2, target=env.topic(3, schema=NUMBERS))
     with running(spec) as run:
-        wait_for_progress(env, spec, run, 30)
-    (numbers,) = numbers_by_partition(env, spec.targets[0]).values()
-    for partition in range(3):
-        assert [number for number in numbers if number % 3 == partition] == list(range(partition, 30, 3))
+        wait_for_progress(env, spec, run, 12)
+    assert sorted(numbers_by_partition(env, spec.targets[0]).values()) == [[0, 1, 6, 7], [2, 3, 8, 9], [4, 5, 10, 11]]
 
 
 @pytest.mark.slow
@@ -128,6 +128,47 @@ def test_batch_that_cannot_be_converted_uses_up_no_record(env: Env, monkeypatch:
     with running(spec) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     assert env.read(spec.dead_letter_topic) == []
+
+
+# Rows that the target rejects
+
+REJECTED_ROWS = [
+    ({"cleanup.policy": "compact"}, {"key": None}),
+    ({"max.message.bytes": 2000}, {"key": bytes(3000)}),
+    ({"message.timestamp.before.max.ms": 3_600_000}, {"timestamp": 1_600_000_000_000}),
+]
+
+
+def with_bad_row(batch: pa.Table, fields: dict[str, Any]) -> list[dict[str, Any]]:
+    return [{"n": n, "key": b"k", **(fields if n == 2 else {})} for n in batch["n"].to_pylist()]
+
+
+@pytest.mark.parametrize(("config", "fields"), REJECTED_ROWS)
+def test_result_that_a_changed_target_rejects_fails_only_its_record(env: Env, config: Any, fields: Any) -> None:
+    spec = new_spec(env, with_bad_row, count=1, fn_args=(fields,), dead_letter_topic=env.topic())
+    with running(spec) as run:
+        wait_for_progress(env, spec, run, 1)
+        env.admin.alter_topic_config(spec.targets[0], config)
+        env.write_table(spec.source, pa.table({"n": [1, 2, 3]}))
+        assert wait_for_records(env, spec, run, 4) == [0, 1, 3]
+    assert [letter.value for letter in env.read(spec.dead_letter_topic)] == [b'{"n":2}']
+
+
+def test_result_does_not_fail_for_a_setting_that_was_removed(env: Env) -> None:
+    spec = new_spec(env, len, count=0, target=env.topic(schema=NUMBERS, config={"cleanup.policy": "compact"}))
+    with OutputProducer(spec, spec.connection) as producer:
+        target = producer.find_target(spec.targets[0])
+        env.admin.alter_topic_config(target.name, {"cleanup.policy": "delete"})
+        assert producer.convert_result(target, [{"n": 1}], None).num_rows == 1
+
+
+@pytest.mark.parametrize(("config", "fields"), REJECTED_ROWS)
+def test_source_finds_the_same_rows(env: Env, config: Any, fields: Any) -> None:
+    spec = new_spec(env, len, count=0, target=env.topic(schema=NUMBERS, config=config))
+    with OutputProducer(spec, spec.connection) as producer:
+        target = Target(spec, producer, ClusterWait("source", threading.Event()))
+        parts = target.convert(pa.table({"n": range(4)}), lambda raw, _: with_bad_row(raw, fields), "file")
+        assert [part.raw["n"].to_pylist() for part in parts if part.error] == [[2]]
 
 
 # Several targets

@@ -1,0 +1,69 @@
+"""The rules that the settings of a topic impose on the keys, the timestamps and the rescued values of its records.
+
+The leader rejects a whole batch for one record that breaks them. Stages and sources therefore apply them first.
+"""
+
+from __future__ import annotations
+
+import pyarrow as pa
+
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import InvalidRecord, InvalidTimestamp, SchemaMismatch
+from rayqueue.format.batch_header import HAS_RESCUED
+from rayqueue.format.log.batches import int64_values
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+
+
+def check_records(config: TopicConfig, now_ms: int, schema: LogSchema, records: pa.RecordBatch) -> None:
+    """Calls `check_summary` for records in their stored form."""
+    if records.num_rows:
+        null_keys = schema.record_keys(records).null_count if config.compacted else 0
+        timestamps = int64_values(records.column(schema.names.timestamp))
+        low, high = int(timestamps.min()), int(timestamps.max())
+        check_summary(config, now_ms, schema.attributes_of(records), records.num_rows, null_keys, low, high)
+
+
+def check_summary(
+    config: TopicConfig, now_ms: int, attributes: int, rows: int, null_keys: int, low: int, high: int
+) -> None:
+    """Checks a batch whose timestamps are between `low` and `high`. Raises `InvalidRecord` or `SchemaMismatch`."""
+    _check_timestamps(low, high, config, now_ms)
+    if null_keys and "compact" in config.cleanup_policy:
+        raise InvalidRecord(
+            f"{null_keys} of {rows} records have no key, but the topic is compacted "
+            f"(cleanup.policy={config.cleanup_policy}). Give every record a key."
+        )
+    if attributes & HAS_RESCUED and config.schema_validation != "lenient":
+        raise SchemaMismatch(
+            "The batch has rescued records, which do not fit the schema. Remove them, or set the topic's "
+            "schema.validation to lenient."
+        )
+
+
+def accepted_timestamps(config: TopicConfig, now_ms: int) -> tuple[int, int]:
+    """Returns the smallest and the largest timestamp that `_check_timestamps` accepts."""
+    if config.message_timestamp_type != "CreateTime":
+        return MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS
+    earliest = max(MIN_TIMESTAMP_MS, now_ms - config.message_timestamp_before_max_ms)
+    return earliest, min(MAX_TIMESTAMP_MS, now_ms + config.message_timestamp_after_max_ms)
+
+
+def _check_timestamps(low: int, high: int, config: TopicConfig, now_ms: int) -> None:
+    """Checks the smallest and the largest timestamp of a batch."""
+    if low < MIN_TIMESTAMP_MS or high > MAX_TIMESTAMP_MS:
+        raise InvalidTimestamp(
+            f"Timestamps must be between {MIN_TIMESTAMP_MS} and {MAX_TIMESTAMP_MS} ms, not {low} to {high}."
+        )
+    if config.message_timestamp_type != "CreateTime":
+        return
+    if high - now_ms > config.message_timestamp_after_max_ms:
+        raise InvalidTimestamp(
+            f"The timestamp {high} is {high - now_ms} ms ahead of the broker's clock. Correct the timestamp, or "
+            f"raise the topic's message.timestamp.after.max.ms ({config.message_timestamp_after_max_ms})."
+        )
+    if now_ms - low > config.message_timestamp_before_max_ms:
+        raise InvalidTimestamp(
+            f"The timestamp {low} is {now_ms - low} ms behind the broker's clock. Correct the timestamp, or raise "
+            f"the topic's message.timestamp.before.max.ms ({config.message_timestamp_before_max_ms})."
+        )
