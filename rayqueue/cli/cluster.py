@@ -202,15 +202,16 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
 
 @click.command()
 @click.option(
-    "-v", "--verbose", is_flag=True, help="Also show every partition and every process, with its PID and log file."
+    "-v", "--verbose", is_flag=True, help="Also show every partition, process, port and log file, the internal topics, the ledgers of sources and the "
+ "groups of stages."
 )
 @json_option
 @connection_options
 def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
-    """Show the health of the cluster, its topics and its groups.
+    """Show the cluster's problems, stages, topics and groups.
 
-    The exit status is 1 if the cluster has a problem. The standbys and the console are listed only when the cluster is
-    found through Ray, not with --bootstrap-servers.
+    The exit status is 1 if the cluster has a problem. The JSON always has all details. The standbys and the console are
+    listed only when the cluster is found through Ray, not with --bootstrap-servers.
 
     Examples:
 

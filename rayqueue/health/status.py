@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import textwrap
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -12,6 +12,7 @@ from itertools import groupby
 from typing import Any
 
 from rayqueue._internal.error_text import printable
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import StageStatus, activity_cells, backlog_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
@@ -571,49 +572,80 @@ class ClusterStatus:
         """Format the status as text that fits 100 columns. A longer file path or address is not split.
 
         Args:
-            verbose: Whether to include every process and every partition.
+            verbose: Whether to include every process, port and partition, the internal topics, the ledgers of sources
+                and the groups of stages. Their problems are always included.
         """
         lines = _wrap(self.headline, "", "  ")
-        problem_counts = {
-            "offline": self.offline,
-            "under-replicated": self.under_replicated,
-            "below min.insync.replicas": self.under_min_isr,
-            "being reassigned": self.reassigning,
-        }
-        counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
+        if self.problems:
+            lines += ["", "Problems:"]
+        for problem in self.problems:
+            lines += _wrap(problem, "  - ", "    ", break_long_words=True)
+        lines += self._stage_summary()
+        lines += self._partition_details() if verbose else self._topic_summary()
+        lines += self._queue_summary()
+        lines += self._group_summary(verbose)
+        lines += self._notices(verbose)
+        lines += self._cluster_summary(verbose)
+        if verbose:
+            lines += self._process_details()
+            lines += self._port_summary()
+        return "\n".join(lines)
+
+    def __repr__(self) -> str:
+        return self.format()
+
+    def _cluster_summary(self, verbose: bool) -> list[str]:
+        broker_states = Counter(map(_process_state, self.brokers))
         fields = {
+            "Brokers": ", ".join(f"{count} {state}" for state, count in broker_states.items()),
             "Bootstrap servers": self.bootstrap_servers or "none",
-            "Schema registry": self.schema_registry_url,
             "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
-            "Data directory": self.data_dir,
             "Backup": self.backup.summary if self.backup else "",
             "Release": self.release_summary,
-            "Codec": self.codec_summary,
-            "Partitions": ", ".join([f"{self.partitions} total", *counts]),
         }
         if verbose:
-            fields["Metadata"] = f"index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}"
+            problem_counts = {
+                "offline": self.offline,
+                "under-replicated": self.under_replicated,
+                "below min.insync.replicas": self.under_min_isr,
+                "being reassigned": self.reassigning,
+            }
+            counts = [f"{len(found)} {label}" for label, found in problem_counts.items() if found]
+            fields |= {
+                "Codec": self.codec_summary,
+                "Schema registry": self.schema_registry_url,
+                "Data directory": self.data_dir,
+                "Partitions": ", ".join([f"{self.partitions} total", *counts]),
+                "Metadata": f"index {self.metadata_index}, coordinator epoch {self.coordinator_epoch}",
+            }
             if self.voters:
                 fields["Voters"] = f"coordinators {format_ids(self.voters)} ({(len(self.voters) - 1) // 2} can fail)"
+        lines = [""]
         for label, value in fields.items():
-            prefix = f"  {label:<19}"
+            prefix = f"{label:<19}"
             # A list of addresses stays on one line if it fits, so that it can be copied.
             is_addresses = label in ("Bootstrap servers", "Schema registry")
             text = value.replace(",", ", ") if is_addresses and len(prefix + value) > WIDTH else value
             lines += _wrap(text, prefix, " " * len(prefix))
+        return lines
 
-        lines += self._process_details() if verbose else self._process_summary()
-        lines += self._port_summary()
-        lines += self._partition_details() if verbose else self._topic_summary()
-        groups = [(g.group, g.state, g.members, "-" if g.lag is None else g.lag) for g in self.groups]
-        lines += _table(("GROUP", "STATE", "MEMBERS", "LAG"), groups)
+    def _group_summary(self, verbose: bool) -> list[str]:
+        stage_groups = {stage.group_id for stage in self.stages}
+        rows = []
+        for group in self.groups:
+            if verbose or group.group not in stage_groups:
+                rows.append((group.group, group.state, group.members, "-" if group.lag is None else group.lag))
+        lines = _table(("GROUP", "STATE", "MEMBERS", "LAG"), rows)
         if self.more_groups:
             lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
         if self.groups_error:
             lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
-        lines += self._queue_summary()
-        lines += self._stage_summary()
+        return lines
+
+    def _notices(self, verbose: bool) -> list[str]:
+        """Lists the recent events and the unfinished changes, which are not problems."""
+        lines = []
         if self.long_transactions:
             lines += ["", "Long transactions (see 'rayqueue transaction list'):"]
         for transaction in self.long_transactions if verbose else self.long_transactions[:MAX_LISTED]:
@@ -642,24 +674,13 @@ class ClusterStatus:
             lines += _wrap(f"{name}: run {commands}", "  - ", "    ")
         if self.upgrade_advice:
             lines += ["", *_wrap(self.upgrade_advice, "", "  ")]
-        if self.problems:
-            lines += ["", "Problems:"]
-        for problem in self.problems:
-            lines += _wrap(problem, "  - ", "    ", break_long_words=True)
-        return "\n".join(lines)
-
-    def __repr__(self) -> str:
-        return self.format()
+        return lines
 
     def _console_summary(self) -> str:
         consoles = [process for process in self.processes if process.role == "console"]
         if not consoles or any(process.state == "running" for process in consoles):
             return self.console_url or ""
         return consoles[0].state + (f": {consoles[0].problem}" if consoles[0].problem else "")
-
-    def _process_summary(self) -> list[str]:
-        rows = [_process_row(p) for p in self.processes if p.role in ("coordinator", "broker")]
-        return _table(("PROCESS", "STATE", "ENDPOINT", "NODE", "RELEASE"), rows)
 
     def _process_details(self) -> list[str]:
         rows = [(*_process_row(p), p.pid or "-", _utc(p.started_ms)) for p in self.processes]
@@ -691,6 +712,7 @@ class ClusterStatus:
         return lines
 
     def _topic_summary(self) -> list[str]:
+        hidden = INTERNAL_TOPICS | {stage.ledger for stage in self.stages}
         rows = [
             (
                 topic.name,
@@ -700,6 +722,7 @@ class ClusterStatus:
                 sum(p.offline for p in topic.partitions),
             )
             for topic in self.topics
+            if topic.name not in hidden
         ]
         return _table(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFLINE"), rows)
 
@@ -753,8 +776,12 @@ def abbreviate(partition_lines: list[str]) -> list[str]:
     return partition_lines[:MAX_LISTED] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
 
 
+def _process_state(process: ProcessStatus) -> str:
+    return (process.quorum_role or process.drain or process.state) if process.state == "running" else process.state
+
+
 def _process_row(process: ProcessStatus) -> tuple[str, ...]:
-    state = (process.quorum_role or process.drain or process.state) if process.state == "running" else process.state
+    state = _process_state(process)
     return process.name, state, process.endpoint or "-", process.node_id[:8] or "-", process.release or "-"
 
 

@@ -158,6 +158,6 @@ def _inspect_cluster(context: FaultContext, report: Report) -> None:
         report.problems += node.failed_assertions()
         report.compactions += node.count_in_logs("Compacted the log in")
     try:
-        report.final_status = str(context.cluster.status())
+        report.final_status = context.cluster.status().format(verbose=True)
     except RayQueueError as error:
         report.final_status = f"{type(error).__name__}: {error}"

@@ -68,7 +68,7 @@ def read(servers: str, topic: str) -> dict[bytes, tuple]:
 def assert_codec_is_reported(servers: str, name: str) -> None:
     cli = Cli(servers)
     assert {process["codec"] for process in cli.json("status")["processes"]} == {name}
-    assert ["Codec", name] in [line.split() for line in cli.lines("status")]
+    assert ["Codec", name] in [line.split() for line in cli.lines("status", "--verbose")]
     checks = {check["name"]: check for check in cli.json("doctor")["checks"]}
     for check, used in (checks["cluster codec"], name), (checks["local codec"], codec.NAME):
         assert (check["found"], check["result"]) == (used, "warn" if used == "plain" else "ok")

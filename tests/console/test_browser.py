@@ -795,6 +795,31 @@ def test_pipeline_is_drawn_from_its_sources_to_its_sink_and_follows_changes(open
         page.close()
 
 
+@pytest.mark.usefixtures("lasting_reports")
+def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_path):
+    with InProcessCluster(tmp_path, config=CONFIG, console=True) as cluster, closing(Env(cluster)) as env:
+        topics = ["documents", "pages", "chunks", "embeddings", "classified-support-tickets"]
+        for topic in (*topics, "dlq.embed"):
+            env.admin.create_topic(topic)
+        env.fill("chunks", 5)
+        settings = {"bootstrap_servers": env.servers}
+        StoredStage(settings, "parse", *topics[0:2])
+        StoredStage(settings, "split", *topics[1:3])
+        StoredStage(settings, "embed", *topics[2:4], dead_letter_topic="dlq.embed").give_up(3)
+        StoredStage(settings, "classify", *topics[3:5])
+        page = open_page(cluster, viewport={"width": 1440, "height": 900})
+        page.goto("/pipeline")
+        expect(page.locator(".vertex")).to_have_count(10)
+        expect(vertex(page, "embed").locator(".waiting")).to_have_text("3 letters")
+        expect(page.locator(".vertex .waiting")).to_have_count(1)
+        expect(page.get_by_role("heading", level=2)).to_contain_text("Check embed.")
+        page.screenshot(path="/tmp/st_graph.png")
+        assert page.locator(".graph, .vertex strong").evaluate_all(
+            "all => all.every(e => e.scrollWidth <= e.clientWidth && e.scrollHeight <= e.clientHeight)"
+        )
+        page.close()
+
+
 # Returns the number of pairs of nodes that overlap, and of edges that run behind a node.
 COUNT_COLLISIONS = """graph => {
   const nodes = [...graph.querySelectorAll(".vertex")];

@@ -322,4 +322,4 @@ def test_command_line_shows_subjects_and_the_url(rest, cluster, name, subject):
     assert cli.lines("subject", "schema", "--id", first) == [record(name)]
     cli("subject", "schema", subject, "--version", 3, status=FAILURE)
     assert cli.json("status")["schema_registry_url"] == cluster.schema_registry_url
-    assert cluster.schema_registry_url in cli("status").stdout
+    assert cluster.schema_registry_url in cli("status", "--verbose").stdout

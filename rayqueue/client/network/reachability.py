@@ -48,7 +48,7 @@ class Reachability:
             return BrokerNotAvailable(failure)
         error = BrokerNotAvailable(
             f"{failure} The cluster advertises this address, and a client must reach it in addition to the bootstrap "
-            "servers. If the process is running, open the ports that `rayqueue status` lists. From another network, "
+            "servers. If the process is running, open the ports that `rayqueue status -v` lists. From another network, "
             "use the external listener (the setting advertised.host), or run `rayqueue proxy` on a forwarded port."
         )
         now = self._clock()

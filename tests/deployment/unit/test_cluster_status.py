@@ -13,7 +13,8 @@ from rayqueue.client.admin.descriptions import GroupSummary
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RequestTimeout
 from rayqueue.health.model import partition_findings, process_findings
-from rayqueue.health.status import ClusterStatus, GroupStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.health.stages import StageStatus
+from rayqueue.health.status import ClusterStatus, Finding, GroupStatus, PartitionStatus, ProcessStatus, TopicStatus
 
 
 def partition_problems(found: ClusterStatus) -> list[str]:
@@ -145,3 +146,29 @@ def test_waiting_reassignment_names_the_brokers_that_it_waits_for() -> None:
     assert blocked.reassignment_wait in partition_problems(status(blocked))[-1]
     assert copying.reassignment_wait in status(copying).format()
     assert PartitionStatus(0, 7, 4, [7], [7], offline=False).reassignment_wait == ""
+
+
+def test_summary_starts_with_the_pipeline_and_fits_one_screen() -> None:
+    partitions = [PartitionStatus(0, 0, 1, [0], [0], offline=False)]
+    stages = [
+        StageStatus("load", "load-group", "s3://landing", "texts", "running", ledger="load.ledger"),
+        StageStatus("embed", "embed-group", "texts", "vectors", "running"),
+        StageStatus("index", "index-group", "vectors", "", "failed"),
+    ]
+    found = dataclasses.replace(
+        status(),
+        processes=[ProcessStatus("broker", n, -1, "running", "", f"node{n}:7001", 1, "", "", "") for n in range(9)],
+        topics=[TopicStatus(name, True, partitions) for name in (GROUPS_TOPIC, "load.ledger", "texts", "bank.ledger")],
+        groups=[GroupStatus(name, "Stable", 1, 0) for name in ("audit", "embed-group")],
+        stages=stages,
+        findings=[Finding("stages", "The sink has failed.")],
+        console_url="http://node0:8092",
+        feature_level=4,
+    )
+    summary = found.format()
+    positions = [summary.index(text) for text in ("The sink", "embed", "texts", "bank.ledger", "audit", "9 running")]
+    assert positions == sorted(positions)
+    assert len(summary.splitlines()) <= 24
+    for detail in (GROUPS_TOPIC, "load.ledger", "embed-group", "7001"):
+        assert detail not in summary
+        assert detail in found.format(verbose=True) and detail in str(found.to_dict())

@@ -2,9 +2,15 @@
 //
 // A graph has `nodes` and `edges`. An edge has the nodes `from` and `to`. All lengths are in pixels.
 
-const NODE_WIDTH = 180;
+// A window of 1,440 pixels with a scroll bar has this room for a graph. The nodes of a longer graph get narrower, down
+// to the width at which four stages and their five topics fit.
+const PREFERRED_WIDTH = 1158;
+const MAX_NODE_WIDTH = 180;
+const MIN_NODE_WIDTH = 106;
 const NODE_HEIGHT = 124;
-const COLUMN_GAP = 36;
+// In a narrower node, the name and the figures can each take a further line.
+const NARROW_NODE_HEIGHT = 156;
+const COLUMN_GAP = 20;
 const ROW_GAP = 14;
 // The margin has room for the turns of an edge that leads back to the first column or from the last one.
 const MARGIN = 20;
@@ -51,12 +57,15 @@ export function layOut(graph) {
 
   // A slot is the place of a node in its column, or a lane on which edges cross the column.
   const columns = Array.from({ length: Math.max(...columnOf.values()) + 1 }, () => []);
+  const fittingWidth = Math.floor((PREFERRED_WIDTH - 2 * MARGIN + COLUMN_GAP) / columns.length) - COLUMN_GAP;
+  const width = Math.max(MIN_NODE_WIDTH, Math.min(MAX_NODE_WIDTH, fittingWidth));
+  const nodeHeight = width < MAX_NODE_WIDTH ? NARROW_NODE_HEIGHT : NODE_HEIGHT;
   function addSlot(column, height) {
-    const slot = { x: MARGIN + column * (NODE_WIDTH + COLUMN_GAP), middle: 0, height, left: [], right: [] };
+    const slot = { x: MARGIN + column * (width + COLUMN_GAP), middle: 0, width, height, left: [], right: [] };
     columns[column].push(slot);
     return slot;
   }
-  const slotOf = new Map(order.map((node) => [node, addSlot(columnOf.get(node), NODE_HEIGHT)]));
+  const slotOf = new Map(order.map((node) => [node, addSlot(columnOf.get(node), nodeHeight)]));
 
   // The edges to one node share their lanes, so that a large fan-in needs only one lane in each column.
   const lanesTo = new Map(order.map((node) => [node, []]));
@@ -94,11 +103,11 @@ export function layOut(graph) {
   });
 
   return {
-    width: 2 * MARGIN + columns.length * (NODE_WIDTH + COLUMN_GAP) - COLUMN_GAP,
+    width: 2 * MARGIN + columns.length * (width + COLUMN_GAP) - COLUMN_GAP,
     height: bottom + MARGIN,
     boxes: order.map((node) => {
-      const { x, middle } = slotOf.get(node);
-      return { node, x, y: middle - NODE_HEIGHT / 2, width: NODE_WIDTH, height: NODE_HEIGHT };
+      const { x, middle, height } = slotOf.get(node);
+      return { node, x, y: middle - height / 2, width, height };
     }),
     paths: [...paths.values()],
   };
@@ -201,9 +210,9 @@ function forwardSteps(route) {
   const steps = [];
   for (let index = 1; index < route.length; index++) {
     const from = route[index - 1];
-    const { x, middle } = route[index];
-    steps.push(curve(from.x + NODE_WIDTH, from.middle, x - (COLUMN_GAP + ARROW) / 2, x - ARROW, middle));
-    steps.push(`M${x - ARROW},${middle} H${index === route.length - 1 ? x : x + NODE_WIDTH}`);
+    const { x, middle, width } = route[index];
+    steps.push(curve(from.x + from.width, from.middle, x - (COLUMN_GAP + ARROW) / 2, x - ARROW, middle));
+    steps.push(`M${x - ARROW},${middle} H${index === route.length - 1 ? x : x + width}`);
   }
   return steps;
 }
@@ -211,10 +220,10 @@ function forwardSteps(route) {
 /** Returns the steps of an edge that leaves `from` on the right, follows the lanes, and enters `to` on the left. */
 function backSteps(from, lanes, to) {
   const steps = [];
-  let x = from.x + NODE_WIDTH;
+  let x = from.x + from.width;
   let y = from.middle;
   for (const lane of lanes.toReversed()) {
-    const end = lane.x + NODE_WIDTH;
+    const end = lane.x + lane.width;
     steps.push(curve(x, y, end + COLUMN_GAP / 2, end, lane.middle), `M${end},${lane.middle} H${lane.x}`);
     x = lane.x;
     y = lane.middle;

@@ -7,7 +7,7 @@ import { connectedParts, layOut } from "../layout.js";
 import { parameters, stageUrl, topicUrl } from "../router.js";
 import { deploymentHint, isSource, lagText, stageState } from "./stages.js";
 
-// A name has two lines, and the detail below it has one. Names often differ only at their ends, so both ends remain.
+// A name can wrap, and the detail below it has one line. Names often differ only at their ends, so both ends remain.
 const NAME_CHARACTERS = 34;
 const DETAIL_CHARACTERS = 25;
 
@@ -30,6 +30,7 @@ function stageNode(stage) {
     state: stageState(stage),
     rate: stage.consume_rate,
     lag: lagText(stage, format.shortNumber),
+    letters: stage.waiting_dead_letters,
   };
   if (isSource(stage)) {
     node.kind = SOURCE_KINDS[stage.kind];
@@ -82,14 +83,15 @@ function buildGraph({ stages, topics }) {
   return { nodes: [...topicNodes.values(), ...stageNodes], edges };
 }
 
-const hasProblem = ({ state }) => ["warning", "bad"].includes(state.tone);
+const hasProblem = ({ state, letters }) => letters > 0 || ["warning", "bad"].includes(state.tone);
 
-const nodeContent = ({ kind, name, detail, state, rate, lag }) => [
+const nodeContent = ({ kind, name, detail, state, rate, lag, letters }) => [
   h("span.kind", kind),
   h("strong", shorten(name, NAME_CHARACTERS)),
   h("span.detail", shorten(detail, DETAIL_CHARACTERS)),
   badge(state.text, state.tone),
   h("span.figures", h("span", format.rate(rate)), h("span", `lag ${lag}`)),
+  letters > 0 && h("span.badge.warning.waiting", letters === 1 ? "1 letter" : `${format.shortNumber(letters)} letters`),
 ];
 
 /** Returns the tooltip of a node, with its full name. A screen reader gets the edges from this text. */
@@ -102,6 +104,7 @@ function describe(node, edges) {
     "Dead letters to": outputs.filter((edge) => edge.hasLetters).map((edge) => edge.to.name),
   };
   const lines = [`${node.kind} ${node.name}: ${node.state.text}`, node.detail];
+  if (node.letters > 0) lines.push(format.count(node.letters, "waiting dead letter"));
   for (const [label, names] of Object.entries(lists)) {
     if (names.length) lines.push(`${label}: ${names.join(", ")}`);
   }
