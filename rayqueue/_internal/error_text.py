@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 
 def first_line(error: BaseException) -> str:
@@ -31,9 +32,19 @@ def summary(error: BaseException) -> str:
     return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")
 
 
+def current_time() -> str:
+    """Returns the time for the text of an error. It is in UTC, because the reader can be on another machine."""
+    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
 def with_traceback(error: BaseException) -> str:
-    """Returns an error as Python prints it. The text is valid Unicode even if the error's message is not."""
-    return "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()
+    """Returns an error that has just been caught as Python prints it, after a line with the time.
+
+    The text is valid Unicode even if the error's message is not.
+    """
+    text = "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()
+    # A state machine creates errors without raising them, and its output must not depend on the clock.
+    return text if error.__traceback__ is None else f"Raised at {current_time()}\n{text}"
 
 
 def printable(text: str) -> str:

@@ -202,8 +202,11 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
 
 @click.command()
 @click.option(
-    "-v", "--verbose", is_flag=True, help="Also show every partition, process, port and log file, the internal topics, the ledgers of sources and the "
- "groups of stages."
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Also show every partition, process, port and log file, the internal topics, the ledgers of sources and the "
+    "groups of stages.",
 )
 @json_option
 @connection_options

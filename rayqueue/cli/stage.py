@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
     from rayqueue.client.admin.descriptions import GroupDescription
     from rayqueue.health.stages import StageStatus
+    from rayqueue.stage.control.worker_logs import WorkerLog
 
 STOP_TIMEOUT_S = 60
 INTERRUPT_NOTE = "The command was interrupted, but the stage may still stop. Run the command again to continue."
@@ -180,6 +181,87 @@ def _print_advice(stage: StageStatus, group: GroupDescription, argument: str) ->
         output.write(f"\n{stage_finding(stage, group, problem, argument)}")
     for note in stage_notes(stage, argument):
         output.write(f"\n{note}")
+
+
+@stage_commands.command()
+@click.argument("name")
+@click.option(
+    "-n",
+    "--lines",
+    type=click.IntRange(min=1),
+    default=20,
+    show_default=True,
+    metavar="N",
+    help="Number of lines from each worker's standard output, and from its standard error. The limit is 1 MiB of each.",
+)
+@click.option(
+    "--ended",
+    type=click.IntRange(min=0),
+    default=3,
+    show_default=True,
+    metavar="N",
+    help="Number of workers to show that have died or stopped, in addition to the running ones.",
+)
+@json_option
+@connection_options
+def logs(name: str, lines: int, ended: int, as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the last lines that a stage's workers have printed.
+
+    The command reads Ray's log files on the workers' nodes. It uses the Ray cluster at $RAY_ADDRESS or the one on this
+    machine, and does not need its dashboard. The output of a worker is available until its node leaves that cluster.
+    'rayqueue stage describe' shows the last traceback.
+
+    Examples:
+
+    \b
+        rayqueue stage logs embed
+        rayqueue stage logs embed --lines 200 --ended 10
+    """
+    RAY.require()
+    output.reserve_stdout()
+    from rayqueue.ray_api import ray_session
+    from rayqueue.stage.control.worker_logs import find_workers, read_logs
+
+    cluster_id = _find_cluster_id(connection)
+    with ray_session.attached():
+        workers = find_workers(name, cluster_id)
+        if not workers:
+            raise StageNotFound(
+                f"This Ray cluster has started no worker of a stage {name!r}. Check the name and the state with "
+                "'rayqueue stage list'. If the stage runs in another Ray cluster, set RAY_ADDRESS."
+            )
+        # The workers that have ended first are omitted, and the running ones come last.
+        workers.sort(key=lambda worker: (worker.ended_ms is None, worker.ended_ms or worker.started_ms))
+        omitted = max(0, sum(worker.ended_ms is not None for worker in workers) - ended)
+        found = read_logs(workers[omitted:], lines)
+    if as_json:
+        output.write_json([vars(log) | {"process": log.process._asdict()} for log in found])
+    else:
+        for log in found:
+            _print_log(log)
+    if omitted:
+        output.info(f"Pass --ended {ended + omitted} to see {output.count_text(omitted, 'earlier worker')}.")
+
+
+def _find_cluster_id(connection: ConnectionOptions) -> str | None:
+    """Return the id that separates the cluster's stages from others with their names, or None if it is down."""
+    try:
+        with connection.admin() as admin:
+            return admin.describe_cluster().cluster_id
+    except (BrokerNotAvailable, ClusterNotRunning, RequestTimeout):
+        output.info("Warning: the cluster does not respond, so the workers can belong to any stage with this name.")
+        return None
+
+
+def _print_log(log: WorkerLog) -> None:
+    process = log.process
+    state = "running" if process.ended_ms is None else f"ended at {output.time_text(process.ended_ms)}"
+    output.write(f"Worker with PID {process.pid} on {process.host}, {state}:")
+    for stream, lines in (("out", log.stdout), ("err", log.stderr)):
+        for line in lines:
+            output.write(f"  {stream}  {printable(line.expandtabs())}")
+    if not log.stdout and not log.stderr:
+        output.write(f"  {printable(log.problem) or 'It has printed nothing.'}")
 
 
 @stage_commands.command()

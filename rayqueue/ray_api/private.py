@@ -274,6 +274,82 @@ def driver_pids() -> frozenset[int]:
     return frozenset(job["DriverPid"] for job in jobs())
 
 
+# The output of actors
+
+# Ray writes lines with these prefixes to the log files, for its own log monitor.
+LOG_MARKERS = (":job_id:", ":actor_name:", ":task_name:", ":task_attempt_start:", ":task_attempt_end:")
+
+
+class ActorProcess(NamedTuple):
+    """The process of an actor. The times are in milliseconds since the epoch, and `ended_ms` is None while it runs."""
+
+    actor_id: str
+    worker_id: str
+    node_id: str
+    host: str
+    pid: int
+    started_ms: int
+    ended_ms: int | None
+
+
+@_if_missing(
+    (),
+    "'rayqueue stage logs' finds no workers.",
+    "ray._private.state:state._connect_and_get_accessor",
+    "ray._raylet:GlobalStateAccessor.get_actor_table",
+    "ray.core.generated.gcs_pb2:ActorTableData",
+)
+def owned_actors(namespace: str, is_owner: Callable[[str], bool]) -> Sequence[ActorProcess]:
+    """Returns the actors that were created by an actor whose name meets a condition. Either of them can be dead."""
+    from ray._private.state import state
+    from ray.core.generated.gcs_pb2 import ActorTableData  # type: ignore[attr-defined]
+
+    actors = [ActorTableData.FromString(row) for row in state._connect_and_get_accessor().get_actor_table(None, None)]
+    owners = set()
+    for actor in actors:
+        if actor.ray_namespace == namespace and is_owner(actor.name):
+            owners.add(actor.address.worker_id)
+            owners.update(incarnation.worker_id for incarnation in actor.previous_incarnations)
+    processes = []
+    for actor in actors:
+        # An actor that has only waited for resources has no process.
+        if actor.owner_address.worker_id in owners and actor.pid:
+            process = ActorProcess(
+                actor_id=actor.actor_id.hex(),
+                worker_id=actor.address.worker_id.hex(),
+                node_id=actor.address.node_id.hex(),
+                host=actor.address.ip_address,
+                pid=actor.pid,
+                started_ms=actor.start_time,
+                ended_ms=actor.end_time or None,
+            )
+            processes.append(process)
+    return processes
+
+
+def start_reading_output(node_id: str, worker_ids: Sequence[str], max_bytes: int) -> Any:
+    """Starts a task that returns the ends of the log files on a node, by the worker's id and the file's suffix.
+
+    The task needs the same private names as `log_directory`, and fails without them.
+    """
+
+    # Ray pickles a nested function by value, so it also runs on a node that has another release of rayqueue, or none.
+    def read_output() -> dict[str, dict[str, bytes]]:
+        from ray._private.worker import global_worker
+
+        node: Any = global_worker.node
+        tails: dict[str, dict[str, bytes]] = {worker_id: {} for worker_id in worker_ids}
+        for worker_id, files in tails.items():
+            for path in Path(node.get_logs_dir_path()).glob(f"worker-{worker_id}-*"):
+                with path.open("rb") as file:
+                    file.seek(max(0, path.stat().st_size - max_bytes))
+                    files[path.suffix] = file.read(max_bytes)
+        return tails
+
+    task: Any = ray.remote(num_cpus=0, max_retries=0, label_selector={"ray.io/node-id": node_id})(read_output)
+    return task.remote()
+
+
 # The connection of this process
 
 

@@ -6,6 +6,8 @@ classes must therefore keep their module and their two methods. Everything behin
 
 from __future__ import annotations
 
+import logging
+import time
 from functools import partial
 from typing import Any
 
@@ -28,7 +30,16 @@ class StageWorkerActor:
     """Passes its messages to a `WorkerService`. It has threads and no event loop, so user code can call `ray.get`."""
 
     def __init__(self, start: Message) -> None:
+        _add_time_to_warnings()
         self._service = dispatch(start, {"start": WorkerService})
 
     def handle(self, message: Message) -> Any:
         return dispatch(message, self._service.handlers)
+
+
+def _add_time_to_warnings() -> None:
+    """Ray's log files have no times. This format applies unless the user's code configures logging."""
+    formatter = logging.Formatter("%(asctime)s %(message)s", "%Y-%m-%dT%H:%M:%SZ")
+    formatter.converter = time.gmtime
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(formatter)

@@ -775,7 +775,7 @@ def test_pipeline_is_drawn_from_its_sources_to_its_sink_and_follows_changes(open
             expect(vertex(page, "load")).to_have_text("File sourceloads3://landing/textsrunning0/slag 3 files")
             expect(vertex(page, "copy")).to_contain_text("lag 70")
             expect(vertex(page, "embed")).to_contain_text("lag 5")
-            kinds = ["Kafka source", "File source", "Topic", "Stage", "Topic", "Sink", "Dead-letter topic"]
+            kinds = ["Kafka source", "File source", "Topic", "Stage", "Topic", "Sink", "Dead letters"]
             expect(page.locator(".vertex .kind")).to_have_text(kinds)
             lefts = [vertex(page, name).bounding_box()["x"] for name in ("load", "texts", "embed", "vectors", "index")]
             assert lefts == sorted(set(lefts))
@@ -813,7 +813,6 @@ def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_
         expect(vertex(page, "embed").locator(".waiting")).to_have_text("3 letters")
         expect(page.locator(".vertex .waiting")).to_have_count(1)
         expect(page.get_by_role("heading", level=2)).to_contain_text("Check embed.")
-        page.screenshot(path="/tmp/st_graph.png")
         assert page.locator(".graph, .vertex strong").evaluate_all(
             "all => all.every(e => e.scrollWidth <= e.clientWidth && e.scrollHeight <= e.clientHeight)"
         )

@@ -171,7 +171,9 @@ def test_cluster_works_if_only_its_clients_can_reach_the_advertised_addresses(tm
             "advertised_ports": [30_000 + offset for offset in offsets],
         }
         assert len(internal["ports"]) == len(offsets)
-        assert "queue.invalid ports 30000-30001, 30500-30501, 31000, 31016, 31032," in cli("status", "-v", *token).stdout
+        assert (
+            "queue.invalid ports 30000-30001, 30500-30501, 31000, 31016, 31032," in cli("status", "-v", *token).stdout
+        )
 
 
 @pytest.mark.slow

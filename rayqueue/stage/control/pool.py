@@ -16,7 +16,7 @@ from typing import Any
 import ray
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import last_line, with_traceback
+from rayqueue._internal.error_text import current_time, last_line, with_traceback
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.health.stages import StageState
 from rayqueue.ray_api import private
@@ -392,6 +392,7 @@ class WorkerPool:
         self.error = worker.kill_reason or f"A worker has died{when}: {error}"
         self.restarts += 1
         log.warning("The stage %r replaces worker %d. %s", self._spec.label, worker.slot, self.error)
+        self.error = f"At {current_time()}: {self.error}"
         self._crashes.worker_died(time.monotonic(), worker.slot)
         cause = worker.kill_reason or f"Its workers keep dying{when}. Check their memory and Ray's logs."
         self._recent_deaths = [*self._recent_deaths[-1:], cause]

@@ -138,7 +138,7 @@ class UserFunction:
             try:
                 self._function = spec.fn(*spec.fn_constructor_args, **spec.fn_constructor_kwargs)
             except BaseException as error:
-                return error
+                return _from_user_code(error)
         return None
 
     def invoke(self, batch: Any, add_result: AddResult, on_end: OnEnd) -> None:
@@ -151,7 +151,7 @@ class UserFunction:
             try:
                 self._call(batch, add_result)
             except BaseException as error:  # The user's code can also raise `SystemExit`.
-                on_end(error)
+                on_end(_from_user_code(error))
             else:
                 on_end(None)
 
@@ -177,7 +177,7 @@ class UserFunction:
         try:
             await _await_result(self._apply(batch), add_result)
         except BaseException as error:  # The user's code can also raise `SystemExit` or `CancelledError`.
-            on_end(error)
+            on_end(_from_user_code(error))
         else:
             on_end(None)
 
@@ -193,3 +193,14 @@ async def _await_result(result: Any, add_result: AddResult) -> None:
 def _add_parts(result: Any, add_result: AddResult) -> None:
     for part in result if isinstance(result, Iterator) else [result]:
         add_result(part)
+
+
+def _from_user_code(error: BaseException) -> BaseException:
+    """Removes the frames of this module and of the event loop from the start of an error's traceback."""
+    entry = error.__traceback__
+    # The last frame stays, because a call with the wrong arguments has no frame in the user's code.
+    while entry is not None and entry.tb_next is not None:
+        if entry.tb_frame.f_globals.get("__name__") not in (__name__, "asyncio.base_events"):
+            break
+        entry = entry.tb_next
+    return error.with_traceback(entry)

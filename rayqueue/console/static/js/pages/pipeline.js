@@ -75,7 +75,7 @@ function buildGraph({ stages, topics }) {
     for (const name of stage.targets) edges.push({ from: node, to: nodeOf(name), hasLetters: false });
     if (stage.dead_letter_topic) {
       const letters = nodeOf(stage.dead_letter_topic);
-      letters.kind = "Dead-letter topic";
+      letters.kind = "Dead letters";
       edges.push({ from: node, to: letters, hasLetters: true });
     }
   }
