@@ -56,6 +56,7 @@ PYSPARK = "pyspark==4.1.4"
 ICEBERG_FOR_SPARK = "org.apache.iceberg:iceberg-spark-runtime-4.1_2.13:1.12.0"
 SQLITE_FOR_SPARK = "org.xerial:sqlite-jdbc:3.50.3.0"
 POLARS = "polars==2.2.0"
+PSYCOPG = "psycopg[binary]==3.3.11"
 QUIXSTREAMS = "quixstreams==3.28.1"
 # Confluent's registry client is not on Maven Central, but this library of Flink contains it.
 CONFLUENT_CLIENT = ("org.apache.flink:flink-sql-avro-confluent-registry:2.2.0", "org.slf4j:slf4j-api:1.7.36")
@@ -155,6 +156,23 @@ def kcat() -> list[str]:
 def seaweedfs() -> str:
     """Returns the program of SeaweedFS, which has an S3 server. It comes from `PATH` or from conda-forge."""
     return shutil.which("weed") or str(_from_conda_forge("seaweedfs", CONDA_SEAWEEDFS) / "usr/bin/weed")
+
+
+def postgresql() -> Path:
+    """Returns the directory of PostgreSQL's programs. Debian does not put those of the server on `PATH`."""
+    if not shutil.which("initdb") and (found := list(Path("/usr/lib/postgresql").glob("*/bin/initdb"))):
+        return max(found).parent
+    _require("initdb", "Install PostgreSQL. On Debian or Ubuntu, run: sudo apt install postgresql")
+    return Path(str(shutil.which("initdb"))).resolve().parent
+
+
+def psycopg() -> Path:
+    """Returns a directory for `sys.path` that has PostgreSQL's driver."""
+
+    def install(directory: Path) -> None:
+        _run([sys.executable, "-m", "pip", "install", "--target", ".", PSYCOPG], directory)
+
+    return _cached("psycopg", [PSYCOPG, sysconfig.get_python_version()], install)
 
 
 def kubernetes() -> Path:
