@@ -58,7 +58,7 @@ from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageDescription, StageStatus
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
-from rayqueue.operations import dead_letters, ledgers
+from rayqueue.operations import dead_letters, ledgers, replay
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.ledger import RetryRows
 from rayqueue.schema_registry.schemas import ResolvedSchema
@@ -736,6 +736,7 @@ class AdminClient:
         """Sets the committed offsets of a group that has no members (KIP-122).
 
         A share group starts again at the new offsets, and discards its delivery counts (KIP-932).
+        A stage retires the dead letters of the records that it will repeat.
 
         Args:
             group: The group id. A consumer group is created if `topics` or explicit offsets are given.
@@ -755,7 +756,10 @@ class AdminClient:
             OffsetOutOfRange: An offset is outside its partition.
             UnknownTopicOrPartition: A topic or partition does not exist.
         """
-        return self._run(offset_resets.reset_group_offsets, group, to, dry_run, _evaluated(topics))
+        changes = self._run(offset_resets.reset_group_offsets, group, to, dry_run, _evaluated(topics))
+        if changes and not dry_run and self._run(stages.has_stale_letters, group):
+            self._operations.run(replay.recount_after_seek, group)
+        return changes
 
     def delete_group(self, group: str) -> None:
         """Deletes a group and its committed offsets. A share group also loses its settings.
@@ -859,6 +863,60 @@ class AdminClient:
             UnsupportedVersion: The cluster has only the stage's offsets, for example after a restore.
         """
         self._run(stages.scale_stage, name, concurrency)
+
+    def pause_stage(self, name: str) -> StageStatus:
+        """Ends the workers of a stage or a source until `resume_stage`, and returns its status when they have ended.
+
+        The workers have a minute to finish their batches. The stage stays paused when it is deployed again.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            ConfigError: The stage has been stopped, has failed or is not running.
+            UnsupportedVersion: The stage was deployed with release 0.4, or the upgrade is not finalized.
+        """
+        return self._run(stages.pause_stage, name)
+
+    def resume_stage(self, name: str) -> None:
+        """Lets a paused stage continue. The call does not wait for its workers.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            ConfigError: The deployment has ended, for example with Ray. Deploy the stage again, and then resume it.
+        """
+        self._run(stages.resume_stage, name)
+
+    def replay_stage(
+        self,
+        name: str,
+        *,
+        since: str | datetime | None = None,
+        deployment: int | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> list[OffsetReset]:
+        """Moves a stage back in one step, so that it processes records again. It appends the results to its targets.
+
+        A running stage finishes its batches first, and then continues with new workers. Any other stage keeps its
+        state. The dead letters of the repeated records are retired.
+
+        Args:
+            name: The name of the stage, or its group id.
+            since: `"start"` for the oldest record that the source still has, or the timestamp of the first record.
+            deployment: Instead of `since`, the number of one of `StageStatus.deployments`, at whose offsets to start.
+            force: Whether to repeat the remaining records if the source has deleted some of the requested ones.
+            dry_run: Whether to only return the changes.
+
+        Returns:
+            The old and the new offset of each partition.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            ConfigError: An argument is invalid, or the stage is a source.
+            OffsetOutOfRange: Some of the records may have been deleted, and `force` is false.
+            GroupNotEmpty: The workers have not ended within three minutes. The stage continues unchanged.
+            UnsupportedVersion: The stage runs with release 0.4, or the upgrade is not finalized.
+        """
+        return self._operations.run(replay.replay_stage, self.describe_stage(name), since, deployment, force, dry_run)
 
     def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Stops a stage, and returns its description when its workers have ended. The stage keeps its progress.
@@ -991,6 +1049,16 @@ class AdminClient:
         """
         self._check_open()
         return self._operations.run(dead_letters.list_dead_letters, name, limit)
+
+    def discard_dead_letters(self, name: str) -> int:
+        """Gives up the waiting dead letters of a stage, and returns their number. They remain in their topic.
+
+        Raises:
+            StageNotFound: There is no such stage.
+            ConfigError: The stage has no dead-letter topic, has not finished a resend, or is a source of files.
+        """
+        self._check_open()
+        return self._operations.run(dead_letters.discard_dead_letters, name)
 
     def resend_dead_letters(
         self,

@@ -104,7 +104,7 @@ from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageStatus
 from rayqueue.health.status import ClusterStatus
-from rayqueue.operations import dead_letters, ledgers
+from rayqueue.operations import dead_letters, ledgers, replay
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.protocol.ledger import RetryRows
@@ -416,7 +416,10 @@ class AdminClient:
         topics: Iterable[str] | None = None,
     ) -> list[OffsetReset]:
         """Sets the offsets of a group without members. See `rayqueue.AdminClient.reset_group_offsets`."""
-        return await self._run(offset_resets.reset_group_offsets, group, to, dry_run, topics)
+        changes = await self._run(offset_resets.reset_group_offsets, group, to, dry_run, topics)
+        if changes and not dry_run and await self._run(stages.has_stale_letters, group):
+            await self._operations.run_async(replay.recount_after_seek, group)
+        return changes
 
     async def delete_group(self, group: str) -> None:
         """Deletes a group and its committed offsets. See `rayqueue.AdminClient.delete_group`."""
@@ -453,6 +456,27 @@ class AdminClient:
     async def scale_stage(self, name: str, concurrency: int | tuple[int, int]) -> None:
         """Changes the number of a stage's workers. See `rayqueue.AdminClient.scale_stage`."""
         await self._run(stages.scale_stage, name, concurrency)
+
+    async def pause_stage(self, name: str) -> StageStatus:
+        """Ends the workers of a stage until it is resumed. See `rayqueue.AdminClient.pause_stage`."""
+        return await self._run(stages.pause_stage, name)
+
+    async def resume_stage(self, name: str) -> None:
+        """Lets a paused stage continue. See `rayqueue.AdminClient.resume_stage`."""
+        await self._run(stages.resume_stage, name)
+
+    async def replay_stage(
+        self,
+        name: str,
+        *,
+        since: str | datetime | None = None,
+        deployment: int | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> list[OffsetReset]:
+        """Moves a stage back, so that it processes records again. See `rayqueue.AdminClient.replay_stage`."""
+        stage = await self.describe_stage(name)
+        return await self._operations.run_async(replay.replay_stage, stage, since, deployment, force, dry_run)
 
     async def stop_stage(self, name: str, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Stops a stage, which keeps its progress. See `rayqueue.AdminClient.stop_stage`."""
@@ -514,6 +538,11 @@ class AdminClient:
         """Returns dead letters without removing them. See `rayqueue.AdminClient.list_dead_letters`."""
         self._check_open()
         return await self._operations.run_async(dead_letters.list_dead_letters, name, limit)
+
+    async def discard_dead_letters(self, name: str) -> int:
+        """Gives up the waiting dead letters of a stage. See `rayqueue.AdminClient.discard_dead_letters`."""
+        self._check_open()
+        return await self._operations.run_async(dead_letters.discard_dead_letters, name)
 
     async def resend_dead_letters(
         self,

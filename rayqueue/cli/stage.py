@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -14,7 +15,16 @@ from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
-from rayqueue.cli.options import ConnectionOptions, DurationType, confirm, connection_options, json_option, yes_option
+from rayqueue.cli.offsets import parse_position
+from rayqueue.cli.options import (
+    ConnectionOptions,
+    DurationType,
+    confirm,
+    connection_options,
+    json_option,
+    parsed_by,
+    yes_option,
+)
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound, UnsupportedVersion
 
 if TYPE_CHECKING:
@@ -27,9 +37,12 @@ STOP_TIMEOUT_S = 60
 INTERRUPT_NOTE = "The command was interrupted, but the stage may still stop. Run the command again to continue."
 
 
+names_argument = click.argument("names", metavar="NAME...", nargs=-1, required=True)
+
+
 @click.group("stage")
 def stage_commands() -> None:
-    """Show, scale, stop and delete the stages of map_topic, and the sources of 'rayqueue ingest'.
+    """Show, operate and repair the stages of map_topic, and the sources of 'rayqueue ingest'.
 
     NAME is the name of a stage or the id of its group.
     """
@@ -112,6 +125,13 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     _print_fields(stage)
     if group.members:
         _print_workers(stage, group)
+    if stage.deployments and not stage.ledger:
+        output.write("")
+        rows = [
+            (one["number"], output.time_text(one["deployed_ms"]), printable(one["function"]))
+            for one in stage.deployments
+        ]
+        output.table(("DEPLOYMENT", "TIME", "FUNCTION"), rows)
     if stage.error:
         output.write("\nLast error:")
         for line in stage.error.rstrip().split("\n"):
@@ -294,7 +314,150 @@ def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connectio
 
 
 @stage_commands.command()
+@names_argument
+@json_option
+@connection_options
+def pause(names: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
+    """End the workers of stages until you resume them.
+
+    The workers finish their batches and free their resources. A stage stays paused when you deploy it again.
+
+    Examples:
+
+    \b
+        rayqueue stage pause load embed
+    """
+    with connection.admin() as admin:
+        _apply_to_each(admin, names, admin.pause_stage, "paused", as_json)
+
+
+@stage_commands.command()
+@names_argument
+@json_option
+@connection_options
+def resume(names: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
+    """Let paused stages continue.
+
+    After a restart of Ray, deploy them again first.
+
+    Examples:
+
+    \b
+        rayqueue stage resume load embed
+    """
+    with connection.admin() as admin:
+        _apply_to_each(admin, names, admin.resume_stage, "resumed", as_json)
+
+
+def _apply_to_each(
+    admin: AdminClient, names: Sequence[str], change: Callable[[str], object], outcome: str, as_json: bool
+) -> None:
+    """Change each stage once. A misspelled name changes none of them."""
+    by_group = {admin.describe_stage(name).group_id: name for name in names}
+    for name in by_group.values():
+        change(name)
+        if not as_json:
+            output.write(f"{outcome.capitalize()} stage {name}.")
+    if as_json:
+        output.write_json({outcome: list(by_group.values())})
+
+
+def _parse_since(text: str) -> str | datetime:
+    if text in ("start", "earliest"):
+        return text
+    try:
+        return datetime.fromtimestamp(parse_position("@" + text.removeprefix("@")).value / 1000, UTC)
+    except (ValueError, OverflowError, OSError):
+        raise click.BadParameter(f"The time {text!r} is out of range.") from None
+
+
+@stage_commands.command()
 @click.argument("name")
+@click.option(
+    "--since",
+    metavar="POSITION",
+    callback=parsed_by(_parse_since),
+    help="First record to repeat: start for the oldest one, or a timestamp such as @-1d or @2026-01-31T12:00Z.",
+)
+@click.option(
+    "--deployment", type=int, metavar="N", help="Start where this deployment of 'rayqueue stage describe' has started."
+)
+@click.option("--force", is_flag=True, help="Repeat the remaining records if the source has deleted some.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be repeated.")
+@yes_option
+@json_option
+@connection_options
+def replay(
+    name: str,
+    since: str | datetime | None,
+    deployment: int | None,
+    force: bool,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+    connection: ConnectionOptions,
+) -> None:
+    """Process records of a stage again.
+
+    The command shows what will be repeated, and moves the stage back in one step. A running stage then continues. It
+    appends the new results to its targets, and deletes nothing. The dead letters of the repeated records are retired.
+
+    Examples:
+
+    \b
+        rayqueue stage replay embed --deployment 3
+        rayqueue stage replay embed --since @-1d --yes
+    """
+    if (since is None) == (deployment is None):
+        raise click.UsageError("Pass either --since or --deployment.")
+    with connection.admin() as admin:
+        stage = admin.describe_stage(name)
+        changes = admin.replay_stage(name, since=since, deployment=deployment, force=force, dry_run=True)
+        if not as_json:
+            columns = ("PARTITION", "OFFSET", "NEW-OFFSET")
+            output.table(columns, [(one.partition, one.before, one.after) for one in changes], right=columns)
+        records = output.count_text(sum(max(0, (one.before or 0) - one.after) for one in changes), "record")
+        output.info(printable(f"The replay repeats up to {records} of {stage.source}."))
+        if stage.targets:
+            output.info(printable(f"The results are appended to {stage.target}, and the earlier ones remain."))
+        if not dry_run:
+            if not yes:
+                confirm(f"Replay stage {name}?")
+            with output.on_interrupt("The stage has been moved completely or not at all. Its lag shows which."):
+                changes = admin.replay_stage(name, since=since, deployment=deployment, force=force)
+            output.info(printable(f"Moved stage {name} back. It is {admin.describe_stage(name).state}."))
+    if as_json:
+        output.write_json([change.to_dict() for change in changes])
+
+
+@stage_commands.command()
+@click.argument("name")
+@yes_option
+@json_option
+@connection_options
+def discard(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Give up the waiting dead letters of a stage.
+
+    The status no longer counts them, and a resend skips them. They remain in their topic.
+
+    Examples:
+
+    \b
+        rayqueue stage discard embed
+    """
+    with connection.admin() as admin:
+        if not yes:
+            letters = output.count_text(admin.describe_stage(name).waiting_dead_letters, "dead letter")
+            confirm(f"Discard {letters} of stage {name}?")
+        count = admin.discard_dead_letters(name)
+    if as_json:
+        output.write_json({"discarded": count})
+    else:
+        output.write(f"Discarded {output.count_text(count, 'dead letter')}.")
+
+
+@stage_commands.command()
+@names_argument
 @click.option(
     "--timeout",
     type=DurationType(),
@@ -304,33 +467,40 @@ def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connectio
 )
 @json_option
 @connection_options
-def stop(name: str, timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
-    """Stop a stage and keep its progress.
+def stop(names: tuple[str, ...], timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
+    """Stop stages and keep their progress.
 
     The next deployment continues where this one has stopped. A stage that has failed or is not running also becomes
     stopped, so that 'rayqueue status' no longer reports it.
 
     If the cluster is unreachable, the command stops a named stage through Ray, unless you pass --bootstrap-servers or
-    --name.
+    --name. With several names, --json prints a list.
 
     Examples:
 
     \b
         rayqueue stage stop embed
     """
-    stopped: StageStatus | StageStatus | None
-    with output.on_interrupt(INTERRUPT_NOTE):
-        try:
-            with connection.admin() as admin:
-                stopped = _stop(admin, name, timeout)
-        except (BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound):
-            # The local Ray cluster can have a stage with this name that belongs to another rayqueue cluster.
-            if _has_chosen_cluster() or (stopped := _stop_through_ray(name, timeout)) is None:
-                raise
+    results = []
+    for name in names:
+        with output.on_interrupt(INTERRUPT_NOTE):
+            stopped = _stop_anywhere(connection, name, timeout)
+        results.append(stopped.to_dict())
+        if not as_json:
+            output.write(f"Stopped stage {name}. It has processed {output.count_text(stopped.records_in, 'record')}.")
     if as_json:
-        output.write_json(stopped.to_dict())
-    else:
-        output.write(f"Stopped stage {name}. It has processed {output.count_text(stopped.records_in, 'record')}.")
+        output.write_json(results if len(names) > 1 else results[0])
+
+
+def _stop_anywhere(connection: ConnectionOptions, name: str, timeout_s: float) -> StageStatus:
+    try:
+        with connection.admin() as admin:
+            return _stop(admin, name, timeout_s)
+    except (BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound):
+        # The local Ray cluster can have a stage with this name that belongs to another rayqueue cluster.
+        if _has_chosen_cluster() or (stopped := _stop_through_ray(name, timeout_s)) is None:
+            raise
+        return stopped
 
 
 def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageStatus:
@@ -364,14 +534,14 @@ def _has_chosen_cluster() -> bool:
 
 
 @stage_commands.command()
-@click.argument("name")
+@names_argument
 @yes_option
 @json_option
 @connection_options
-def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
-    """Stop a stage, and permanently delete its progress.
+def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Stop stages, and permanently delete their progress.
 
-    Its topics remain, except for the ledger of a source. A new stage with the same name starts at the beginning of its
+    The topics remain, except for the ledger of a source. A new stage with the same name starts at the beginning of its
     input, so it writes every result again. Retention no longer keeps the records that the stage has not processed.
 
     Examples:
@@ -383,17 +553,13 @@ def delete(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) -
     from rayqueue.health.stages import release_warning
 
     with connection.admin() as admin:
-        stage = admin.describe_stage(name)
         if not yes:
-            records = output.count_text(stage.records_in, "record")
-            output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
-            output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
-            if stage.holds_source:
-                output.info(printable(release_warning(stage)))
-            confirm(f"Permanently delete stage {name} with its progress?")
+            for stage in map(admin.describe_stage, names):
+                records = output.count_text(stage.records_in, "record")
+                output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
+                output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
+                if stage.holds_source:
+                    output.info(printable(release_warning(stage)))
+            confirm(f"Permanently delete stage {' and stage '.join(names)} with its progress?")
         with output.on_interrupt(INTERRUPT_NOTE):
-            admin.delete_stage(name)
-    if as_json:
-        output.write_json({"deleted": [name]})
-    else:
-        output.write(f"Deleted stage {name}.")
+            _apply_to_each(admin, names, admin.delete_stage, "deleted", as_json)

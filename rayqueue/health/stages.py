@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
@@ -15,10 +15,21 @@ from rayqueue.protocol.ledger import KAFKA_SCHEME, FileState
 from rayqueue.protocol.stages import FINAL_STATES, split_targets
 
 StageState = Literal[
-    "starting", "waiting", "running", "retrying", "stalled", "stopping", "stopped", "failed", "not running"
+    "starting",
+    "waiting",
+    "running",
+    "retrying",
+    "stalled",
+    "pausing",
+    "paused",
+    "stopping",
+    "stopped",
+    "failed",
+    "not running",
 ]
 # In these states, a stage has no workers and will start none.
 INACTIVE_STATES = (*FINAL_STATES, "not running")
+PAUSED_STATES = ("pausing", "paused")
 
 StageKind = Literal["topic", "files", "kafka"]
 _DEPLOYING_FUNCTIONS = {"topic": "map_topic", "files": "ingest_files", "kafka": "ingest_kafka"}
@@ -40,6 +51,7 @@ class StageStatus:
             * `"running"`: The workers process the records, or wait for some.
             * `"retrying"`: A service or the cluster is unavailable, or workers keep dying. The stage keeps trying.
             * `"stalled"`: A call or the start of the workers has taken `max_poll_interval_ms`, five minutes by default.
+            * `"pausing"` or `"paused"`: A user has paused the stage. It stays paused when you deploy it again.
             * `"stopping"` or `"stopped"`: A user has stopped the stage.
             * `"failed"`: An error has ended the stage. It continues when you deploy it again.
             * `"not running"`: Its actors have ended with Ray or with the process that started them.
@@ -75,6 +87,9 @@ class StageStatus:
             that it has skipped with `on_missing="earliest"`, and any markers of transactions among them.
         waiting_for: The name of the stage that must make room before this one writes again, or `""`.
         wait_reason: Why it has paused for room in a target or on a disk, or `""`. `reason` includes this text.
+        retired_dead_letters: The number of dead letters that were discarded, or whose records a replay has repeated.
+        deployments: Its last ten deployments, the oldest first. Each has the keys `number`, `deployed_ms`, `function`
+            and `offsets`, which lists the first offset in each partition.
     """
 
     name: str
@@ -109,6 +124,8 @@ class StageStatus:
     missed_records: int = 0
     waiting_for: str = ""
     wait_reason: str = ""
+    retired_dead_letters: int = 0
+    deployments: tuple[dict[str, Any], ...] = field(default=(), hash=False, repr=False)
 
     @property
     def kind(self) -> StageKind:
@@ -144,13 +161,13 @@ class StageStatus:
 
     @property
     def waiting_dead_letters(self) -> int:
-        """The number of its dead letters that it has not processed again. Retention may have deleted some of them."""
-        return max(0, self.dead_letters - self.resent)
+        """The number of its dead letters that wait for a resend, or for the stage after a resend."""
+        return max(0, self.dead_letters - self.resent - self.retired_dead_letters)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
         derived = {"kind": self.kind, "targets": list(self.targets), "waiting_dead_letters": self.waiting_dead_letters}
-        return {**asdict(self), **derived}
+        return {**asdict(self), **derived, "deployments": list(self.deployments)}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return reduce_by_stable_name(self, vars(self))
@@ -252,8 +269,13 @@ def replay_advice(group_id: str) -> str:
     """Returns how to repair a sink without resending its dead letters."""
     return (
         "A resent record can undo a newer write of a sink with its key. To repeat the records in their order instead, "
-        f"stop the stage, run 'rayqueue group seek {shlex.quote(group_id)} --to start', and deploy it again."
+        f"deploy the corrected version and run 'rayqueue stage replay {shlex.quote(group_id)} --since start'."
     )
+
+
+def resume_advice(argument: str) -> str:
+    """Returns how to continue a paused stage. `argument` is quoted for a shell."""
+    return f"Run 'rayqueue stage resume {argument}' to continue."
 
 
 def stage_notes(stage: StageStatus, argument: str) -> list[str]:
@@ -261,6 +283,8 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
     notes = []
     if stage.reason and stage.state in ("starting", "running"):
         notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
+    if stage.state == "paused" and argument:
+        notes.append(f"Stage {stage.label!r} is paused. {stage.reason or resume_advice(argument)}")
     if stage.missed_records:
         notes.append(f"Up to {stage.missed_records:,} records were deleted before stage {stage.label!r} read them.")
     if stage.held_bytes and stage.lag and stage.state in ("starting", "running"):  # Otherwise its finding has this.

@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Any
 
 import pyarrow as pa
+from msgspec.structs import replace
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import queues, stages
@@ -54,7 +55,7 @@ from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import original_headers, read_error
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
+from rayqueue.protocol.stages import ControlChange, LetterAccount, LetterRange, UpdateStageRequest
 from rayqueue.share_consumer import ShareConsumer
 from rayqueue.types import TopicPartition
 
@@ -134,7 +135,7 @@ def _check_targets(session: Session, stage: StageStatus) -> None:
         if target is not None and TopicConfig.parse(target.configs).compacted:
             raise ConfigError(
                 f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
-                "one with its key. List the dead letters, and produce those that still matter to the source."
+                "one with its key. Repeat the records in their order with 'rayqueue stage replay'."
             )
 
 
@@ -157,8 +158,8 @@ def _request_from_stage(
                 raise ConfigError(
                     f"The stage of group {backlog.group!r} is a sink, and its dead letter at offset "
                     f"{letter.offset} has a key. The old record could undo a newer write with that key, so nothing "
-                    "was resent. Pass force=True if that does no harm. Otherwise stop the stage, move its offsets "
-                    "back with reset_group_offsets, and deploy it again."
+                    "was resent. Pass force=True if that does no harm. Otherwise deploy the corrected version, and "
+                    "repeat the records in their order with replay_stage."
                 )
             ends[letter.partition] = letter.offset + 1
             if letter.omitted is None:
@@ -166,10 +167,53 @@ def _request_from_stage(
             else:
                 skipped[_LACKS_CONTENT] += 1
     ranges = [LetterRange(backlog.topic.topic_id, partition, 0, end) for partition, end in ends.items()]
-    session.driver.run(stages.update_stage(session.admin, UpdateStageRequest(backlog.group, letters=ranges)))
+    request = UpdateStageRequest(backlog.group, letters=ranges)
+    retired = skipped.total()
+    if resent != limit:
+        retired += _count_deleted(backlog, resent + retired)
+    if retired and backlog.account is not None:
+        request.change = _retire(backlog, retired)
+    session.driver.run(stages.update_stage(session.admin, request))
     if on_progress is not None:
         on_progress(resent)
     return ResendResult(resent, dict(skipped))
+
+
+def discard_dead_letters(session: Session, name: str) -> int:
+    """Implements `AdminClient.discard_dead_letters`."""
+    run = session.driver.run
+    stage = run(stages.describe_stage(session.admin, name))
+    if stage.kind == "files":
+        raise ConfigError(
+            f"The stage {name!r} reads files. Give up their rows with 'rayqueue ingest retry --rows none'."
+        )
+    backlog = run(queues.locate_stage_letters(session.admin, stage))
+    if backlog.stage is not None and backlog.stage.is_resending:  # A worker may be processing some of them.
+        raise ConfigError(f"The stage {name!r} has not finished the letters that were resent. Let it run first.")
+    with Consumer(session.settings, auto_offset_reset="earliest") as consumer:
+        count = sum(1 for _ in read_dead_letters(consumer, backlog, session.driver.check_usable))
+    count += _count_deleted(backlog, count)
+    ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
+    ranges = [LetterRange(backlog.topic.topic_id, partition, end, end) for partition, end in ends.items()]
+    request = UpdateStageRequest(backlog.group, letters=ranges, change=_retire(backlog, count))
+    run(stages.update_stage(session.admin, request))
+    return count
+
+
+def _count_deleted(backlog: DeadLetterBacklog, found: int) -> int:
+    """Returns how many letters a stage still counts although their topic has deleted them. It has `found` others."""
+    assert backlog.stage is not None
+    # The stage's count would include letters that the caller could not read.
+    if backlog.stage.is_resending or any(offset.blocked_offsets for offset in backlog.offsets):
+        return 0
+    has_gap = any((offset.start or 0) > (offset.committed or 0) for offset in backlog.offsets)
+    return max(0, backlog.stage.waiting_dead_letters - found) if has_gap else 0
+
+
+def _retire(backlog: DeadLetterBacklog, count: int) -> ControlChange:
+    assert backlog.stage is not None
+    account = backlog.account or LetterAccount()  # Without one, the coordinator's error names the feature level.
+    return ControlChange(backlog.stage.subscription, account=replace(account, count=account.count + count))
 
 
 def _move(

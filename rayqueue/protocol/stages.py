@@ -24,6 +24,11 @@ SUPERVISOR_TIMEOUT_MS = 20_000
 MAX_SCALED_WORKERS = 1_000
 # A deployment never leaves these states, even if Ray restarts its supervisor.
 FINAL_STATES = ("stopped", "failed")
+# The feature level from which a coordinator stores the `StageControl`.
+CONTROL_LEVEL = 4
+MAX_RECORDED_DEPLOYMENTS = 10
+# A replay repeats its request to end the workers. The stage continues this long after an interrupted replay.
+DRAIN_LEASE_MS = 10_000
 
 WorkerCount = Annotated[int, msgspec.Meta(ge=1)]
 
@@ -120,6 +125,81 @@ class StageEntry(FrozenApiMessage, frozen=True):
     letters: list[LetterRange]
 
 
+class RecordedDeployment(FrozenApiMessage, frozen=True):
+    """A deployment that has replaced its predecessor. `offsets` has the group's offsets at that time, by partition."""
+
+    number: int
+    deployment_id: Name
+    deployed_ms: int
+    function: Name
+    offsets: list[int]
+
+
+class RetiredLetters(FrozenApiMessage, frozen=True):
+    """The letters in one partition of a dead-letter topic whose records the stage repeats after a seek.
+
+    Attributes:
+        end: The end of that partition at the time of the seek.
+        offsets: The group's offsets after the seek, by partition of the source. A further partition starts at 0.
+    """
+
+    topic_id: TopicId
+    partition: int
+    end: int
+    offsets: LongList[int]
+
+
+class LetterAccount(FrozenApiMessage, frozen=True):
+    """The letters that no longer wait, although the stage has not processed them again.
+
+    Attributes:
+        revision: Increases with each change of the account or of `StageEntry.letters`, and with each seek.
+        is_stale: Whether the letters must be counted again, after a seek or a change of the dead-letter topic.
+        count: What to subtract from the counters in the offsets. It is negative if a Kafka client has erased those.
+        retired: The letters that a resend skips.
+    """
+
+    revision: int = 0
+    is_stale: bool = False
+    count: int = 0
+    retired: ShortList[RetiredLetters] = []
+
+
+class StageControl(FrozenApiMessage, frozen=True):
+    """The state of a stage that outlasts its deployments.
+
+    Attributes:
+        is_followed: Whether the current supervisor reads this state. One of release 0.4 does not.
+        deployments: The last deployments, the oldest first.
+    """
+
+    is_followed: bool = False
+    is_paused: bool = False
+    account: LetterAccount = LetterAccount()
+    deployments: list[RecordedDeployment] = []
+
+    @property
+    def excludes_workers(self) -> bool:
+        """Whether the supervisor must end its workers. The coordinator then lets no member join."""
+        return self.is_followed and (self.is_paused or self.account.is_stale)
+
+
+class ControlChange(FrozenApiMessage, frozen=True):
+    """A user's change of the `StageControl`.
+
+    Attributes:
+        source: The topic to which the stage subscribes. The sender must be allowed to read it.
+        is_paused: Pauses or resumes the stage.
+        drains: Whether the supervisor must end its workers until the next seek, but at most for `DRAIN_LEASE_MS`.
+        account: Replaces the account with the same revision. Otherwise the request fails with `StaleMemberEpoch`.
+    """
+
+    source: Name
+    is_paused: bool | None = None
+    drains: bool = False
+    account: LetterAccount | None = None
+
+
 class DescribedStage(FrozenApiMessage, frozen=True):
     """A stage in the description of its group.
 
@@ -129,6 +209,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
         holds_source: Whether retention keeps the records that the stage has not committed.
         wait: Why its workers have paused within the last seconds, or None.
         excess: What its hold kept beyond the retention a few seconds ago, or None if that is unknown.
+        control: It is None below `CONTROL_LEVEL`.
     """
 
     entry: StageEntry
@@ -137,6 +218,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
     holds_source: Annotated[bool, Since(4, ignorable=True)] = False
     wait: Annotated[RoomWait | None, Since(4, ignorable=True)] = None
     excess: Annotated[HeldExcess | None, Since(4, ignorable=True)] = None
+    control: Annotated[StageControl | None, Since(4, ignorable=True)] = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -159,6 +241,9 @@ class UpdateStageRequest(ApiMessage):
             already has an offset keeps it.
         has_failed_to_start: Whether `deployment_id` has failed before a worker could join the group. Its first offsets
             are then deleted.
+        follows_control: Whether the supervisor of `deployment_id` reads the `StageControl`.
+        function: The name of the function of `deployment_id`. It records the deployment with the group's offsets.
+        change: A change of the `StageControl`.
     """
 
     group_id: Name
@@ -174,12 +259,17 @@ class UpdateStageRequest(ApiMessage):
     holds_source: Annotated[bool, Since(4, ignorable=True)] = False
     first_offsets: Annotated[LongList[tuple[TopicId, int, int]], Since(4, ignorable=True)] = []
     has_failed_to_start: Annotated[bool, Since(4, ignorable=True)] = False
+    follows_control: Annotated[bool, Since(4, ignorable=True)] = False
+    function: Annotated[Name, Since(4, ignorable=True)] = ""
+    change: Annotated[ControlChange | None, Since(4)] = None
 
 
 class UpdateStageResponse(ApiMessage):
     """Contains the entry after the changes, or None if the group has no stage."""
 
     entry: StageEntry | None
+    control: Annotated[StageControl, Since(4, ignorable=True)] = StageControl()
+    is_draining: Annotated[bool, Since(4, ignorable=True)] = False
 
 
 UPDATE_STAGE = Api(10_307, "UpdateStage", UpdateStageRequest, UpdateStageResponse)

@@ -135,6 +135,8 @@ def _update_stage(request: stages.UpdateStageRequest, state: ClusterState) -> It
         yield from _topics(WRITE, request.deployment.targets)  # The targets decide which stages wait for each other.
     yield from _topics(READ, [topic_id for topic_id, _, _ in request.first_offsets])
     yield from _topics_of(DESCRIBE, request.letters)
+    if request.change is not None:  # It outlasts a deployment, so it needs the permissions of a seek.
+        yield Action(READ, TOPIC, request.change.source)
 
 
 def _check_room(request: backlog.CheckRoomRequest, state: ClusterState) -> Iterator[Action]:
@@ -312,7 +314,9 @@ def _restrict_stage(
     """Hides the entry as `_restrict_group` does. A supervisor must see its own entry even after losing the source."""
     if response.entry is None or response.entry.deployment.deployment_id == request.deployment_id:
         return response
-    return response if caller.may(DESCRIBE, TOPIC, response.entry.deployment.source) else replace(response, entry=None)
+    return (
+        response if caller.may(DESCRIBE, TOPIC, response.entry.deployment.source) else stages.UpdateStageResponse(None)
+    )
 
 
 def _restrict_share_state(caller: Caller, _: Any, response: share.ShareGroupState) -> share.ShareGroupState:
@@ -386,6 +390,10 @@ def _stage_change(request: stages.UpdateStageRequest) -> str | None:
         change = f"concurrency={request.concurrency}"
     elif any(letters.start < letters.end for letters in request.letters):
         change = "resend"
+    elif request.change is not None and request.change.is_paused is not None:
+        change = "pause" if request.change.is_paused else "resume"
+    elif request.change is not None and request.change.account is not None:
+        change = "retire dead letters"
     else:
         return None
     return f"group_id={request.group_id!r} {change}"

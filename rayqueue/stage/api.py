@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import math
+import shlex
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from datetime import datetime
 from typing import Any, get_args
 
 import ray
 
+from rayqueue.client.admin.descriptions import OffsetReset
 from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.client.arguments import (
     check_text,
@@ -28,7 +31,9 @@ from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.data.topic_range import OnMissing, ValueFormat, parse_on_missing
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
-from rayqueue.health.stages import StageStatus
+from rayqueue.health.stages import PAUSED_STATES, StageStatus, resume_advice
+from rayqueue.operations.replay import replay_stage
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import FINAL_STATES, join_targets
 from rayqueue.ray_api import ray_session
@@ -336,6 +341,7 @@ class Stage:
         timeout: Duration | None = None,
         *,
         until_caught_up: bool = False,
+        downstream: bool = False,
         on_progress: Callable[[StageStatus], object] | None = None,
     ) -> StageStatus:
         """Waits until the stage has been stopped or replaced, and returns its status. Ctrl-C ends only the wait.
@@ -346,34 +352,54 @@ class Stage:
                 all resent dead letters, and no transaction is open in the source. This wait outlasts a replacement.
                 For a source, it covers the files or the Kafka records that exist at the call. Check `failed_files` and
                 `dead_letters` afterwards.
+            downstream: Whether `until_caught_up` also waits for the stages that read the targets, and for those behind
+                them. The errors then apply to each of them. It ignores stages without a name that have ended.
             on_progress: A function that receives each status that the call fetches.
 
         Raises:
             StageFailed: The stage has failed. The message has the reason and its traceback.
             StageNotFound: The stage has been deleted, or has ended with the process that started it.
-            RequestTimeout: The time ran out.
+            ConfigError: The stage is paused, or a stage behind it is stopped and has records to process.
+            RequestTimeout: The time ran out. The message explains what the stage waits for.
         """
+        if downstream and not until_caught_up:
+            raise ConfigError("downstream=True needs until_caught_up=True.")
+        seconds = timeout_seconds(timeout)
+        deadline_s = math.inf if seconds is None else time.monotonic() + seconds
         with closing(SourcePoll(self._connection)) as poll:
-            return self._wait(timeout_seconds(timeout), until_caught_up, on_progress, poll)
+            status = self._wait(deadline_s, until_caught_up, on_progress, poll)
+            if downstream:
+                with closing(self._connect()) as client:
+                    stages = client.list_stages()
+                for later in _stages_behind(status, stages):
+                    name = self._deployment._replace(name=later.name, group_id=later.group_id)
+                    reached = Stage(name, self._connection)._wait(deadline_s, True, on_progress, poll)
+                    if reached.state == "stopped" and reached.lag != 0:
+                        raise ConfigError(f"{_explain_wait(reached)} Deploy it again, or delete it.")
+        return status
 
     def _wait(
         self,
-        seconds: float | None,
+        deadline_s: float,
         until_caught_up: bool,
         on_progress: Callable[[StageStatus], object] | None,
         poll: SourcePoll,
     ) -> StageStatus:
         started_s = time.monotonic()
-        deadline_s = math.inf if seconds is None else started_s + seconds
         while True:
             has_served_poll = poll.is_served()  # The status that follows has the figures after the poll.
             status = self.status()
             if on_progress is not None:
                 on_progress(status)
             if status.state == "failed":
-                raise StageFailed(status.error)
+                error = StageFailed(status.error)
+                error.add_note(f"The stage that has failed is {status.label!r}.")
+                raise error
             if status.state == "not running":
-                raise StageNotFound(f"The stage is not running. {status.reason}")
+                raise StageNotFound(f"The stage {status.label!r} is not running. {status.reason}")
+            if status.state in PAUSED_STATES:
+                advice = status.reason or resume_advice(shlex.quote(status.label))
+                raise ConfigError(f"The stage {status.label!r} is paused, so the wait would not end. {advice}")
             if not until_caught_up:
                 is_over = self._is_replaced()
             elif status.ledger:
@@ -385,7 +411,8 @@ class Stage:
             if is_over or status.state == "stopped":
                 return status
             if time.monotonic() >= deadline_s:
-                raise RequestTimeout(f"The stage is still {status.state} after {seconds:g} s: {status}")
+                hint = "" if until_caught_up else " Without until_caught_up=True, the call waits until it is stopped."
+                raise RequestTimeout(f"The wait has timed out. {_explain_wait(status)}{hint}")
             # Each status takes CPU time from the workers on a small machine, so a long wait asks less often.
             interval_s = min(max(STAGE_POLL_INTERVAL_S, (time.monotonic() - started_s) / 10), MAX_WAIT_INTERVAL_S)
             time.sleep(max(0.0, min(interval_s, deadline_s - time.monotonic())))
@@ -404,6 +431,29 @@ class Stage:
         """
         with closing(self._connect()) as client:
             client.scale(self._deployment.group_id, concurrency)
+
+    def pause(self) -> StageStatus:
+        """Ends the workers until `resume`, and returns in the state `"paused"`. See `AdminClient.pause_stage`."""
+        with closing(self._connect()) as client:
+            return client.pause(self._deployment.group_id)
+
+    def resume(self) -> None:
+        """Lets a paused stage continue, without waiting for its workers. See `AdminClient.resume_stage`."""
+        with closing(self._connect()) as client:
+            client.resume(self._deployment.group_id)
+
+    def replay(
+        self,
+        *,
+        since: str | datetime | None = None,
+        deployment: int | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> list[OffsetReset]:
+        """Processes records again, since `"start"`, a time or a deployment. See `AdminClient.replay_stage`."""
+        with closing(self._connect()) as client:
+            stage = client.describe(self._deployment.group_id)
+        return OperationRunner(self._connection).run(replay_stage, stage, since, deployment, force, dry_run)
 
     def stop(self, timeout: Duration = STOP_TIMEOUT_S) -> StageStatus:
         """Commits the current batches, ends the stage's actors, and returns the final status.
@@ -484,6 +534,41 @@ def _status_in(response: StatusResponse) -> StageStatus:
 
 def _is_caught_up(status: StageStatus) -> bool:
     return status.state == "running" and status.lag == 0 and not status.is_blocked and not status.is_resending
+
+
+def _stages_behind(first: StageStatus, stages: Sequence[StageStatus]) -> list[StageStatus]:
+    """Returns the stages that the results of `first` reach. Each follows its writers, unless they form a cycle."""
+    visited = {first.group_id}
+    ordered: list[StageStatus] = []
+
+    def visit(writer: StageStatus) -> None:
+        for stage in stages:
+            has_ended = not stage.name and stage.state in ("stopped", "not running")
+            if stage.subscription in writer.targets and stage.group_id not in visited and not has_ended:
+                visited.add(stage.group_id)
+                visit(stage)
+                ordered.insert(0, stage)
+
+    visit(first)
+    return ordered
+
+
+def _explain_wait(status: StageStatus) -> str:
+    """Returns what keeps a stage from catching up."""
+    sentences = [f"The stage {status.label!r} is {status.state}.", status.reason]
+    if status.lag is None:
+        sentences.append(f"Its lag in {status.source} is unknown.")
+    elif status.lag:
+        sentences.append(f"The number of {status.lag_unit}s that wait in {status.source} is {status.lag:,}.")
+    elif status.ledger:
+        sentences.append(f"It is looking for new input in {status.source}.")
+    if status.catch_up_seconds:
+        sentences.append(f"It needs about {status.catch_up_seconds:,.0f} s for them.")
+    if status.is_blocked:
+        sentences.append(f"An open transaction holds back records of {status.source}. See 'rayqueue transaction list'.")
+    if status.is_resending:
+        sentences.append("It has not finished the dead letters that were resent.")
+    return " ".join(filter(None, sentences))
 
 
 def check_arguments(spec: StageSpec) -> None:

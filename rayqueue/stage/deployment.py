@@ -7,6 +7,7 @@ Nothing in this module changes the stage's entry, so no error and no interruptio
 from __future__ import annotations
 
 import logging
+import shlex
 import time
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -31,7 +32,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     UnsupportedVersion,
 )
-from rayqueue.health.stages import INACTIVE_STATES, StageStatus
+from rayqueue.health.stages import INACTIVE_STATES, StageStatus, resume_advice
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.stages import LetterRange
@@ -338,7 +339,9 @@ def _wait_for_outcome(spec: StageSpec, supervisor: SupervisorHandle, stored_id: 
             raise StageFailed("The new deployment was stopped before it had started. Deploy it again.") from error
         if progress.failure:
             raise StageFailed(progress.failure)
-        if progress.is_deployed:
+        if progress.is_deployed and progress.state != "pausing":
+            if progress.state == "paused":
+                log.warning("The stage %r stays paused. %s", spec.label, resume_advice(shlex.quote(spec.label)))
             return
         if progress.is_blocked:
             meanwhile = "" if progress.has_stored else " Its previous deployment runs until the new one is ready."

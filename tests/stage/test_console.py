@@ -21,7 +21,7 @@ from rayqueue.client.admin import stages
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.health.status import Finding
 from rayqueue.protocol.groups import STAGE_MARK
-from rayqueue.protocol.stages import StageActivity, StageReport, UpdateStageRequest, join_targets
+from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
@@ -595,3 +595,23 @@ def test_user_who_cannot_see_the_target_cannot_resend_into_a_compacted_one(secur
     with pytest.raises(errors.ConfigError):
         secure.admin.resend_dead_letters(stage.group_id)
     assert stage.update().letters == []
+
+
+def test_pause_and_replay_need_the_permissions_of_a_seek(secure: SecureEnv):
+    stage = deploy_securely(secure)
+    stage.update(follows_control=True)
+    own_topic = secure.topic()
+    user = secure.user(f"read group {stage.group_id}", f"describe topic {stage.source}", f"read topic {own_topic}")
+    with rayqueue.AdminClient(**secure.login(user)) as admin:
+        with pytest.raises(errors.TopicAuthorizationFailed):
+            update_stage(
+                secure.login(user), UpdateStageRequest(stage.group_id, change=ControlChange(stage.source, True))
+            )
+        with pytest.raises(errors.ConfigError):
+            update_stage(secure.login(user), UpdateStageRequest(stage.group_id, change=ControlChange(own_topic, True)))
+        with pytest.raises(errors.TopicAuthorizationFailed):
+            admin.replay_stage(stage.name, since="start")
+        secure.allow(user, f"read topic {stage.source}")
+        assert admin.replay_stage(stage.name, since="start")[0].after == 0
+        # The user cannot see the letters, so the supervisor must count them.
+        assert admin.describe_group(stage.group_id).stored_stage.control.account.is_stale

@@ -19,7 +19,7 @@ from tests.support.transaction_support import commit_stage_progress
 
 def update_stage(settings: Mapping[str, Any], request: UpdateStageRequest) -> StageEntry | None:
     with closing(BlockingDriver(AdminConfig.parse(settings), "stored-stage")) as driver:
-        return driver.run(stages.update_stage(AdminCore(driver.metadata), request))
+        return driver.run(stages.update_stage(AdminCore(driver.metadata), request)).entry
 
 
 class StoredStage:

@@ -84,7 +84,7 @@ def stage_problem(stage: StageStatus, group: GroupDescription) -> str:
     wait = group.stored_stage.wait if group.stored_stage is not None and stage.wait_reason else None
     if wait is not None and (not wait.is_stage_running or wait.unlimited_topics):
         return BLOCKED
-    if endangered_broker(group) is not None or (stage.held_bytes and stage.state == "stopped"):
+    if endangered_broker(group) is not None or (stage.held_bytes and stage.state in ("stopped", "paused")):
         return HOLDING
     return ""
 
@@ -106,6 +106,8 @@ def _holding_advice(stage: StageStatus, argument: str) -> str:
     remedy = f"Give the stage {stage.waiting_for or stage.label!r} more workers, or add disk space"
     if stage.state == "stopped":
         remedy = "Deploy it again"
+    elif stage.state == "paused":
+        remedy = "Resume it"
     deletion = f"stage delete {argument}" if argument else f"group delete {shlex.quote(stage.group_id)}"
     return (
         f"{remedy}. To let retention delete the records that it has not processed, run 'rayqueue {deletion}' or "
@@ -117,7 +119,7 @@ def _blocked_advice(wait: RoomWait) -> str:
     remedies = []
     if wait.name and not wait.is_stage_running:
         remedies.append(
-            f"The stage {wait.name!r} is not running. Deploy it again, or run 'rayqueue stage delete "
+            f"The stage {wait.name!r} is not running. Resume or deploy it, or run 'rayqueue stage delete "
             f"{shlex.quote(wait.name)}' if you no longer need it."
         )
     if wait.unlimited_topics:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple
@@ -45,6 +45,7 @@ from rayqueue.health.stages import StageStatus, find_stage
 from rayqueue.protocol.controller import DELETE_TOPICS, OPEN_QUEUE, DeleteTopicsRequest, OpenQueueRequest, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset
 from rayqueue.protocol.share import SharePartitionSummary
+from rayqueue.protocol.stages import LetterAccount, RetiredLetters
 from rayqueue.types import Duration
 
 # The stored progress of share groups by group id. A group is missing if its share coordinator did not respond.
@@ -174,6 +175,7 @@ class DeadLetterBacklog:
         reader_group: The share group that keeps the progress of resending, or "" for a stage.
         offsets: The progress of resending in each partition. All leaders have responded.
         stage: The stage of the group, which processes its letters itself, or None.
+        account: The account of that stage, or None if the cluster stores none.
     """
 
     group: str
@@ -182,6 +184,7 @@ class DeadLetterBacklog:
     reader_group: str
     offsets: list[GroupOffset]
     stage: StageStatus | None = None
+    account: LetterAccount | None = None
 
     @property
     def waiting(self) -> int:
@@ -190,7 +193,20 @@ class DeadLetterBacklog:
 
     def includes(self, letter: DeadLetter) -> bool:
         """Returns whether a dead letter is the group's. A queue also owns the items that clients have put there."""
+        if self.account is not None and find_retirement(self.account.retired, self.topic.topic_id, letter):
+            return False
         return letter.group == self.group or (letter.group is None and self.queue is not None)
+
+
+def find_retirement(retired: Iterable[RetiredLetters], topic_id: bytes, letter: DeadLetter) -> RetiredLetters | None:
+    """Returns the first of `retired` that covers a stage's letter in the topic with this id, or None."""
+    partition = letter.source_partition or 0
+    for seek in retired:
+        if seek.topic_id == topic_id and seek.partition == letter.partition and letter.offset < seek.end:
+            first_repeated = seek.offsets[partition] if partition < len(seek.offsets) else 0
+            if (letter.source_offset or 0) >= first_repeated:
+                return seek
+    return None
 
 
 class DeadLetterSources(NamedTuple):
@@ -361,13 +377,13 @@ async def describe_queues(core: AdminCore, names: Iterable[str] | None) -> list[
 async def locate_dead_letters(core: AdminCore, group: str) -> DeadLetterBacklog:
     """Returns the offsets of a group's dead letters that have not been resent."""
     if await stage_of(core, group) is not None:
-        return await _locate_stage_letters(core, await describe_stage(core, group))
+        return await locate_stage_letters(core, await describe_stage(core, group))
     try:
         name = await _dead_letter_topic_of(core, group)
     except (ConfigError, GroupAuthorizationFailed):  # The name of a stage can differ from its group id.
         if (stage := find_stage(await list_stages(core), group)) is None:
             raise
-        return await _locate_stage_letters(core, stage)
+        return await locate_stage_letters(core, stage)
     topic = await core.topic(name)
     source = (await core.all_topics()).get(group)
     reader_group = name if topic.is_queue else resend_group_name(group)
@@ -388,15 +404,21 @@ async def _dead_letter_topic_of(core: AdminCore, group: str) -> str:
     )
 
 
-async def _locate_stage_letters(core: AdminCore, stage: StageStatus) -> DeadLetterBacklog:
-    entry = await entry_of(core, stage)
+async def locate_stage_letters(core: AdminCore, stage: StageStatus) -> DeadLetterBacklog:
+    """Works like `locate_dead_letters` for a stage."""
+    stored = await entry_of(core, stage)
+    entry = stored.entry
     if not stage.dead_letter_topic:
         raise ConfigError(f"The stage {stage.label!r} has no dead letters. Deploy it with a dead_letter_topic.")
     topic = await core.topic(stage.dead_letter_topic)
     requested = [CommittedOffset(letters.topic_id, letters.partition, letters.end) for letters in entry.letters]
     logs = await describe_logs(core, [topic])
     offsets = describe_offsets(requested, (), {}, [topic], logs, {}, {}, wall_ms())
-    return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage)
+    account = None if stored.control is None else stored.control.account
+    # Another client may have resent or discarded letters since the stage was described.
+    is_resending = stage.is_resending or any(letters.start < letters.end for letters in entry.letters)
+    stage = replace(stage, is_resending=is_resending, retired_dead_letters=max(0, account.count) if account else 0)
+    return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage, account)
 
 
 async def dead_letter_sources(core: AdminCore, backlog: DeadLetterBacklog) -> DeadLetterSources:

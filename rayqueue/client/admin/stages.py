@@ -33,7 +33,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     UnsupportedVersion,
 )
-from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus, find_stage
+from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
 from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
@@ -41,9 +41,11 @@ from rayqueue.protocol.stages import (
     FINAL_STATES,
     SUPERVISOR_TIMEOUT_MS,
     UPDATE_STAGE,
+    ControlChange,
     DescribedStage,
-    StageEntry,
+    StageControl,
     UpdateStageRequest,
+    UpdateStageResponse,
 )
 
 # The time that the workers have by default to finish their batches when a stage is stopped or replaced.
@@ -104,13 +106,13 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
 
 
 def metadata_after_reset(metadata: str) -> str:
-    """Returns what an offset keeps of its metadata in a reset. A stage must not process its resent letters again."""
+    """Returns what an offset keeps of its metadata in a reset. A stage keeps its counters and its resend position."""
     progress = StageProgress.decode(metadata)
     if progress is not None and progress.origin:
         return metadata  # The position of a source is in its ledger, so the reset changes nothing.
-    if progress is None or progress.resend_position is None:
+    if progress is None:
         return pipeline_mark(metadata)
-    return StageProgress(progress.target, progress.name, resend_position=progress.resend_position).encode()
+    return msgspec.structs.replace(progress, error="", missed=0).encode()
 
 
 def has_stage(group: DescribeGroupResponse) -> bool:
@@ -195,8 +197,13 @@ def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageStatus:
     state, reason = _judge_state(group, stage)
     is_active = state not in INACTIVE_STATES
     busy_fraction, mean_batch_size = _recent_activity(stage) if is_active else (None, None)
+    control = stage.control or StageControl()
+    status = _from_offsets(group, deployment.name, deployment.source, deployment.target)
     return replace(
-        _from_offsets(group, deployment.name, deployment.source, deployment.target),
+        status,
+        dead_letters=status.dead_letters + max(0, -control.account.count),
+        retired_dead_letters=max(0, control.account.count),
+        deployments=tuple(map(msgspec.structs.asdict, control.deployments)),
         state=state,
         reason=reason,
         error=report.error,
@@ -261,6 +268,11 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
         return "running", ""  # The workers still send heartbeats, although the supervisor sends no reports.
     if stage.entry.stop_timeout_ms is not None:
         return "stopped" if is_silent or report.state in FINAL_STATES else "stopping", ""
+    is_paused = stage.control is not None and stage.control.is_followed and stage.control.is_paused
+    if is_paused and report.state not in FINAL_STATES:
+        if is_silent:
+            return "paused", "Its code was lost with its supervisor. Deploy it again, and then resume it."
+        return "paused" if report.state == "paused" and not group.members else "pausing", ""
     if is_silent and report.state not in FINAL_STATES:
         if stage.entry.deployment.name:
             return (
@@ -268,6 +280,8 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
                 "Its supervisor sends no reports. Ray has probably ended or lost its head, or its login has failed.",
             )
         return "not running", "Its supervisor sends no reports. The process that started it has probably exited."
+    if report.state in PAUSED_STATES:  # The supervisor has not noticed yet that a user has resumed the stage.
+        return "starting", ""
     if report.state == "running" and not group.members:
         if stage.activity is None and not report.reason:  # The report can be older than the start of the cluster.
             return "starting", (
@@ -311,6 +325,47 @@ async def scale_described_stage(core: AdminCore, stage: StageStatus, concurrency
     await update_stage(core, UpdateStageRequest(stage.group_id, concurrency=limits))
 
 
+async def pause_stage(core: AdminCore, name: str) -> StageStatus:
+    return await pause_described_stage(core, await describe_stage(core, name))
+
+
+async def pause_described_stage(core: AdminCore, stage: StageStatus) -> StageStatus:
+    if stage.state in (*INACTIVE_STATES, "stopping"):
+        raise ConfigError(f"The stage {stage.label!r} is {stage.state}, so it cannot be paused.")
+    await entry_of(core, stage)
+    await change_control(core, stage, is_paused=True)
+    return await _wait_for_workers(core, stage, "pausing", round(1000 * STOP_TIMEOUT_S))
+
+
+async def resume_stage(core: AdminCore, name: str) -> None:
+    await resume_described_stage(core, await describe_stage(core, name))
+
+
+async def resume_described_stage(core: AdminCore, stage: StageStatus) -> None:
+    if stage.state in (*INACTIVE_STATES, "stopping") or not await _has_supervisor(core, stage):
+        raise ConfigError(
+            f"The stage {stage.label!r} cannot be resumed, because its deployment has ended and the cluster stores no "
+            f"code. Run your script with {stage.deploying_function} to deploy it again, and then resume it."
+        )
+    await change_control(core, stage, is_paused=False)
+
+
+async def _has_supervisor(core: AdminCore, stage: StageStatus) -> bool:
+    """Waits for the next report of a stage. The last one can be older than a restart of Ray."""
+    previous_ms = 0
+    while (stored := (await core.group(stage.group_id)).stage) and stored.since_report_ms < SUPERVISOR_TIMEOUT_MS:
+        if stored.since_report_ms < previous_ms:
+            return True
+        previous_ms = stored.since_report_ms + round(1000 * STAGE_POLL_INTERVAL_S / 2)
+        await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
+    return False
+
+
+async def change_control(core: AdminCore, stage: StageStatus, **fields: Any) -> None:
+    """Sends a `ControlChange` with some fields."""
+    await update_stage(core, UpdateStageRequest(stage.group_id, change=ControlChange(stage.subscription, **fields)))
+
+
 async def stop_stage(core: AdminCore, name: str, timeout: Any) -> StageStatus:
     timeout_ms = duration_ms(timeout, "timeout", INT32_MAX)
     return await stop_described_stage(core, await describe_stage(core, name), timeout_ms)
@@ -338,32 +393,38 @@ async def delete_described_stage(core: AdminCore, stage: StageStatus) -> None:
         await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
 
 
-async def update_stage(core: AdminCore, request: UpdateStageRequest) -> StageEntry | None:
-    """Changes the entry of a stage, and returns it."""
-    return (await core.call_group(request.group_id, UPDATE_STAGE, request)).entry
+async def update_stage(core: AdminCore, request: UpdateStageRequest) -> UpdateStageResponse:
+    """Changes the stored state of a stage, and returns it."""
+    return await core.call_group(request.group_id, UPDATE_STAGE, request)
 
 
 async def stop_described_stage(core: AdminCore, stage: StageStatus, timeout_ms: int) -> StageStatus:
     """Stores the request to stop, and waits until the supervisor has followed it or is known to be gone."""
-    deployment_id = (await entry_of(core, stage)).deployment.deployment_id
+    deployment_id = (await entry_of(core, stage)).entry.deployment.deployment_id
     await update_stage(
         core, UpdateStageRequest(stage.group_id, deployment_id=deployment_id, stop_timeout_ms=timeout_ms)
     )
-    deadline = core.scheduler.now() + (timeout_ms + STOP_MARGIN_MS) / 1000
-    while (current := await stage_of(core, stage.group_id)) is not None and current.state == "stopping":
-        if core.scheduler.now() >= deadline:
-            raise RequestTimeout(
-                f"The stage {stage.label!r} is still stopping. Look for its workers in Ray's dashboard."
-            )
-        await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
-    if current is None:
-        raise StageNotFound(f"The stage {stage.label!r} was deleted.")
+    current = await _wait_for_workers(core, stage, "stopping", timeout_ms)
     if current.state not in INACTIVE_STATES:
         raise GroupNotEmpty(f"The stage {stage.label!r} has been deployed again. Repeat the call.")
     return current
 
 
-async def entry_of(core: AdminCore, stage: StageStatus) -> StageEntry:
+async def _wait_for_workers(core: AdminCore, stage: StageStatus, state: StageState, timeout_ms: int) -> StageStatus:
+    """Waits until a stage has left the state in which its workers finish their batches."""
+    deadline = core.scheduler.now() + (timeout_ms + STOP_MARGIN_MS) / 1000
+    while (current := await stage_of(core, stage.group_id)) is not None and current.state == state:
+        if core.scheduler.now() >= deadline:
+            raise RequestTimeout(
+                f"The stage {stage.label!r} is still {state}. Look for its workers in Ray's dashboard."
+            )
+        await core.scheduler.sleep(STAGE_POLL_INTERVAL_S)
+    if current is None:
+        raise StageNotFound(f"The stage {stage.label!r} was deleted.")
+    return current
+
+
+async def entry_of(core: AdminCore, stage: StageStatus) -> DescribedStage:
     """Returns the entry of a stage, for the operations that need one."""
     group = await core.group(stage.group_id)
     if group.stage is None:
@@ -371,7 +432,13 @@ async def entry_of(core: AdminCore, stage: StageStatus) -> StageEntry:
             f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with "
             f"{stage.deploying_function}, or run 'rayqueue stage delete {shlex.quote(stage.label)}'."
         )
-    return group.stage.entry
+    return group.stage
+
+
+async def has_stale_letters(core: AdminCore, group_id: str) -> bool:
+    """Returns whether a group has a stage whose dead letters must be counted again."""
+    stage = (await core.group(group_id)).stage
+    return stage is not None and stage.control is not None and stage.control.account.is_stale
 
 
 async def stage_of(core: AdminCore, group: str) -> StageStatus | None:

@@ -30,11 +30,13 @@ from rayqueue.errors import (
     InconsistentGroupProtocol,
     InvalidGroup,
     InvalidTransactionState,
+    NotGroupCoordinator,
     ProtocolError,
     RayQueueError,
     RecordTooLarge,
     StaleMemberEpoch,
     UnknownMember,
+    UnsupportedVersion,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
@@ -69,7 +71,15 @@ from rayqueue.protocol.kafka_groups import (
     SyncGroupRequest,
 )
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
-from rayqueue.protocol.stages import DescribedStage, UpdateStageRequest, UpdateStageResponse
+from rayqueue.protocol.stages import (
+    CONTROL_LEVEL,
+    DRAIN_LEASE_MS,
+    DescribedStage,
+    StageControl,
+    StageEntry,
+    UpdateStageRequest,
+    UpdateStageResponse,
+)
 from rayqueue.protocol.transactions import (
     NO_TRANSACTION,
     AddToTransactionRequest,
@@ -85,6 +95,7 @@ from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
 from rayqueue.server.groups.group import ConsumerGroup, ShardState, check_id, fenced_instance_error
 from rayqueue.server.groups.records import (
+    ControlledStage,
     CurrentAssignmentKey,
     GroupKey,
     KafkaSubscription,
@@ -130,6 +141,7 @@ class GroupCoordinatorConfig:
         max_metadata_bytes: The maximum size of the metadata of a committed offset.
         max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
             and that would unload the shard for all of its groups.
+        feature_level: The cluster's feature level.
     """
 
     heartbeat_interval_ms: int = 5_000
@@ -148,6 +160,7 @@ class GroupCoordinatorConfig:
     max_group_size: int = 2**31 - 1
     max_metadata_bytes: int = 4096
     max_write_bytes: int = 5 << 20
+    feature_level: int = CONTROL_LEVEL
 
 
 # Events in addition to those of the runtime
@@ -354,6 +367,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
         self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
         self._stage_reports: dict[str, stages.LastReport] = {}  # By group id.
+        self._drain_deadlines_ms: dict[str, int] = {}  # By group id.
         self._unverified: dict[int, UnverifiedCommit] = {}
         self._last_verification = 0
         # The remaining attributes describe the current step.
@@ -433,6 +447,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._sessions.clear()
         self._share_heartbeats_ms.clear()
         self._stage_reports.clear()
+        self._drain_deadlines_ms.clear()
         self._next_assignment_ms.clear()
         for classic in self._classic_groups.values():
             for call in classic.waiting_calls:
@@ -479,6 +494,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                     self._next_assignment_ms.pop(key.group_id, None)
                 elif isinstance(key, StageKey) and value is None:
                     del self._stage_reports[key.group_id]
+                    self._drain_deadlines_ms.pop(key.group_id, None)
         self._append([encode_record(record) for record in records])
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
@@ -571,6 +587,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                     records = offsets.delete_group(group)
                 else:
                     records = offsets.delete_offsets(group, request.partitions, self._topic_names)
+                    records += self._seek_stage(group)
                 self._write_if_small(records, RecordTooLarge)
                 return Empty()
             case _:
@@ -607,11 +624,19 @@ class GroupCoordinatorShard(CoordinatorShard):
         entry = stages.updated_entry(previous, request, self._wall_ms)
         if entry is None:
             return UpdateStageResponse(None)
-        if entry != previous:
-            self._write_if_small([(StageKey(group.group_id), StoredStage(entry))], RecordTooLarge)
+        if request.change is not None and not self._stores_control(group):
+            raise UnsupportedVersion("This operation needs feature level 4. Run 'rayqueue upgrade --finalize'.")
+        control = stages.updated_control(group.control, previous, entry, request)
+        self._write_if_small(self._stage_records(group, entry, control), RecordTooLarge)
+        group = self.state.groups[group.group_id]  # The records may have created it.
+        if request.change is not None and request.change.drains:
+            self._drain_deadlines_ms[group.group_id] = self._now_ms + DRAIN_LEASE_MS
         deployment_id = entry.deployment.deployment_id
         if request.deployment_id == deployment_id:
-            self._update_first_offsets(self.state.groups[group.group_id], request)
+            self._update_first_offsets(group, request)
+            if request.function and (source := self._topics.get(entry.deployment.source)) is not None:
+                control = stages.record_deployment(group, entry, request.function, source.topic_id)
+                self._write_if_small(self._stage_records(group, entry, control), RecordTooLarge)
         is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
         is_current_report = request.report is not None and request.deployment_id == deployment_id
         if is_current_report:
@@ -622,7 +647,31 @@ class GroupCoordinatorShard(CoordinatorShard):
             for member_id, member in group.members.items():
                 if member.ray_process.actor_id in busy_actors:
                     self._renew_session(group, member_id)
-        return UpdateStageResponse(entry)
+        is_draining = self._now_ms < self._drain_deadlines_ms.get(group.group_id, self._now_ms)
+        return UpdateStageResponse(entry, group.control, is_draining)
+
+    def _stores_control(self, group: ConsumerGroup) -> bool:
+        """A stored control proves the feature level to a new coordinator whose metadata is outdated."""
+        return self._config.feature_level >= CONTROL_LEVEL or group.control != StageControl()
+
+    def _stage_records(self, group: ConsumerGroup, entry: StageEntry, control: StageControl) -> list[Record]:
+        """Returns the record that stores a stage, unless nothing has changed."""
+        key = StageKey(group.group_id)
+        if not self._stores_control(group):
+            return [] if entry == group.stage else [(key, StoredStage(entry))]
+        return [] if entry == group.stage and control == group.control else [(key, ControlledStage(entry, control))]
+
+    def _seek_stage(self, group: ConsumerGroup) -> list[Record]:
+        """Returns the records that accompany a change of the offsets by a client that is not a member."""
+        if group.stage is None or group.size:
+            return []
+        # A worker that has lost its session could still commit results and letters, but without their offsets.
+        if group.pending_offsets and group.control.is_followed:
+            raise GroupNotEmpty(
+                f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends."
+            )
+        self._drain_deadlines_ms.pop(group.group_id, None)
+        return self._stage_records(group, group.stage, stages.next_revision(group.control, is_stale=True))
 
     def _hold_offsets(self, message: ReadHoldOffsets) -> list[int] | None:
         # A commit that moved forward at its arrival moves back if another one overtakes it during its verification.
@@ -652,7 +701,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         if group.stage is None:
             return None
         report = self._stage_reports[group.group_id]
-        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity)
+        control = group.control if self._stores_control(group) else None
+        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity, control=control)
 
     # Share groups
 
@@ -781,6 +831,8 @@ class GroupCoordinatorShard(CoordinatorShard):
         records, response = self._commit_records(group, request, check_ownership)
         if group.pending_offsets:
             records += offsets.superseded_pending(group, records)
+        if records:
+            records += self._seek_stage(group)
         self._write_if_small(records, RecordTooLarge)
         return response
 
@@ -1025,6 +1077,9 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _join(
         self, group: ConsumerGroup, request: GroupHeartbeatRequest, kafka: KafkaSubscription | None
     ) -> ConsumerGroup:
+        # A worker was starting when the stage was paused or moved. It retries until its supervisor ends it.
+        if group.control.excludes_workers:
+            raise NotGroupCoordinator(f"The stage of group {group.group_id!r} is paused, or counts its dead letters.")
         predecessor_id = group.static_members.get(request.instance_id, request.member_id)
         records = group.join(request, self._config.max_group_size, kafka)
         self._write_if_small(records + offsets.record_subscriptions(group, request, self._wall_ms), InvalidGroup)

@@ -43,7 +43,7 @@ from rayqueue.errors import (
 )
 from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, JOIN_EPOCH, GroupHeartbeatRequest, GroupPartition
 from rayqueue.protocol.kafka_groups import KafkaHeartbeatRequest
-from rayqueue.protocol.stages import StageEntry
+from rayqueue.protocol.stages import StageControl, StageEntry
 from rayqueue.server.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.server.groups.records import (
     ClassicAssignment,
@@ -52,6 +52,7 @@ from rayqueue.server.groups.records import (
     ClassicGroupMetadata,
     ClassicMember,
     ClassicMemberKey,
+    ControlledStage,
     CurrentAssignment,
     CurrentAssignmentKey,
     GroupKey,
@@ -121,6 +122,7 @@ class ConsumerGroup:
         classic: The state of the classic protocol. It has no members while `members` has any.
         subscriptions: The initial partitions of each topic name and pattern that the group has subscribed to.
         stage: The stage whose progress the group stores, or None.
+        control: The state of that stage that outlasts its deployments.
         owners: An index of the member that owns each partition, whether it is assigned or being revoked.
         target_owners: An index of the member whose target assignment contains each partition.
         static_members: An index of the member id for each instance id.
@@ -137,6 +139,7 @@ class ConsumerGroup:
         self.classic = ClassicState()
         self.subscriptions: dict[str, InitialPartitions] = {}
         self.stage: StageEntry | None = None
+        self.control = StageControl()
         self.owners: dict[GroupPartition, str] = {}
         self.target_owners: dict[GroupPartition, str] = {}
         self.static_members: dict[str, str] = {}
@@ -570,6 +573,7 @@ class ShardState:
                 group.metadata = NO_METADATA if value is None else value
             case StageKey():
                 group.stage = None if value is None else value.entry
+                group.control = value.control if isinstance(value, ControlledStage) else StageControl()
             case ClassicGroupKey():
                 group.classic.metadata = value
             case ClassicMemberKey() if value is None:

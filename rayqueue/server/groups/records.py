@@ -14,7 +14,7 @@
     ["classic", group id]                        ClassicGroupMetadata
     ["classic member", group id, member id]      ClassicMember
     ["classic assignment", group id, member id]  ClassicAssignment
-    ["stage", group id]                          StoredStage
+    ["stage", group id]                          StoredStage or ControlledStage
     ["share", group id]                          ShareGroupMetadata or IdleShareGroup
     ["share member", group id, member id]        ShareMember
 
@@ -28,7 +28,7 @@ from collections.abc import Iterable, Mapping
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.protocol.groups import GroupPartition, RayProcess
 from rayqueue.protocol.kafka_groups import GroupProtocol
-from rayqueue.protocol.stages import StageEntry
+from rayqueue.protocol.stages import StageControl, StageEntry
 from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0
@@ -289,6 +289,13 @@ class StoredStage(StoredStruct, tag=VERSION, frozen=True):
     entry: StageEntry
 
 
+class ControlledStage(StoredStruct, tag=VERSION + 1, frozen=True):
+    """Replaces `StoredStage` from `CONTROL_LEVEL` on."""
+
+    entry: StageEntry
+    control: StageControl
+
+
 class ShareGroupMetadata(StoredStruct, tag=VERSION, frozen=True):
     """Marks a group id as a share group. `epoch` increases with every change of the members or their assignments."""
 
@@ -351,6 +358,7 @@ Value = (
     | ClassicMember
     | ClassicAssignment
     | StoredStage
+    | ControlledStage
     | ShareGroupMetadata
     | IdleShareGroup
     | ShareMember
@@ -372,7 +380,7 @@ _CODEC = RecordCodec(
         ClassicGroupKey: ClassicGroupMetadata,
         ClassicMemberKey: ClassicMember,
         ClassicAssignmentKey: ClassicAssignment,
-        StageKey: StoredStage,
+        StageKey: StoredStage | ControlledStage,
         ShareGroupKey: ShareGroupMetadata | IdleShareGroup,
         ShareMemberKey: ShareMember,
     },

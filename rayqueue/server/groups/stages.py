@@ -7,14 +7,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.errors import ConfigError
+from rayqueue.errors import ConfigError, StaleMemberEpoch, UnsupportedVersion
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.protocol.stages import (
     FINAL_STATES,
+    MAX_RECORDED_DEPLOYMENTS,
     MAX_SCALED_WORKERS,
+    ControlChange,
     Deployment,
     LetterRange,
+    RecordedDeployment,
     StageActivity,
+    StageControl,
     StageEntry,
     StageReport,
     UpdateStageRequest,
@@ -83,6 +87,60 @@ def _advance(stored: list[LetterRange], changes: list[LetterRange]) -> list[Lett
     return [ranges[key] for key in sorted(ranges)]
 
 
+def updated_control(
+    control: StageControl, previous: StageEntry | None, entry: StageEntry, request: UpdateStageRequest
+) -> StageControl:
+    """Returns the control after a request that has changed the entry from `previous` to `entry`."""
+    deployment = entry.deployment
+    if request.deployment is not None:
+        control = replace(control, is_followed=request.follows_control)
+    elif request.follows_control and request.deployment_id == deployment.deployment_id:
+        control = replace(control, is_followed=True)  # The upgrade was finalized after the deployment.
+    if request.change is not None:
+        control = _apply_change(control, deployment, request.change)
+    if previous is not None and previous.deployment.dead_letter_topic not in ("", deployment.dead_letter_topic):
+        return next_revision(control, is_stale=True)
+    # A topic that the stage has had before can still contain its letters.
+    if previous is not None and previous.deployment.dead_letter_topic != deployment.dead_letter_topic:
+        return next_revision(control, is_stale=control.account.count != 0)
+    if previous is not None and previous.letters != entry.letters:
+        return next_revision(control)
+    return control
+
+
+def _apply_change(control: StageControl, deployment: Deployment, change: ControlChange) -> StageControl:
+    if change.source != deployment.source:  # The permissions were checked for the topic in the request.
+        raise ConfigError(f"The stage does not read {change.source!r}.")
+    if (change.is_paused or change.drains) and not control.is_followed:
+        raise UnsupportedVersion("The stage was deployed with release 0.4. Deploy it again, or stop it.")
+    if change.is_paused is not None:
+        control = replace(control, is_paused=change.is_paused)
+    if change.account is not None:
+        if change.account.revision != control.account.revision:
+            raise StaleMemberEpoch("The dead letters of the stage have changed during the call. Repeat it.")
+        control = next_revision(replace(control, account=change.account))
+    return control
+
+
+def next_revision(control: StageControl, is_stale: bool = False) -> StageControl:
+    """Invalidates the counts of letters that are in progress. With `is_stale`, it also demands a new count."""
+    account = control.account
+    account = replace(account, revision=account.revision + 1, is_stale=account.is_stale or is_stale)
+    return replace(control, account=account)
+
+
+def record_deployment(group: ConsumerGroup, entry: StageEntry, function: str, source_id: bytes) -> StageControl:
+    """Returns the group's control with a record of the entry's deployment."""
+    earlier = group.control.deployments
+    deployment_id = entry.deployment.deployment_id
+    if earlier and earlier[-1].deployment_id == deployment_id:  # Ray has restarted the supervisor.
+        return group.control
+    offsets = {key.partition: stored.offset for key, stored in group.offsets.items() if key.topic_id == source_id}
+    number = earlier[-1].number + 1 if earlier else 1
+    recorded = RecordedDeployment(number, deployment_id, entry.deployed_ms, function, _by_partition(offsets))
+    return replace(group.control, deployments=[*earlier, recorded][-MAX_RECORDED_DEPLOYMENTS:])
+
+
 def hold_offsets(group: ConsumerGroup, topic_id: bytes, unverified: Iterable[CommittedOffset] = ()) -> list[int] | None:
     """Returns the offsets for the hold of a group's stage, or None if the hold must be released.
 
@@ -99,6 +157,10 @@ def hold_offsets(group: ConsumerGroup, topic_id: bytes, unverified: Iterable[Com
     for commit in undecided:
         if commit.topic_id == topic_id and commit.partition in offsets:
             offsets[commit.partition] = min(offsets[commit.partition], commit.offset)
+    return _by_partition(offsets)
+
+
+def _by_partition(offsets: dict[int, int]) -> list[int]:
     return [max(0, offsets.get(partition, 0)) for partition in range(max(offsets, default=-1) + 1)]
 
 

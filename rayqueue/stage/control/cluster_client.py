@@ -18,9 +18,9 @@ from rayqueue.protocol.api import MAX_NAME_CHARACTERS
 from rayqueue.protocol.stages import (
     MAX_TRACEBACK_CHARACTERS,
     Deployment,
-    StageEntry,
     StageReport,
     UpdateStageRequest,
+    UpdateStageResponse,
     join_targets,
 )
 from rayqueue.stage.spec import StageSpec
@@ -80,7 +80,7 @@ class StageClient:
             return None
         return stage if stage.name == name else None
 
-    def update(self, request: UpdateStageRequest, timeout: float | None = None) -> StageEntry | None:
+    def update(self, request: UpdateStageRequest, timeout: float | None = None) -> UpdateStageResponse:
         """Changes the entry of a stage, and returns it."""
         return self._driver.run(
             self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
@@ -88,11 +88,20 @@ class StageClient:
 
     def current_deployment_id(self, group_id: str) -> str:
         """Returns the id of the deployment in the entry of a stage, or "" if the group has no entry."""
-        entry = self.update(UpdateStageRequest(group_id))
+        entry = self.update(UpdateStageRequest(group_id)).entry
         return "" if entry is None else entry.deployment.deployment_id
 
     def scale(self, group_id: str, concurrency: Any) -> None:
         self._driver.run(stages.scale_described_stage(self._admin, self.describe(group_id), concurrency))
+
+    def list_stages(self) -> list[StageStatus]:
+        return self._driver.run(stages.list_stages(self._admin))
+
+    def pause(self, group_id: str) -> StageStatus:
+        return self._driver.run(stages.pause_described_stage(self._admin, self.describe(group_id)))
+
+    def resume(self, group_id: str) -> None:
+        self._driver.run(stages.resume_described_stage(self._admin, self.describe(group_id)))
 
     def stop(self, group_id: str, timeout_ms: int) -> StageStatus:
         return self._driver.run(stages.stop_described_stage(self._admin, self.describe(group_id), timeout_ms))

@@ -23,12 +23,15 @@ import ray
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnknownTopicOrPartition, UnsupportedVersion
-from rayqueue.health.stages import INACTIVE_STATES, StageState, StageStatus
-from rayqueue.protocol.api import MAX_SHORT_LIST
+from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus
+from rayqueue.operations.replay import recount_letters
+from rayqueue.operations.runner import OperationRunner
+from rayqueue.protocol.api import MAX_NAME_CHARACTERS, MAX_SHORT_LIST
 from rayqueue.protocol.stages import (
     FINAL_STATES,
     MAX_SCALED_WORKERS,
     LetterRange,
+    StageControl,
     StageEntry,
     StageReport,
     UpdateStageRequest,
@@ -77,6 +80,8 @@ class _ClusterView:
 
     Attributes:
         entry: The stage's entry. It is None before the first response, and if the group has no stage.
+        control: The state of the stage that outlasts its deployments.
+        is_draining: Whether a replay waits for the workers to end.
         problem: Why the cluster has not responded since the supervisor started, or "".
         stage: The description of the stage, or None if there is none or the cluster did not respond.
         partitions: The number of partitions in the source, or 0 if it is unknown.
@@ -86,6 +91,8 @@ class _ClusterView:
 
     def __init__(self, spec: StageSpec) -> None:
         self.entry: StageEntry | None = None
+        self.control = StageControl()
+        self.is_draining = False
         self.problem = ""
         self.stage: StageStatus | None = None
         self.partitions = 0
@@ -110,15 +117,20 @@ class _ClusterView:
 
     async def update(self, **changes: Any) -> None:
         """Sends an `UpdateStageRequest` with some fields, and keeps the entry. Raises the request's error."""
-        request = UpdateStageRequest(self._spec.group_id, deployment_id=self._spec.deployment_id, **changes)
+        request = UpdateStageRequest(
+            self._spec.group_id, deployment_id=self._spec.deployment_id, follows_control=True, **changes
+        )
         try:
             client = await self._connect()
-            self.entry = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
+            response = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
         except RayQueueError as error:
             # The workers report a later outage themselves. These two cases keep the workers from starting.
             if not self._has_responded or request.deployment is not None:
                 self.problem = f"It cannot register with the cluster: {summary(error)}."
             raise
+        self.entry = response.entry
+        self.control = response.control
+        self.is_draining = response.is_draining
         self._has_responded = True
         self.problem = ""
 
@@ -198,6 +210,8 @@ class Supervisor:
         self._preemption = Preemption()
         self._successors = Successors()
         self._replacing: asyncio.Task[None] | None = None
+        self._recounting: asyncio.Task[None] | None = None
+        self._recount_problem = ""
         self._start_problem = ""
         self._failure = ""
         self._has_failed_to_deploy = False
@@ -237,6 +251,8 @@ class Supervisor:
         """Returns a `StatusResponse`. The lag is unknown if the cluster does not respond."""
         spec = self._spec
         stage = await self._cluster.describe()
+        if stage is not None and (stage.state in PAUSED_STATES) != self._cluster.control.is_paused:
+            await self._cluster.try_update()  # A user has paused or resumed the stage since the last report.
         ready = self._pool.ready
         report = self._report()
         entry = self._cluster.own_entry
@@ -330,6 +346,14 @@ class Supervisor:
     def _is_deployed(self) -> bool:
         return self._phase is Phase.ACTIVE and self._pool.has_constructed and not self._has_failed_to_deploy
 
+    def _is_suspended(self) -> bool:
+        """Returns whether the stage must have no workers, because of a pause or a seek."""
+        # `map_topic` reports a broken class even for a paused stage, so a worker must construct it first.
+        is_awaited = self._rollout.is_caller_waiting(time.monotonic()) and not self._is_restarted
+        if self._cluster.own_entry is None or (is_awaited and not self._pool.has_constructed):
+            return False
+        return self._cluster.control.excludes_workers or self._cluster.is_draining
+
     def _fail(self, error: str) -> None:
         if not self._failure:
             log.error("A deployment of the stage %r has failed: %s", self._spec.label, error)
@@ -349,6 +373,12 @@ class Supervisor:
             return "stopped" if self._pool.supervising.done() else "stopping", ""
         if problem := self._cluster.problem or self._start_problem:
             return "retrying", problem
+        if self._is_suspended():
+            if self._cluster.control.is_paused:
+                return "pausing" if self._pool.ready or self._pool.pending else "paused", ""
+            if self._recount_problem:
+                return "retrying", self._recount_problem
+            return "starting", "It restarts its workers, because its offsets or its dead letters change."
         if self._phase is Phase.CANDIDATE and self._preemption.state is PreemptionState.ROLLING_BACK:
             # The pool is empty on purpose, so it would report a normal start.
             return self._rollout.blocked_state, self._rollout.blocked_reason
@@ -400,7 +430,10 @@ class Supervisor:
                     await self._store()
                 case Phase.REPLACING | Phase.ACTIVE:
                     self._follow_entry(has_reported_end=is_sent and report.state in FINAL_STATES)
-                    await self._scale()
+                    if self._is_suspended():
+                        self._suspend()
+                    else:
+                        await self._scale()
             await wait_for_event(self._changed, CHECK_INTERVAL_S)
 
     def _check_start(self) -> None:
@@ -568,6 +601,8 @@ class Supervisor:
         if self._cluster.own_entry is not None:
             await asyncio.gather(*(asyncio.to_thread(stop) for stop in stops))
             await self._store_first_offsets()
+            if self._cluster.control.account.is_stale:  # This saves the first worker, which has loaded its model.
+                await self._recount()
             self._pool.restart_waits()
             log.info("The workers may join the group, because no earlier deployment is left.")
             self._pool.activate()
@@ -579,9 +614,9 @@ class Supervisor:
         while not self._pool.is_stopping:
             try:
                 first = await asyncio.to_thread(find_first_offsets, self._spec)
+                offsets = [(self._spec.source_id, *position) for position in first.offsets.items()]
+                await self._cluster.update(first_offsets=offsets, function=_function_name(self._spec.fn))
                 if first.offsets:
-                    offsets = [(self._spec.source_id, *position) for position in first.offsets.items()]
-                    await self._cluster.update(first_offsets=offsets)
                     log.info("The stage starts at these offsets, by partition: %s", first.offsets)
                 break
             except RayQueueError as error:
@@ -616,6 +651,26 @@ class Supervisor:
             if has_reported_end:
                 self._exit()
 
+    def _suspend(self) -> None:
+        """Ends the workers, and counts the dead letters if that is necessary."""
+        control = self._cluster.control
+        if self._phase is not Phase.ACTIVE:
+            return  # The workers cannot join the group yet.
+        self._pool.resize(0, "The stage is paused." if control.is_paused else "Its offsets change.", STOP_TIMEOUT_S)
+        if not control.account.is_stale:
+            self._recount_problem = ""
+        elif self._recounting is None or self._recounting.done():
+            self._recounting = start_task(self._recount(), "Failed to count the dead letters", self._fail)
+
+    async def _recount(self) -> None:
+        runner = OperationRunner(self._spec.connection)
+        try:
+            await runner.run_async(recount_letters, self._spec.group_id, is_supervisor=True)
+            await self._cluster.update()
+            self._recount_problem = ""
+        except RayQueueError as error:
+            self._recount_problem = f"It cannot count its dead letters: {summary(error)}."
+
     async def _scale(self) -> None:
         """Chooses the number of workers."""
         if self._pool.is_stopping:
@@ -636,6 +691,12 @@ class Supervisor:
         elif self._phase is Phase.ACTIVE or self._pool.has_constructed:
             # A worker that starts after the activation aborts the transaction of its predecessor first.
             self._pool.resize(autoscaler.target, autoscaler.reason)
+
+
+def _function_name(function: object) -> str:
+    if isinstance(function, partial):
+        function = function.func
+    return str(getattr(function, "__name__", type(function).__name__))[:MAX_NAME_CHARACTERS]
 
 
 def _find_needs(spec: StageSpec) -> list[str]:

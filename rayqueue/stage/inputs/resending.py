@@ -20,7 +20,7 @@ import numpy as np
 
 from rayqueue.client.admin import stages
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.queues import DeadLetter
+from rayqueue.client.admin.queues import DeadLetter, find_retirement
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder
 from rayqueue.config.topic import TopicConfig
@@ -31,7 +31,7 @@ from rayqueue.format.log.projection import projection
 from rayqueue.operations.dead_letters import as_records, read_letters
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.kafka.json_records import JsonCodec
-from rayqueue.protocol.stages import LetterRange, StageEntry, UpdateStageRequest
+from rayqueue.protocol.stages import LetterRange, RetiredLetters, StageEntry, UpdateStageRequest
 from rayqueue.stage.calls import CallFailed, Cause
 from rayqueue.stage.inputs.interface import ReadRecords
 from rayqueue.stage.inputs.topic_columns import TopicColumns, decoding_settings
@@ -77,6 +77,7 @@ class Resender:
         self._member = member
         self._admin = AdminCore(member.core.metadata)
         self._stored_position: ResendPosition | None = None
+        self._retired: list[RetiredLetters] = []
 
     def store(self, committed: ResendPosition | None) -> StageEntry | None:
         """Copies the committed position into the stage's entry, and returns the entry unless it has been deleted."""
@@ -85,9 +86,10 @@ class Resender:
             topic_id, partition, offset = committed
             finished.append(LetterRange(bytes.fromhex(topic_id), partition, offset, offset))
         request = UpdateStageRequest(self._spec.group_id, letters=finished)
-        entry = self._member.driver.run(stages.update_stage(self._admin, request))
+        response = self._member.driver.run(stages.update_stage(self._admin, request))
         self._stored_position = committed
-        return entry
+        self._retired = response.control.account.retired
+        return response.entry
 
     def take(self, committed: ResendPosition | None) -> ResentLetters | None:
         """Returns the next letters after the committed position, or None if no request is waiting."""
@@ -115,7 +117,8 @@ class Resender:
             found = read_letters(consumer, start, requested.end, lambda: None)
             # Several groups can share the topic. A letter whose content was omitted cannot become a record again.
             own = (letter for letter in found if letter.group == spec.group_id and letter.omitted is None)
-            letters = list(islice(own, limit))
+            waiting = (letter for letter in own if not find_retirement(self._retired, requested.topic_id, letter))
+            letters = list(islice(waiting, limit))
         return letters, letters[-1].offset + 1 if len(letters) == limit else requested.end
 
 

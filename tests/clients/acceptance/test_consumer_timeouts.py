@@ -105,6 +105,10 @@ ADMIN_ARGUMENTS = {
     "restore_topic": ("t",),
     "scale_stage": ("s", 2),
     "set_quota": ({"producer_byte_rate": 1}, "u"),
+    "pause_stage": ("s",),
+    "resume_stage": ("s",),
+    "replay_stage": ("s",),
+    "discard_dead_letters": ("s",),
     "stop_stage": ("s",),
 }
 

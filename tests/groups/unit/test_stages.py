@@ -6,11 +6,31 @@ from typing import Any
 
 import pytest
 
-from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound
+from rayqueue.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    GroupNotFound,
+    NotGroupCoordinator,
+    StaleMemberEpoch,
+    UnsupportedVersion,
+)
 from rayqueue.protocol.groups import DeleteGroupRequest, RayProcess
 from rayqueue.protocol.share import ShareHeartbeatRequest
-from rayqueue.protocol.stages import FINAL_STATES, Deployment, LetterRange, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import (
+    DRAIN_LEASE_MS,
+    FINAL_STATES,
+    ControlChange,
+    Deployment,
+    LetterAccount,
+    LetterRange,
+    StageControl,
+    StageEntry,
+    StageReport,
+    UpdateStageRequest,
+)
+from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS
 from rayqueue.server.groups.coordinator import ShareHeartbeat
+from rayqueue.server.groups.records import StoredStage, decode_record
 from tests.groups.unit.harness import Member, Shard, join_all, topic_id
 
 TOPICS = {"t": 2}
@@ -158,3 +178,88 @@ def test_stage_and_share_group_exclude_each_other(shard: Shard):
     other.call(heartbeat)
     with pytest.raises(GroupNotFound):
         deploy(other, "first")
+
+
+# The state that outlasts a deployment
+
+
+def change(shard: Shard, **fields: Any) -> None:
+    update(shard, change=ControlChange("t", **fields))
+
+
+def control(shard: Shard) -> StageControl:
+    return shard.describe().stage.control
+
+
+def test_pause_outlasts_a_deployment_and_a_failover_and_keeps_workers_out(shard: Shard):
+    with pytest.raises(UnsupportedVersion):  # A supervisor of release 0.4 would ignore it.
+        change(shard, is_paused=True)
+    update(shard, "first", follows_control=True)
+    change(shard, is_paused=True)
+    deploy(shard, "second", follows_control=True)
+    successor = shard.successor(TOPICS)
+    worker = Member(successor, "worker", "t")
+    assert worker.join().error == NotGroupCoordinator.code
+    change(successor, is_paused=False)
+    assert not worker.join().error
+
+
+def test_workers_wait_for_a_count_that_began_after_the_last_seek(shard: Shard):
+    update(shard, "first", follows_control=True)
+    shard.set_offsets({"t": 5})
+    outdated = LetterAccount(control(shard).account.revision)
+    shard.set_offsets({"t": 0})
+    with pytest.raises(StaleMemberEpoch):
+        change(shard, account=outdated)
+    worker = Member(shard, "worker", "t")
+    assert worker.join().error == NotGroupCoordinator.code
+    change(shard, account=LetterAccount(control(shard).account.revision))
+    assert not worker.join().error
+    worker.commit_owned(3)
+    assert not control(shard).account.is_stale
+
+
+def test_resend_invalidates_a_concurrent_discard(shard: Shard):
+    discard = ControlChange("t", account=LetterAccount(control(shard).account.revision, count=3))
+    update(shard, letters=[letters(0, 3)])
+    with pytest.raises(StaleMemberEpoch):
+        update(shard, letters=[letters(3, 3)], change=discard)
+    assert update(shard).letters == [letters(0, 3)]
+
+
+def test_workers_of_the_previous_release_join_after_a_seek(shard: Shard):
+    update(shard, "first", follows_control=True)
+    shard.set_offsets({"t": 0})
+    deploy(shard, "old release")
+    assert not Member(shard, "worker", "t").join().error
+
+
+@pytest.mark.parametrize("is_interrupted", [True, False])
+def test_drain_ends_with_its_seek_or_its_lease(shard: Shard, is_interrupted: bool):
+    update(shard, "first", follows_control=True)
+    change(shard, drains=True)
+    assert shard.call(UpdateStageRequest("g")).is_draining
+    if is_interrupted:
+        shard.advance(DRAIN_LEASE_MS)
+    else:
+        shard.set_offsets({"t": 0})
+    assert not shard.call(UpdateStageRequest("g")).is_draining
+
+
+def test_last_ten_deployments_are_recorded_once_with_their_offsets(shard: Shard):
+    for number in range(1, 13):
+        deploy(shard, str(number))
+        update(shard, str(number), function="Embedder", first_offsets=[(topic_id("t"), 1, 7)])
+        shard.set_offsets({"t": number})
+        update(shard, str(number), function="Embedder")  # Ray has restarted the supervisor.
+    recorded = [(one.number, one.offsets) for one in control(shard).deployments]
+    assert recorded == [(number, [number - 1, 7]) for number in range(3, 13)]
+
+
+def test_previous_feature_level_stores_only_the_entry():
+    shard = Shard(TOPICS, feature_level=3)
+    deploy(shard, "first", follows_control=True)
+    update(shard, "first", function="Embedder", letters=[letters(0, 1)])
+    with pytest.raises(UnsupportedVersion):
+        change(shard, is_paused=False)
+    assert {type(decode_record(*one)[1]) for one in shard.log if one[0] not in RUNTIME_KEYS} == {StoredStage}

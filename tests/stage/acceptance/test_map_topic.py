@@ -592,3 +592,31 @@ def test_actors_of_a_healthy_stage_print_nothing(ray_address: str, tmp_path: Pat
     command = [sys.executable, "-c", HEALTHY_SCRIPT, ray_address, str(tmp_path)]
     script = subprocess.run(command, check=True, timeout=2 * TIMEOUT, capture_output=True, text=True)
     assert [line for line in (script.stdout + script.stderr).splitlines() if "(Stage" in line] == []
+
+
+def test_pipeline_is_paused_repaired_and_replayed(env: Env, tmp_path: Path) -> None:
+    source, middle, target = numbers_topic(env, 1, 2), env.topic(schema=NUMBERS), env.topic(schema=NUMBERS)
+    name = unique_name("stage")
+    options = {"name": name, "group_id": name, "dead_letter_topic": env.topic(), "max_retries": 0}
+    stage = start(env, lambda batch: 1 / 0 if 1 in batch["n"].to_pylist() else batch, source, middle, **options)
+    try:
+        assert stage.wait(TIMEOUT, until_caught_up=True).waiting_dead_letters == 1
+        assert stage.pause().state == "paused"
+        env.write_table(source, pa.table({"n": [2]}))
+        stage = start(env, recording_class(), source, middle, fn_constructor_args=[str(tmp_path)], **options)
+        assert (stage.status().state, stage.status().workers, results(env, middle)) == ("paused", 0, [0])
+        assert [(one["function"], one["offsets"]) for one in stage.status().deployments] == [
+            ("<lambda>", [0]),
+            ("Model", [2]),
+        ]
+        # A plain commit stands for the seek of a Kafka client, after which the supervisor must count the letters.
+        with rayqueue.Consumer(bootstrap_servers=env.servers, group_id=name) as consumer:
+            consumer.commit(offsets=[rayqueue.TopicPartition(source, 0, 2)])
+        stage.resume()
+        assert stage.wait(TIMEOUT, until_caught_up=True).waiting_dead_letters == 1
+        with start(env, lambda batch: time.sleep(1) or batch, middle, target):
+            stage.replay(deployment=1)
+            assert stage.wait(TIMEOUT, until_caught_up=True, downstream=True).waiting_dead_letters == 0
+            assert results(env, target) == [0, 2, 0, 1, 2]
+    finally:
+        stage.delete()

@@ -15,7 +15,7 @@ import ray
 
 from rayqueue.errors import RequestTimeout
 from rayqueue.health.stages import StageStatus
-from rayqueue.protocol.stages import StageEntry, StageReport, UpdateStageRequest
+from rayqueue.protocol.stages import StageControl, StageEntry, StageReport, UpdateStageRequest, UpdateStageResponse
 from rayqueue.server.groups.stages import updated_entry
 from rayqueue.stage.control import pool, rollout, supervisor
 from rayqueue.stage.control.cluster_client import deployment_of
@@ -42,13 +42,14 @@ class FakeCluster:
         self.entry: StageEntry | None = None
         self.after_update: Callable[[UpdateStageRequest], None] = lambda _: None
         self.members = 0
+        self.control = StageControl()
         self.requests: list[UpdateStageRequest] = []
 
-    def update(self, request: UpdateStageRequest, _: float = 0) -> StageEntry | None:
+    def update(self, request: UpdateStageRequest, _: float = 0) -> UpdateStageResponse:
         self.entry = updated_entry(self.entry, request, 0)
         self.requests.append(request)
         self.after_update(request)
-        return self.entry
+        return UpdateStageResponse(self.entry, self.control)
 
     def find(self, group_id: str, _: float) -> StageStatus | None:
         if self.entry is None:
@@ -155,7 +156,7 @@ def test_worker_that_the_memory_monitor_kills_is_replaced(cluster: FakeCluster, 
 
 
 def test_deployment_whose_workers_keep_dying_leaves_the_entry_alone(cluster: FakeCluster, workers: FakeWorkers) -> None:
-    before = cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id="old"))))
+    before = cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id="old")))).entry
     workers.deaths = [OUT_OF_MEMORY] * 100
     status = deploy()
     assert status["state"] == "failed" and "low on memory" in status["error"]
@@ -398,3 +399,21 @@ def test_decisions_go_to_the_file_and_only_warnings_to_standard_error(
         assert logged.count(event) == 1, logged
     (warning,) = capsys.readouterr().err.splitlines()
     assert "low on memory" in warning
+
+
+def test_paused_stage_tests_its_class_and_has_no_worker_until_it_is_resumed(cluster, workers) -> None:
+    cluster.control = StageControl(is_followed=True, is_paused=True)
+
+    async def resume(running: Supervisor) -> None:
+        while not workers.were_stopped:
+            await asyncio.sleep(0.01)
+        workers.end()
+        while cluster.entry.report.state != "paused":
+            await asyncio.sleep(0.01)
+        assert len(workers.runs) == 1
+        cluster.control = StageControl(is_followed=True)
+        assert (await running.status())["status"]["state"] != "paused"
+        while cluster.entry.report.state != "running":
+            await asyncio.sleep(0.01)
+
+    assert deploy(then=resume)["workers"] == 1
