@@ -90,6 +90,9 @@ def test_logs_outlive_a_worker_and_its_stage(env: Env, tmp_path: Path) -> None:
         assert dead["stdout"] == ["last words"] and dead["process"]["ended_ms"]
         assert running["stdout"] == ["offsets [0]"] and running["process"]["ended_ms"] is None
         assert cli.json("stage", "logs", name, "--lines", 1, "--ended", 0) == [running]
+        stage.pause()
+        assert "offsets [0]" in cli("stage", "logs", name).stdout
+        stage.resume()
 
         env.fill(source, 1)
         with pytest.raises(errors.StageFailed, match=rf"{TIME}\nTraceback.*\n.* in crash_once"):
