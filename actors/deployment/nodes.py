@@ -48,7 +48,6 @@ log = logging.getLogger("rayqueue.cluster")
 PROBE_TIMEOUT_S = 60.0
 RUNTIME_ENV_TIMEOUT_S = 600.0
 
-ACCELERATOR_LABEL = "ray.io/accelerator-type"
 # The packages that the servers import, apart from Ray.
 SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
 
@@ -120,7 +119,7 @@ def list_nodes() -> list[NodeReport]:
             address=node["NodeManagerAddress"],
             labels=node["Labels"],
             is_head=HEAD_RESOURCE in node["Resources"],
-            has_gpu=bool(node["Resources"].get("GPU") or node["Labels"].get(ACCELERATOR_LABEL)),
+            has_gpu=bool(node["Resources"].get("GPU")),
             is_draining=node["NodeID"] in draining,
             ray_cpus=node["Resources"].get("CPU", 0.0),
         )

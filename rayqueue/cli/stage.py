@@ -286,7 +286,7 @@ def _print_log(log: WorkerLog) -> None:
 
 @stage_commands.command()
 @click.argument("name")
-@click.argument("minimum", metavar="N", type=click.IntRange(min=1))
+@click.argument("minimum", metavar="N", type=click.IntRange(min=0))
 @click.argument("maximum", metavar="[MAX]", type=click.IntRange(min=1), required=False)
 @json_option
 @connection_options
@@ -303,6 +303,8 @@ def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connectio
         rayqueue stage scale embed 2 8
     """
     maximum = maximum or minimum
+    if not maximum:
+        raise click.UsageError("N can be 0 only together with MAX. The stage then has no workers while it is idle.")
     if maximum < minimum:
         raise click.UsageError(f"MAX must be at least {minimum}, not {maximum}.")
     with connection.admin() as admin:

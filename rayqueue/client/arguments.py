@@ -42,14 +42,16 @@ def positive_int(value: Any, name: str, error_class: type[RayQueueError] = Confi
     return number
 
 
-def worker_limits(concurrency: Any) -> tuple[int, int]:
+def worker_limits(concurrency: Any, is_source: bool = False) -> tuple[int, int]:
     """Returns the lowest and the highest number of a stage's workers, or raises `ConfigError`."""
     is_pair = isinstance(concurrency, tuple | list) and len(concurrency) == 2
     lowest, highest = concurrency if is_pair else (concurrency, concurrency)
-    minimum = positive_int(lowest, "concurrency")
+    minimum = as_int64(lowest)
     maximum = positive_int(highest, "concurrency")
-    if minimum > maximum:
+    if minimum is None or not 0 <= minimum <= maximum:
         raise ConfigError(f"concurrency must be a number or (lowest, highest), not {concurrency!r}.")
+    if is_source and minimum == 0:
+        raise ConfigError("A source needs a worker to look for new input. Pass a lowest concurrency of at least 1.")
     return minimum, maximum
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 import re
 from collections.abc import Collection, Mapping
@@ -677,3 +678,17 @@ def as_mapping(given: Any) -> Mapping[str, Any]:
     if dump is None:
         raise ConfigError(f"config must be a dict or a pydantic model, not {type(given).__name__}.")
     return dict(dump(exclude_unset=True))
+
+
+class NodeKind(enum.IntEnum):
+    """The kinds of Ray node, with the best one for long-lived data and actors first."""
+
+    STABLE = 0
+    GPU = 1
+    SPOT = 2
+
+    @staticmethod
+    def of(labels: Mapping[str, str], has_gpu: bool) -> NodeKind:
+        if labels.get("ray.io/market-type", "").lower() in ("spot", "preemptible"):
+            return NodeKind.SPOT
+        return NodeKind.GPU if has_gpu or labels.get("ray.io/accelerator-type") else NodeKind.STABLE

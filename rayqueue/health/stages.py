@@ -48,7 +48,7 @@ class StageStatus:
 
             * `"starting"`: No worker is ready yet.
             * `"waiting"`: No worker is ready, because Ray lacks the resources.
-            * `"running"`: The workers process the records, or wait for some.
+            * `"running"`: The workers process the records, or wait for some. An idle stage can have no workers.
             * `"retrying"`: A service or the cluster is unavailable, or workers keep dying. The stage keeps trying.
             * `"stalled"`: A call or the start of the workers has taken `max_poll_interval_ms`, five minutes by default.
             * `"pausing"` or `"paused"`: A user has paused the stage. It stays paused when you deploy it again.

@@ -31,6 +31,7 @@ MAX_RECORDED_DEPLOYMENTS = 10
 DRAIN_LEASE_MS = 10_000
 
 WorkerCount = Annotated[int, msgspec.Meta(ge=1)]
+MinWorkerCount = Annotated[int, msgspec.Meta(ge=0)]
 
 
 def join_targets(targets: Iterable[str]) -> str:
@@ -58,13 +59,17 @@ class Deployment(FrozenApiMessage, frozen=True):
     source: Name
     target: Name
     dead_letter_topic: Name
-    min_workers: WorkerCount
+    min_workers: MinWorkerCount
     max_workers: WorkerCount
 
     @property
     def targets(self) -> tuple[str, ...]:
         """The topics that the stage writes. A sink has none."""
         return split_targets(self.target)
+
+    def for_version(self, version: int) -> Deployment:
+        """Release 0.4 rejects a stage that scales to zero. With a process of that release, one worker remains."""
+        return self if version >= 4 else msgspec.structs.replace(self, min_workers=max(1, self.min_workers))
 
 
 class StageReport(FrozenApiMessage, frozen=True):
@@ -253,7 +258,7 @@ class UpdateStageRequest(ApiMessage):
     report: StageReport | None = None
     busy_actors: ShortList[Name] = []
     stop_timeout_ms: int | None = None
-    concurrency: tuple[WorkerCount, WorkerCount] | None = None
+    concurrency: tuple[MinWorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
     activity: StageActivity | None = None
     holds_source: Annotated[bool, Since(4, ignorable=True)] = False
@@ -262,6 +267,13 @@ class UpdateStageRequest(ApiMessage):
     follows_control: Annotated[bool, Since(4, ignorable=True)] = False
     function: Annotated[Name, Since(4, ignorable=True)] = ""
     change: Annotated[ControlChange | None, Since(4)] = None
+
+    @property
+    def scales_to_zero(self) -> bool:
+        """Whether it sets the lowest number of workers to 0, which release 0.4 cannot read from a stored entry."""
+        if self.deployment is not None and self.deployment.min_workers == 0:
+            return True
+        return self.concurrency is not None and self.concurrency[0] == 0
 
 
 class UpdateStageResponse(ApiMessage):

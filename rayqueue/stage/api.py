@@ -82,6 +82,7 @@ def map_topic(
     batch_format: BatchFormat = "pyarrow",
     columns: Sequence[str] | None = None,
     concurrency: int | tuple[int, int] = 1,
+    downscale_delay: Duration = "30s",
     ordered_calls: bool = True,
     num_cpus: float = 1,
     num_gpus: float = 0,
@@ -145,7 +146,8 @@ def map_topic(
         columns: The columns of a batch. By default, it has the metadata columns `topic`, `partition`, `offset` and
             `timestamp`, and then the columns of the source.
         concurrency: The number of workers, or the lowest and the highest number. The stage then adds workers while it
-            lags, and removes them when they are idle.
+            lags, and removes them when they are idle. With `(0, n)`, an idle stage has no worker.
+        downscale_delay: The time for which the stage keeps a worker that it does not need.
         ordered_calls: Whether the function receives the records of each partition in order. One partition then keeps at
             most one worker busy. With `False`, idle workers also run the batches of other workers' partitions. The
             results are written in order in both cases.
@@ -219,6 +221,7 @@ def map_topic(
         batch_size=positive_int(batch_size, "batch_size"),
         batch_wait_timeout=_seconds(batch_wait_timeout, "batch_wait_timeout"),
         batch_by_partition=bool(batch_by_partition),
+        downscale_delay=_seconds(downscale_delay, "downscale_delay"),
         ordered_calls=bool(ordered_calls),
         batch_format=parse_batch_format(batch_format),
         columns=column_names(columns),
@@ -593,6 +596,7 @@ def check_arguments(spec: StageSpec) -> None:
         raise ConfigError("Pass name, or pass group_id for a stage that ends with this process.")
     if len(spec.name) > MAX_ID_CHARACTERS:
         raise ConfigError(f"name must have at most {MAX_ID_CHARACTERS} characters, not {len(spec.name)}.")
+    worker_limits((spec.min_workers, spec.max_workers), spec.is_source)
     if spec.batch_timeout == 0:
         raise ConfigError("batch_timeout must be positive, or None for no limit.")
     if spec.fn is not None and spec.max_batches_in_flight > 1 and not is_async(spec.fn):

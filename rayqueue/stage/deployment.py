@@ -38,7 +38,7 @@ from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.stages import LetterRange
 from rayqueue.ray_api import ray_session
 from rayqueue.stage.actors import StageSupervisor
-from rayqueue.stage.control import stored_spec
+from rayqueue.stage.control import resources, stored_spec
 from rayqueue.stage.control.autoscaler import explain_idle_workers
 from rayqueue.stage.control.cluster_client import StageClient
 from rayqueue.stage.control.first_offsets import find_first_offsets
@@ -297,7 +297,7 @@ def _create_supervisor(
 ) -> SupervisorHandle:
     name = SupervisorName.of(spec)
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
-    options |= {"name": name.actor_name, "namespace": NAMESPACE}
+    options |= {"name": name.actor_name, "namespace": NAMESPACE, **resources.supervisor_placement()}
     if spec.name:
         options["lifetime"] = "detached"
     if "runtime_env" in spec.actor_options:  # The supervisor unpickles the function too.

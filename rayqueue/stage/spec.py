@@ -82,6 +82,7 @@ class StageSpec:
     decoded_schema: bytes | None = None
     open_source: Callable[..., Any] | None = None
     source_options: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    downscale_delay: float = 30.0
 
     @property
     def is_source(self) -> bool:

@@ -1,7 +1,8 @@
 """Clusters for your own tests.
 
 `cluster` starts a temporary cluster on Ray. `InProcessCluster` runs the same servers in the current process without
-Ray. It starts in a fraction of a second and can inject disk and network faults.
+Ray. It starts in a fraction of a second and can inject disk and network faults. `apply_stage` tests the function of
+a stage without any cluster.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 from rayqueue.config.broker import as_mapping
 from rayqueue.testing.inprocess import InProcessCluster
+from rayqueue.testing.stages import apply_stage
 from rayqueue.testing.waiting import wait_until
 
 if TYPE_CHECKING:
     from rayqueue.cluster import Cluster
 
-__all__ = ["InProcessCluster", "cluster", "wait_until"]
+__all__ = ["InProcessCluster", "apply_stage", "cluster", "wait_until"]
 
 
 @contextmanager

@@ -282,7 +282,8 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
         return "not running", "Its supervisor sends no reports. The process that started it has probably exited."
     if report.state in PAUSED_STATES:  # The supervisor has not noticed yet that a user has resumed the stage.
         return "starting", ""
-    if report.state == "running" and not group.members:
+    may_be_idle = stage.entry.deployment.min_workers == 0 and stage.activity is not None
+    if report.state == "running" and not group.members and not may_be_idle:
         if stage.activity is None and not report.reason:  # The report can be older than the start of the cluster.
             return "starting", (
                 "No worker has connected yet. If Ray is new or was restarted, as is usual for a restore, the stage "
@@ -315,7 +316,7 @@ async def scale_stage(core: AdminCore, name: str, concurrency: Any) -> None:
 
 
 async def scale_described_stage(core: AdminCore, stage: StageStatus, concurrency: Any) -> None:
-    limits = worker_limits(concurrency)
+    limits = worker_limits(concurrency, is_source=bool(stage.ledger))
     if stage.state in INACTIVE_STATES:
         raise ConfigError(
             f"The stage {stage.label!r} is {stage.state}. Deploy it with {stage.deploying_function} and the new "

@@ -73,7 +73,7 @@ async def create_topic(core: AdminCore, topic: NewTopic, exist_ok: bool) -> None
     except TopicAlreadyExists:
         if not exist_ok:
             raise
-        if difference := _difference(await core.topic(topic.name), _topic_spec(topic)):
+        if difference := _difference(await core.topic(topic.name), topic_spec(topic)):
             raise TopicAlreadyExists(
                 f"Topic {topic.name!r} already exists with a different definition: {difference}."
             ) from None
@@ -82,7 +82,7 @@ async def create_topic(core: AdminCore, topic: NewTopic, exist_ok: bool) -> None
 async def create_topics(core: AdminCore, topics: Sequence[NewTopic]) -> None:
     if not isinstance(topics, Iterable):
         raise ConfigError(f"create_topics takes a list of NewTopic objects, not {topics!r}.")
-    specs = [_topic_spec(topic) for topic in topics]
+    specs = [topic_spec(topic) for topic in topics]
     for name, count in Counter(spec.name for spec in specs).items():
         if count > 1:
             raise TopicAlreadyExists(f"Topic {name!r} is listed twice. Remove one of the entries.")
@@ -157,7 +157,7 @@ async def delete_records(
     return {TopicPartition(*key): result.offset for key, result in zip(targets, results, strict=True)}
 
 
-def _topic_spec(topic: NewTopic) -> TopicSpec:
+def topic_spec(topic: NewTopic) -> TopicSpec:
     """Validates a new topic. The random topic id in the result makes a repeated request idempotent."""
     if not isinstance(topic, NewTopic):
         raise ConfigError(f"Expected a NewTopic, not {topic!r}.")

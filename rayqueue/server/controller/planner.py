@@ -17,7 +17,6 @@ successor has registered. The coordinators move one at a time, so that one spare
 
 from __future__ import annotations
 
-import enum
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -25,6 +24,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import TypeVar
 
+from rayqueue.config.broker import NodeKind
 from rayqueue.errors import ConfigError
 from rayqueue.metadata.records import BrokerDrainRecord, BrokerRecord, CoordinatorRecord
 from rayqueue.metadata.state import ClusterState
@@ -33,9 +33,7 @@ from rayqueue.protocol.controller import DrainReason
 from rayqueue.server.controller.drains import DrainBroker
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig
 
-MARKET_TYPE_LABEL = "ray.io/market-type"
 ZONE_LABEL = "ray.io/availability-zone"
-SPOT_MARKET_TYPES = frozenset({"spot", "preemptible"})
 
 VOTERS_MAX = RaftConfig.voters_max
 # A quorum of this size tolerates a failure, so it does not shrink further when brokers leave.
@@ -51,14 +49,6 @@ _CONDITION = re.compile(rf"(?P<not>!?)(?:(?P<one>{_LABEL_VALUE})|in\((?P<any>{_L
 # --- Nodes ---
 
 
-class NodeKind(enum.IntEnum):
-    """The kinds of node, with the best one for long-lived data first."""
-
-    STABLE = 0
-    GPU = 1
-    SPOT = 2
-
-
 @dataclass(frozen=True)
 class RayNode:
     """A live Ray node.
@@ -68,7 +58,7 @@ class RayNode:
         address: Its IP address.
         labels: Its Ray labels.
         is_head: Whether it is Ray's head node.
-        has_gpu: Whether it has a GPU or another accelerator.
+        has_gpu: Whether it has a GPU.
         is_draining: Whether Ray is about to remove it.
         is_usable: Whether it can start actors. It has been probed, its release fits, and it is not draining.
         brokers: The directory ids of the brokers on its disk, by broker id.
@@ -101,9 +91,7 @@ class RayNode:
     @property
     def kind(self) -> NodeKind:
         """How suitable the node is for long-lived data."""
-        if self.labels.get(MARKET_TYPE_LABEL, "").lower() in SPOT_MARKET_TYPES:
-            return NodeKind.SPOT
-        return NodeKind.GPU if self.has_gpu else NodeKind.STABLE
+        return NodeKind.of(self.labels, self.has_gpu)
 
     def matches(self, selector: Mapping[str, str]) -> bool:
         """Returns whether the labels satisfy every condition of a selector that `check_selector` has accepted."""

@@ -212,7 +212,7 @@ class AdminApis:
         specs = {}
         for name, topic in topics.items():
             try:
-                specs[name] = spec = _topic_spec(topic, self._config)
+                specs[name] = spec = topic_spec(topic, self._config)
                 if (text := spec.configs.pop(SCHEMA_SETTING, None)) is not None:
                     spec.schema = await self._server.actor.run_blocking(_serialized_schema, text)
             except RayQueueError as error:
@@ -578,7 +578,7 @@ def _find_partitions(
     return found
 
 
-def _topic_spec(topic: Message, config: BrokerConfig) -> rpc.TopicSpec:
+def topic_spec(topic: Message, config: BrokerConfig) -> rpc.TopicSpec:
     count = topic["num_partitions"]
     factor = topic["replication_factor"]
     assignments = sorted(topic["assignments"], key=lambda one: one["partition_index"])

@@ -6,42 +6,51 @@ import math
 from collections.abc import Mapping, Sequence
 from itertools import count, islice
 
-# A stage grows if its workers have been this busy, with at least one further batch for each, for this time.
+from rayqueue.health.stages import StageStatus
+from rayqueue.stage.timer import Timer
+
+# A stage has a backlog if its workers need more than this time for the records that wait.
+BACKLOG_S = 5.0
+# It grows if it has had a backlog, and its workers have been this busy, for this time.
 SCALE_UP_UTILIZATION = 0.8
 SCALE_UP_DELAY_S = 3.0
-# It shrinks if fewer workers could have done the work at this utilization, for this time.
+# It shrinks if fewer workers could have done the work at this utilization, for `downscale_delay`.
 SCALE_DOWN_UTILIZATION = 0.5
-SCALE_DOWN_DELAY_S = 30.0
+# One offline partition hides the lag of all others. After this time, the stage assumes that they have records.
+UNKNOWN_LAG_DELAY_S = 30.0
 
 
 class Autoscaler:
-    """Chooses the number of workers from the lag and from the time that the workers spend processing.
+    """Chooses the number of workers from the seconds of work that wait, and from the time that the workers are busy.
 
     Args:
         minimum: The lowest number of workers.
         maximum: The highest one.
-        batch_size: The number of records in a full batch.
+        downscale_delay_s: The time for which the stage keeps a worker that it does not need.
 
     Attributes:
-        target: The number of workers that should run.
+        target: The number of workers that should run. It is not 0 at first, so every deployment tests its class.
         reason: Why `target` has its value, as a sentence for the log.
     """
 
-    def __init__(self, minimum: int, maximum: int, batch_size: int) -> None:
-        self.target = minimum
-        self.reason = "That is the lowest concurrency of the deployment."
+    def __init__(self, minimum: int, maximum: int, downscale_delay_s: float) -> None:
+        self.target = max(minimum, 1)
+        self.reason = "That is the initial concurrency of the deployment."
         self._minimum = minimum
         self._maximum = maximum
-        self._batch_size = batch_size
-        self._overloaded_since_s: float | None = None
-        self._underused_since_s: float | None = None
-        self._needed = 0  # The most workers that were needed since `_underused_since_s`.
+        self._downscale_delay_s = downscale_delay_s
+        self._backlog = Timer()
+        self._overload = Timer()
+        self._unknown_lag = Timer()
+        self._processed = 0
+        self._needed_at_s: dict[int, float] = {}  # The last time at which each number of workers was needed.
 
     def set_limits(self, minimum: int, maximum: int) -> None:
         """Changes the limits, and moves `target` only as far as they require."""
-        self._minimum = minimum
-        self._maximum = maximum
-        if not minimum <= self.target <= maximum:
+        if (minimum, maximum) != (self._minimum, self._maximum):
+            self._minimum = minimum
+            self._maximum = maximum
+            self._needed_at_s = {}
             self.target = min(max(self.target, minimum), maximum)
             self.reason = f"A user has set the concurrency to ({minimum}, {maximum})."
 
@@ -50,43 +59,63 @@ class Autoscaler:
         """Whether the limits leave no choice."""
         return self._minimum == self._maximum
 
-    def observe(self, now_s: float, utilizations: Sequence[float], lag: int, useful_workers: int) -> None:
+    def observe(self, now_s: float, utilizations: Sequence[float], stage: StageStatus, useful_workers: int) -> None:
         """Updates `target`.
 
         Args:
             now_s: The monotonic time.
             utilizations: For each worker that is ready, the fraction of its time that it has recently been busy.
-            lag: The number of records that wait.
+            stage: The cluster's description of the stage.
             useful_workers: The highest number of workers that can all get work.
         """
+        is_lag_hidden = _has_lasted(self._unknown_lag, stage.lag is None, now_s, UNKNOWN_LAG_DELAY_S)
+        has_input = bool(stage.lag) or stage.is_resending or is_lag_hidden
+        if has_input and not self.target:
+            self.target = 1
+            self.reason = "The stage has input again."
+        if stage.lag is None:
+            return
         ready = len(utilizations)
-        has_backlog = lag > ready * self._batch_size
+        busy = round(sum(utilizations), 3)  # The utilization of an idle worker has a rounding error.
+        # The time to catch up is unknown until the first slow call has ended.
+        has_backlog = stage.lag > ready and (stage.catch_up_seconds is None or stage.catch_up_seconds > BACKLOG_S)
+        # Further workers help neither with a service that fails or limits its rate, nor with a target that is full.
+        is_throttled = stage.state != "running" or bool(stage.wait_reason)
         # While a worker is still loading its model, its effect on the lag is unknown, so the stage adds no other.
-        is_overloaded = ready >= self.target and has_backlog and sum(utilizations) >= SCALE_UP_UTILIZATION * ready
-        needed = max(self._minimum, math.ceil(sum(utilizations) / SCALE_DOWN_UTILIZATION))
-        is_underused = not has_backlog and needed < self.target
-
-        if not is_overloaded:
-            self._overloaded_since_s = None
-        elif self._overloaded_since_s is None:
-            self._overloaded_since_s = now_s
-        elif now_s - self._overloaded_since_s >= SCALE_UP_DELAY_S:
+        is_busy = ready >= self.target and busy >= SCALE_UP_UTILIZATION * ready
+        if _has_lasted(self._overload, has_backlog and is_busy and not is_throttled, now_s, SCALE_UP_DELAY_S):
             self.target = max(self.target, min(2 * self.target, self._maximum, useful_workers))
-            self.reason = f"The workers are {sum(utilizations) / ready:.0%} busy, and the lag is {lag:,}."
-            self._overloaded_since_s = None
+            self.reason = f"The workers are {busy / ready:.0%} busy, and the lag is {stage.lag:,}."
+            self._overload.cancel()
 
-        if not is_underused:
-            self._underused_since_s = None
-        elif self._underused_since_s is None:
-            self._underused_since_s = now_s
-            self._needed = needed
-        else:
-            # The load can come in bursts, so the stage keeps the workers that the highest one has needed.
-            self._needed = max(self._needed, needed)
-            if now_s - self._underused_since_s >= SCALE_DOWN_DELAY_S:
-                self.target = min(max(self._needed, self._minimum), self.target)
-                self.reason = f"That number would have been enough for the last {SCALE_DOWN_DELAY_S:g} s."
-                self._underused_since_s = None
+        needed = max(self._minimum, math.ceil(busy / SCALE_DOWN_UTILIZATION))
+        # A fast function can finish all records between two observations, which then never show a lag.
+        if has_input or stage.records_in != self._processed:
+            needed = max(needed, 1)
+        self._processed = stage.records_in
+        # A rebalance or the loss of a node leaves workers idle that the backlog needs afterwards.
+        if _has_lasted(self._backlog, has_backlog, now_s, SCALE_UP_DELAY_S):
+            needed = self.target
+        self._shrink(now_s, min(needed, self.target))
+
+    def _shrink(self, now_s: float, needed: int) -> None:
+        """The load can come in bursts, so the stage keeps the workers that the highest recent one has needed."""
+        self._needed_at_s.setdefault(self.target, now_s)
+        self._needed_at_s[needed] = now_s
+        start_s = now_s - self._downscale_delay_s
+        self._needed_at_s = {count: time_s for count, time_s in self._needed_at_s.items() if time_s >= start_s}
+        if max(self._needed_at_s) < self.target:
+            self.target = max(self._needed_at_s)
+            self.reason = f"That number would have been enough for the last {self._downscale_delay_s:g} s."
+
+
+def _has_lasted(timer: Timer, condition: bool, now_s: float, duration_s: float) -> bool:
+    """Returns whether a condition has been true in all calls with this timer for a duration."""
+    if condition:
+        timer.fire_by(now_s + duration_s)
+    else:
+        timer.cancel()
+    return timer.has_fired(now_s)
 
 
 def choose_slots(is_ready: Mapping[int, bool], target: int) -> set[int]:

@@ -24,7 +24,7 @@ from rayqueue.stage.control import resources
 from rayqueue.stage.control.activity import ActivityWindow
 from rayqueue.stage.control.autoscaler import choose_slots
 from rayqueue.stage.failures import CrashTracker, FailureStreak
-from rayqueue.stage.messages import fields_of, from_fields, message
+from rayqueue.stage.messages import fields_of_spec, from_fields, message
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.service import DEATHS, SERVICE_THREADS
 from rayqueue.stage.worker.threads import WorkerReport
@@ -213,7 +213,9 @@ class WorkerPool:
 
     def utilizations(self) -> list[float]:
         """Returns for each ready worker the fraction of its time that it has recently been busy."""
-        return [worker.utilization for worker in self._workers.values() if worker.is_ready]
+        ready = [worker for worker in self._workers.values() if worker.is_ready]
+        # A worker whose call holds the GIL cannot report that it is busy.
+        return [1.0 if worker.silent_s() > CHECK_INTERVAL_S else worker.utilization for worker in ready]
 
     def busy_actors(self) -> list[str]:
         """Returns the actors of the workers that cannot send their heartbeats."""
@@ -376,7 +378,7 @@ class WorkerPool:
         spec = self._spec
         worker_id = f"{slot}.{next(self._serial_numbers)}"
         supervisor = ray.get_runtime_context().current_actor
-        start = message("start", spec=fields_of(spec), slot=slot, worker_id=worker_id, supervisor=supervisor)
+        start = message("start", spec=fields_of_spec(spec), slot=slot, worker_id=worker_id, supervisor=supervisor)
         threads = SERVICE_THREADS + spec.max_batches_in_flight
         actor_class: Any = ray.remote(self._worker_class).options(**spec.actor_options, max_concurrency=threads)
         actor = actor_class.remote(start)

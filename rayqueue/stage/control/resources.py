@@ -7,6 +7,7 @@ from typing import Any
 
 import ray
 
+from rayqueue.config.broker import NodeKind
 from rayqueue.ray_api import private
 
 Resources = Mapping[str, float]
@@ -21,6 +22,21 @@ def needed_by(actor_options: Mapping[str, Any]) -> Resources:
         **(actor_options.get("resources") or {}),
     }
     return {name: amount for name, amount in amounts.items() if amount}
+
+
+def supervisor_placement() -> dict[str, Any]:
+    """Returns the actor options that prefer the most stable nodes, also when Ray restarts the actor.
+
+    The workers end with their supervisor, and Ray's autoscaler cannot remove an idle GPU node on which it runs.
+    """
+    draining = private.draining_nodes()
+    nodes: dict[NodeKind, list[str]] = {}
+    for node in ray.nodes():
+        if node["Alive"] and node["NodeID"] not in draining:
+            nodes.setdefault(NodeKind.of(node["Labels"], "GPU" in node["Resources"]), []).append(node["NodeID"])
+    choices = [{"label_selector": {"ray.io/node-id": f"in({','.join(nodes[kind])})"}} for kind in sorted(nodes)]
+    choices.append({"label_selector": {}})
+    return {**choices[0], "fallback_strategy": choices[1:]}
 
 
 def to_text(resources: Resources) -> str:

@@ -31,6 +31,7 @@ from rayqueue.protocol.stages import (
     FINAL_STATES,
     MAX_SCALED_WORKERS,
     LetterRange,
+    StageActivity,
     StageControl,
     StageEntry,
     StageReport,
@@ -203,7 +204,7 @@ class Supervisor:
         self._changed = asyncio.Event()
         self._cluster = _ClusterView(self._spec)
         self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
-        self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.batch_size)
+        self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.downscale_delay)
         self._phase = Phase.CANDIDATE
         # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
         self._rollout = Rollout(time.monotonic(), predecessor_id, self._is_restarted)
@@ -382,6 +383,8 @@ class Supervisor:
         if self._phase is Phase.CANDIDATE and self._preemption.state is PreemptionState.ROLLING_BACK:
             # The pool is empty on purpose, so it would report a normal start.
             return self._rollout.blocked_state, self._rollout.blocked_reason
+        if not self._autoscaler.target:
+            return "running", self._successors.note(time.monotonic())
         state, reason = self._pool.state_and_reason()
         reasons = [reason, self._successors.note(time.monotonic())]
         if self._phase is Phase.REPLACING and self._cluster.has_active_workers:
@@ -404,6 +407,8 @@ class Supervisor:
         """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""
         busy_actors = self._pool.busy_actors()[:MAX_SHORT_LIST]
         activity = self._pool.activity.summarize(time.monotonic(), self._cluster.backlog_rate.per_second)
+        if activity is None and not self._autoscaler.target:
+            activity = StageActivity(0.0, 0.0)  # It distinguishes an idle stage from one whose workers cannot connect.
         has_failed_to_start = self._has_failed_to_deploy and not self._is_restarted
         return await self._cluster.try_update(
             report=report, busy_actors=busy_actors, activity=activity, has_failed_to_start=has_failed_to_start
@@ -642,7 +647,9 @@ class Supervisor:
             self._pool.stop(STOP_TIMEOUT_S, "The stage has been deployed again or deleted.")
             self._exit()
             return
-        self._autoscaler.set_limits(entry.deployment.min_workers, entry.deployment.max_workers)
+        # Clients recognize a source only after its first commit, so they can accept a minimum of 0 until then.
+        minimum = max(entry.deployment.min_workers, 1 if self._spec.is_source else 0)
+        self._autoscaler.set_limits(minimum, entry.deployment.max_workers)
         if entry.report.state == "failed":  # Ray may have restarted the supervisor since then.
             self._fail(entry.report.error)
         if entry.stop_timeout_ms is not None or entry.report.state == "stopped":
@@ -682,9 +689,10 @@ class Supervisor:
             await cluster.describe()
         if cluster.stage is not None and self._spec.targets:
             self._log_change("Room", cluster.stage.wait_reason or "It does not wait for room.")
-        if not autoscaler.is_fixed and cluster.stage is not None and cluster.stage.lag is not None:
+        # The first worker stays until it has constructed the class, even if the stage has no input.
+        if not autoscaler.is_fixed and cluster.stage is not None and self._is_deployed():
             useful = cluster.partitions if self._spec.ordered_calls else MAX_SCALED_WORKERS
-            autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage.lag, useful)
+            autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage, useful)
         limit = self._successors.worker_limit(time.monotonic())
         if limit is not None:
             self._pool.resize(min(autoscaler.target, limit), "A new deployment preempts one worker.", STOP_TIMEOUT_S)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sized
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sized
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -19,11 +19,20 @@ from rayqueue.stage.calls import UNKNOWN_PARTITION, Result
 from rayqueue.stage.inputs import tombstones
 from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Batch
 from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.output import OutputProducer
 
 
 class InvalidResult(Exception):
     """The function has returned something that no record can be blamed for, so the deployment must change."""
+
+
+class Targets(Protocol):
+    """The methods of `OutputProducer` that convert results. `apply_stage` implements them without a cluster."""
+
+    def find_target(self, name: str) -> ProducerTopic: ...
+
+    def find_target_columns(self, name: str, wanted: Collection[str]) -> Collection[str]: ...
+
+    def convert_result(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch: ...
 
 
 class ResultBuilder:
@@ -36,7 +45,7 @@ class ResultBuilder:
         RayQueueError: A target cannot be looked up.
     """
 
-    def __init__(self, spec: StageSpec, producer: OutputProducer, batch: Batch, forwards_tombstones: bool) -> None:
+    def __init__(self, spec: StageSpec, producer: Targets, batch: Batch, forwards_tombstones: bool) -> None:
         self.table, self._metadata = batch.without_tombstones()
         self._spec = spec
         self._producer = producer
@@ -77,8 +86,7 @@ class ResultBuilder:
 
     def _add_table(self, name: str, table: Any) -> None:
         target = self._targets[name]
-        if isinstance(table, Mapping):
-            table = {column: _as_array(values) for column, values in table.items()}
+        table = lists_as_arrays(table)
         names = _column_names(table)
         # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
         declared = self._producer.find_target_columns(name, names)
@@ -229,6 +237,11 @@ def _without_column(table: Any, column: str) -> Any:
     return table.drop(columns=column) if hasattr(table, "iloc") else table
 
 
-def _as_array(column: Any) -> Any:
-    """Converts a list to an array of its objects. As in Ray Data, a function may return either kind of column."""
-    return np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
+def lists_as_arrays(table: Any) -> Any:
+    """Converts the lists in a dict to arrays of objects. As in Ray Data, a column may be of either kind."""
+    if not isinstance(table, Mapping):
+        return table
+    return {
+        name: np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
+        for name, column in table.items()
+    }

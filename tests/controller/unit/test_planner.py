@@ -17,7 +17,6 @@ from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.node import VoterManager
 from rayqueue.server.controller.planner import (
     BROKER_START_MS,
-    MARKET_TYPE_LABEL,
     ZONE_LABEL,
     ClusterView,
     Plan,
@@ -34,7 +33,7 @@ from tests.controller.unit.harness import OK, Harness, create, spec
 from tests.support.seeds import seeded_random
 
 TIMEOUT_S = 30
-SPOT = {MARKET_TYPE_LABEL: "spot"}
+SPOT = {"ray.io/market-type": "spot"}
 SELECTED = {"rayqueue": "broker"}
 
 

@@ -131,6 +131,37 @@ def test_invalid_arguments_are_rejected_before_any_actor_starts(env: Env) -> Non
     assert source not in [stage.source for stage in env.admin.list_stages()]
 
 
+def test_idle_stage_has_no_worker_until_records_letters_or_a_rewind_arrive(env: Env, tmp_path: Path) -> None:
+    source, target = numbers_topic(env, 1, 0), env.topic(schema=NUMBERS)
+
+    def function(batch: pa.Table) -> pa.Table:
+        if 1 in batch["n"].to_pylist() and not (tmp_path / "repaired").exists():
+            raise ValueError
+        return batch
+
+    def results_when_idle() -> list[int]:
+        group = stage.wait(TIMEOUT, until_caught_up=True).group_id
+        wait_until(lambda: not (status := stage.status()).workers + status.pending_workers, TIMEOUT, "no workers")
+        assert stage.wait(TIMEOUT, until_caught_up=True).state == env.admin.describe_stage(group).state == "running"
+        return results(env, target)
+
+    producer = env.producer(transactional_id=unique_name("writer"))
+    producer.init_transactions()
+    options = {"concurrency": (0, 1), "downscale_delay": 0, "max_retries": 0, "dead_letter_topic": env.topic()}
+    with start(env, function, source, target, **options) as stage:
+        assert results_when_idle() == []
+        for end, expected in ((producer.abort_transaction, []), (producer.commit_transaction, [0, 2])):
+            producer.begin_transaction()
+            producer.produce_batch(source, pa.table({"n": range(3)})).result()
+            end()
+            assert results_when_idle() == expected
+        (tmp_path / "repaired").touch()
+        env.admin.resend_dead_letters(stage.status().group_id)
+        assert results_when_idle() == [0, 2, 1]
+        env.admin.reset_group_offsets(stage.status().group_id, to="earliest")
+        assert results_when_idle() == [0, 2, 1, 0, 1, 2]
+
+
 def test_stage_scales_with_its_lag_and_keeps_the_order(env: Env, tmp_path: Path) -> None:
     source, target = numbers_topic(env, 2, 100_000), env.topic(2, schema=NUMBERS)
     options = {"fn_constructor_args": [str(tmp_path), 0.02], "batch_size": 10, "group_id": unique_name("stage")}

@@ -2,31 +2,69 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from rayqueue.health.stages import StageStatus
 from rayqueue.protocol.stages import StageActivity
 from rayqueue.stage.control.activity import ACTIVITY_WINDOW_S, ActivityWindow
-from rayqueue.stage.control.autoscaler import SCALE_DOWN_DELAY_S, Autoscaler, choose_slots
+from rayqueue.stage.control.autoscaler import Autoscaler, choose_slots
 
 
-def observe(autoscaler: Autoscaler, seconds: range, utilization: float, lag: int, ready: int | None = None) -> int:
+def observe(
+    autoscaler: Autoscaler, seconds: range, utilization: float, lag: int | None, ready: int | None = None, **fields: Any
+) -> int:
+    stage = replace(StageStatus("name", "group", "source", "target", "running", lag=lag), **fields)
     for now_s in seconds:
-        autoscaler.observe(
-            now_s, [utilization] * (autoscaler.target if ready is None else ready), lag, useful_workers=6
-        )
+        autoscaler.observe(now_s, [utilization] * (autoscaler.target if ready is None else ready), stage, 6)
     return autoscaler.target
 
 
 def test_busy_stage_grows_up_to_its_partitions_and_shrinks_when_idle() -> None:
-    autoscaler = Autoscaler(1, 8, batch_size=10)
+    autoscaler = Autoscaler(1, 8, 30)
     assert observe(autoscaler, range(2), 1.0, lag=1000) == 1
     assert observe(autoscaler, range(2, 60), 1.0, lag=1000) == 6
-    assert observe(autoscaler, range(60, 200), 0.6, lag=5) == 6
-    assert observe(autoscaler, range(200, 200 + int(SCALE_DOWN_DELAY_S)), 0.0, lag=0) == 6
-    assert observe(autoscaler, range(240, 300), 0.0, lag=0) == 1
+    assert observe(autoscaler, range(60, 100), 0.0, lag=1000, ready=0) == 6
+    assert observe(autoscaler, range(100, 200), 0.6, lag=5) == 6
+    assert observe(autoscaler, range(200, 230), 0.0, lag=0) == 6
+    assert observe(autoscaler, range(230, 300), 0.0, lag=0) == 1
 
 
-def test_stage_does_not_grow_while_workers_are_pending_or_idle() -> None:
-    assert observe(Autoscaler(2, 8, batch_size=10), range(60), 1.0, lag=1000, ready=1) == 2
-    assert observe(Autoscaler(2, 8, batch_size=10), range(60), 0.1, lag=1000) == 2
+def test_stage_grows_with_the_seconds_of_work_and_not_with_the_records() -> None:
+    assert observe(Autoscaler(1, 4, 30), range(60), 1.0, lag=20, catch_up_seconds=600) == 4
+    assert observe(Autoscaler(1, 4, 30), range(60), 1.0, lag=1_000_000, catch_up_seconds=1) == 1
+
+
+@pytest.mark.parametrize(
+    "obstacle", [{"ready": 1}, {"utilization": 0.1}, {"lag": 2}, {"state": "retrying"}, {"wait_reason": "No room."}]
+)
+def test_stage_does_not_grow_if_workers_would_not_help(obstacle: dict[str, Any]) -> None:
+    assert observe(Autoscaler(2, 8, 30), range(60), **{"utilization": 1.0, "lag": 1000, **obstacle}) == 2
+
+
+@pytest.mark.parametrize("work", [{"lag": 1}, {"lag": 0, "is_resending": True}])
+def test_idle_stage_scales_to_zero_and_back(work: dict[str, Any]) -> None:
+    autoscaler = Autoscaler(0, 8, 10)
+    assert observe(autoscaler, range(11), 1e-12, lag=0) == 1
+    assert observe(autoscaler, range(11, 12), 1e-12, lag=0) == 0
+    for now_s in range(12, 100):
+        assert observe(autoscaler, range(now_s, now_s + 1), 0.0, **work) == 1
+    assert observe(autoscaler, range(100, 111), 0.0, lag=0, ready=0) == 0
+
+
+def test_records_that_never_show_as_lag_keep_one_worker() -> None:
+    autoscaler = Autoscaler(0, 8, 10)
+    for now_s in range(0, 100, 5):
+        assert observe(autoscaler, range(now_s, now_s + 5), 0.0, lag=0, records_in=now_s) == 1
+
+
+def test_offline_partition_starts_a_worker_but_an_election_does_not() -> None:
+    autoscaler = Autoscaler(0, 8, 10)
+    assert observe(autoscaler, range(20), 0.0, lag=0) == 0
+    assert observe(autoscaler, range(20, 30), 0.0, lag=None) == 0
+    assert observe(autoscaler, range(30, 100), 0.0, lag=None) == 1
 
 
 def test_new_limits_move_the_target_only_as_far_as_necessary() -> None:

@@ -172,6 +172,29 @@ def test_deployment_continues_if_the_response_to_its_storing_is_lost(cluster: Fa
     assert deploy()["state"] == "running"
 
 
+def test_stage_without_input_scales_to_zero_only_after_a_worker_has_constructed_the_class(
+    cluster: FakeCluster, workers: FakeWorkers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayqueue.stage.control.activity.ACTIVITY_WINDOW_S", 0)
+    workers.holds_gil = True
+
+    async def main() -> None:
+        Supervisor(object, fields_of(replace(SPEC, min_workers=0, downscale_delay=0)), "", [], [])
+        await until(lambda: workers.runs)
+        for _ in range(3):
+            await pass_rounds(cluster)
+        assert not workers.were_stopped
+        workers.holds_gil = False
+        workers.runs[0].set_exception(OUT_OF_MEMORY)
+        await until(lambda: workers.were_stopped)
+        workers.end()
+        await pass_rounds(cluster)
+        assert (cluster.entry.report.state, cluster.entry.report.pending_workers) == ("running", 0)
+        assert cluster.requests[-1].activity is not None
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
 def store_remote_deployment(cluster: FakeCluster, deployment_id: str) -> None:
     cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id=deployment_id))))
 
