@@ -166,11 +166,13 @@ def map_topic(
         retry_delay: The time before the first retry. It doubles with each further one, up to 10 seconds.
         retry_exceptions: The exceptions that show an outage of a service, also as the cause of another exception. The
             default also covers the `OperationalError` of database drivers. The stage retries for as long as it takes,
-            unless other records succeed in the meantime.
+            unless other records succeed in the meantime. The HTTP statuses 408, 429, 502, 503 and 504 always count.
         retry_timeout: A record fails if its calls have raised one of `retry_exceptions` for this time while other
-            records succeeded. Until then it delays the later results of its partition.
-        max_consecutive_failures: The stage fails after this many records have failed in a row, because the function is
-            then probably at fault. `None` sets no limit.
+            records succeeded. Until then it delays the later results of its partition. Pass 0 if dead addresses are
+            normal. A shard that is down then loses its records to the dead-letter topic too.
+        max_consecutive_failures: A deployment that has had no successful call fails after this many records. So does
+            any deployment after that many records in a row that are undecodable or kill their workers. `None` sets no
+            limit, and also gives up the records instead of failing the stage after 15 minutes of unknown errors.
         batch_timeout: The time after which a call gets its worker replaced. A record fails if that happens four times.
             `None` sets no limit.
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is

@@ -78,6 +78,8 @@ class CallFailed:
         traceback: The error as Python prints it.
         report: The text for a dead letter.
         advice: What the user must do about a failure of the deployment.
+        signature: The kind of the error, without the details that differ between records.
+        retry_after_s: None unless a rate limit has rejected the call. It is 0 if the service has named no time.
     """
 
     cause: Cause
@@ -85,6 +87,8 @@ class CallFailed:
     traceback: str
     report: str
     advice: str = ""
+    signature: str = ""
+    retry_after_s: float | None = None
 
     @staticmethod
     def of(cause: Cause, error: BaseException) -> CallFailed:

@@ -1,16 +1,36 @@
-"""Counts the crashes and the failed records of all workers of a stage. It does no I/O.
+"""Follows the crashes and the failed records of all workers of a stage, and decides what they mean. It does no I/O.
 
 All times are monotonic and in seconds.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import enum
+import math
+from collections import Counter, deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.stage.timer import Timer
 
 # After the death of a worker, all workers announce their batches for this time.
 SUSPICION_S = 300.0
 MAX_SUSPECTS = 100_000
+# A bad last record looks like the start of an outage. This many may be given up between two successes without proof.
+MAX_UNPROVEN_LETTERS = 10
+# If more records than this fail alone without a success between them, an outage is more likely than that all are bad.
+PLAUSIBLE_BAD_RECORDS = 100
+# A stage fails when all its calls have raised unknown errors for this time.
+MAX_FAILING_S = 900.0
+# If a new process has not helped, its slot gets the next one after this time. The time grows fourfold with each.
+REPLACEMENT_DELAY_S = 30.0
+# Calls with single records are slow, so a longer range is isolated only when it has broken a second process.
+MAX_EAGER_ISOLATION = 64
+MAX_TRIGGERS = 1_000
+
+# The first and the last position of some records, by lane.
+LaneRanges = dict[int, tuple[int, int]]
 
 
 class CrashTracker:
@@ -44,7 +64,7 @@ class CrashTracker:
 
 
 class FailureStreak:
-    """Counts the records that the workers have given up since any of them has last succeeded."""
+    """Counts the records that were unreadable or have killed their workers since any worker has last succeeded."""
 
     def __init__(self) -> None:
         self._records: set[int] = set()  # A worker gives up a record again after an aborted transaction.
@@ -65,3 +85,177 @@ class FailureStreak:
     def forget(self, worker: str) -> None:
         """Removes a worker that has ended. Its failures still count."""
         self._successes.pop(worker, None)
+
+
+@dataclass(frozen=True)
+class FailureReport:
+    """A worker's evidence on records that keep failing while no call in its process succeeds.
+
+    Attributes:
+        successes: The number of calls that have ever succeeded in the process.
+        strikes: See `ErrorStreak`.
+        suspects: The ids of the records that have failed alone. Resent letters are left out, because they have failed
+            before, and lose nothing by becoming letters again.
+        has_other_records: Whether the worker can still try a record that is no suspect.
+        is_unreachable: Whether the last error is one of the environment. Only `retry_timeout=0` reports such errors.
+        signature: The `CallFailed.signature` of the last error.
+        survived: See `ProcessHealth`.
+        has_follow_up_error: See `ErrorStreak`.
+        trigger_id: The record that may have broken the process, if it was alone in its call.
+        is_trigger_repeated: Whether that record is a suspect, and was also the trigger in an earlier process.
+        involved: All records that may have broken the process.
+    """
+
+    successes: int
+    strikes: int
+    suspects: list[int]
+    has_other_records: bool
+    is_unreachable: bool = False
+    signature: str = ""
+    survived: list[str] = field(default_factory=list)
+    has_follow_up_error: bool = False
+    trigger_id: int | None = None
+    is_trigger_repeated: bool = False
+    involved: LaneRanges = field(default_factory=dict)
+
+
+class Verdict(enum.StrEnum):
+    """What a worker does after a `FailureReport`. It is sent as its value."""
+
+    CONTINUE = "continue"  # It tries further records at full speed.
+    BACK_OFF = "back off"  # It makes single calls with growing delays.
+    GIVE_UP = "give up"  # It gives up the repeated trigger, or else all suspects, if they fail once more.
+    REPLACE = "replace"  # It commits and ends, and its slot gets a new process.
+    NEVER_WORKED = "never worked"  # It fails the stage because of `max_consecutive_failures`.
+    TIMED_OUT = "timed out"  # It fails the stage because of `MAX_FAILING_S`.
+
+
+@dataclass
+class _Slot:
+    """The history of one slot.
+
+    Attributes:
+        successes: The number of successful calls in its current process.
+        replacements: The number of processes that were replaced since a call has last succeeded in the slot.
+        backoff: While it runs, a further process is unlikely to help.
+    """
+
+    successes: int = 0
+    replacements: int = 0
+    backoff: Timer = field(default_factory=Timer)
+
+
+class FailurePolicy:
+    """Decides between bad records, a broken process, an outage and a broken version when a worker cannot.
+
+    It runs in the supervisor, so it outlives the processes, and its limits apply to the whole stage.
+
+    Args:
+        max_consecutive_failures: See `map_topic`.
+        has_worked: Whether to assume that a call of this version has succeeded before.
+        can_replace: Whether the verdict may be `REPLACE`.
+
+    Attributes:
+        isolated: The records that the workers must call one at a time, because one of them may break its process.
+        triggers: The ids of the records after whose own call a process has failed all others.
+    """
+
+    def __init__(
+        self, max_consecutive_failures: int | None, has_worked: bool = False, can_replace: bool = True
+    ) -> None:
+        self.isolated: LaneRanges = {}
+        self.triggers: deque[int] = deque(maxlen=MAX_TRIGGERS)
+        self._max_failures = max_consecutive_failures or math.inf
+        self._has_worked = has_worked
+        self._can_replace = can_replace
+        self._slots: dict[int, _Slot] = {}
+        self._survived: set[str] = set()
+        self._involved: LaneRanges = {}  # In the last replacement that concerned each lane.
+        self._unproven: set[int] = set()  # The records that were given up since the last success.
+        self._deadline = Timer()  # It is set while records keep failing, and no call succeeds in any worker.
+        self._last_report_s = 0.0
+
+    def on_process_started(self, slot: int) -> None:
+        self._slots.setdefault(slot, _Slot()).successes = 0
+
+    def observe(self, slot: int, successes: int, survived: Sequence[str]) -> None:
+        """Records the `ProcessHealth` of a slot's current process. The numbers can arrive out of order."""
+        self._survived.update(survived)
+        if successes > self._slots.setdefault(slot, _Slot()).successes:
+            self._slots[slot] = _Slot(successes)
+            self._has_worked = True
+            self._unproven.clear()
+            self._deadline.cancel()
+            # There is no outage, so a process that still fails is broken, and must hand over its partitions.
+            for other in self._slots.values():
+                other.backoff.cancel()
+
+    def tolerates_failed_start(self, now_s: float, slot: int) -> bool:
+        """Returns whether to retry a constructor, which can need the same service or device as the failed calls."""
+        if not self._has_worked or not self._slots[slot].replacements:
+            return False
+        return not self._has_timed_out(now_s)
+
+    def judge(self, now_s: float, slot: int, report: FailureReport) -> Verdict:
+        self.observe(slot, report.successes, report.survived)
+        failed = len(self._unproven) + len(set(report.suspects) - self._unproven)
+        limit = MAX_UNPROVEN_LETTERS if self._has_worked else self._max_failures - 1
+        may_give_up = not report.has_other_records and failed <= limit
+        # The stage waits for a service for as long as it takes, and a new process would not reach it either.
+        if report.is_unreachable:
+            return self._give_up(report) if may_give_up and self._has_worked else Verdict.CONTINUE
+        # Loading the model again is pointless if processes survive this error, or if it has been tried for this record.
+        is_familiar = report.signature in self._survived and report.successes > 0
+        if may_give_up and (report.is_trigger_repeated or (is_familiar and report.strikes <= MAX_UNPROVEN_LETTERS)):
+            return self._give_up(report)
+        if is_familiar and report.has_other_records and report.strikes < PLAUSIBLE_BAD_RECORDS:
+            return Verdict.CONTINUE
+        if report.suspects and self._has_timed_out(now_s):
+            if self._max_failures < math.inf:
+                return Verdict.TIMED_OUT
+            self._has_worked = False  # The user accepts any number of letters, as for a version that has never worked.
+        if self._can_replace and (report.has_follow_up_error or not self._slots[slot].backoff.is_running(now_s)):
+            return self._replace(now_s, self._slots[slot], report)
+        if may_give_up:
+            return self._give_up(report)
+        if not self._has_worked:
+            return Verdict.NEVER_WORKED if failed >= self._max_failures else Verdict.CONTINUE
+        if report.has_other_records and len(report.suspects) < PLAUSIBLE_BAD_RECORDS:
+            return Verdict.CONTINUE
+        return Verdict.BACK_OFF
+
+    def _has_timed_out(self, now_s: float) -> bool:
+        # The stage was paused or has waited for a service, so the earlier failures are another incident.
+        if now_s - self._last_report_s > MAX_FAILING_S / 2:
+            self._deadline.cancel()
+        self._last_report_s = now_s
+        self._deadline.fire_by(now_s + MAX_FAILING_S)
+        return self._deadline.has_fired(now_s)
+
+    def _give_up(self, report: FailureReport) -> Verdict:
+        # Without any limit, a broken version would fill the set with its whole input.
+        if self._has_worked or self._max_failures < math.inf:
+            self._unproven.update(report.suspects)
+        self._deadline.cancel()
+        return Verdict.GIVE_UP
+
+    def _replace(self, now_s: float, slot: _Slot, report: FailureReport) -> Verdict:
+        """Remembers the records that may have broken the process, so that the next one can narrow them down."""
+        slot.backoff = Timer(now_s + doubled(REPLACEMENT_DELAY_S, 2 * slot.replacements, MAX_FAILING_S))
+        slot.replacements += 1
+        if report.trigger_id is not None:
+            self.triggers.append(report.trigger_id)
+        is_small = sum(last + 1 - first for first, last in report.involved.values()) <= MAX_EAGER_ISOLATION
+        for lane, involved in report.involved.items():
+            known = self.isolated.get(lane)
+            if known is not None and report.has_follow_up_error and _overlap(involved, known):
+                # One record of that range has broken a process, and the others may do so too.
+                self.isolated[lane] = (min(*known, *involved), max(*known, *involved))
+            elif is_small or not self._has_worked or _overlap(involved, self._involved.get(lane)):
+                self.isolated[lane] = involved
+        self._involved.update(report.involved)
+        return Verdict.REPLACE
+
+
+def _overlap(one: tuple[int, int], other: tuple[int, int] | None) -> bool:
+    return other is not None and one[0] <= other[1] and other[0] <= one[1]

@@ -85,6 +85,7 @@ from rayqueue.stage import messages as stage_messages
 from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.stage.control.supervisor import Supervisor
+from rayqueue.stage.failures import FailureReport, Verdict
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.service import WorkerService
 from rayqueue.stage.worker.threads import WorkerReport
@@ -349,8 +350,9 @@ def _stages_on_ray() -> Layouts:
         for name, method in _methods(service).items():
             if name == "__init__" or not name.startswith("_"):
                 yield f"{version}: {name} of a {receiver}", describe.signature(method)
-    for kind in (StageSpec, WorkerReport, stage_messages.SupervisorState, stage_messages.StatusResponse):
+    for kind in (StageSpec, WorkerReport, FailureReport, stage_messages.SupervisorState, stage_messages.StatusResponse):
         yield from describe.dict_of_fields(f"{version}: {kind.__name__}", kind)
+    yield f"{version}: Verdict", encoding(Verdict)
     yield f"{version}: Phase", encoding(stage_messages.Phase)
     # Only the values are sent. Release 0.4 has published them under the former name of the class.
     yield f"{version}: LoanResponse", encoding(stage_messages.PreemptionResponse)

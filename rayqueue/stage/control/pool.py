@@ -1,4 +1,4 @@
-"""The workers of one deployment. The pool starts them, polls them, replaces those that die, and stops them."""
+"""The workers of one deployment. The pool starts them, polls them, replaces broken ones, and stops them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from rayqueue.ray_api import private
 from rayqueue.stage.control import resources
 from rayqueue.stage.control.activity import ActivityWindow
 from rayqueue.stage.control.autoscaler import choose_slots
-from rayqueue.stage.failures import CrashTracker, FailureStreak
+from rayqueue.stage.failures import CrashTracker, FailurePolicy, FailureReport, FailureStreak, Verdict
 from rayqueue.stage.messages import fields_of_spec, from_fields, message
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.service import DEATHS, SERVICE_THREADS
@@ -60,6 +60,7 @@ class _Worker:
         polling: The request for its next report.
         peer_ids: The peers that it has received last.
         kill_reason: Why the pool has killed it, or "".
+        is_broken: Whether it has ended because all its calls failed.
     """
 
     actor: Any
@@ -76,6 +77,7 @@ class _Worker:
     polling: asyncio.Task[None] | None = None
     peer_ids: frozenset[str] = frozenset()
     kill_reason: str = ""
+    is_broken: bool = False
 
     @property
     def is_starting(self) -> bool:
@@ -101,11 +103,12 @@ class WorkerPool:
         worker_class: The class of the workers' actors.
         on_progress: Is called when a worker has constructed the class, has become ready or has ended.
         on_failure: Receives the error of a worker that cannot continue.
+        is_restarted: Whether Ray has restarted the supervisor. The function may then have worked for months.
 
     Attributes:
         is_stopping: Whether `stop` has been called.
         has_constructed: Whether any worker has ever constructed the class.
-        restarts: The number of workers that have died.
+        restarts: The number of workers that have died, or were replaced because all their calls failed.
         error: The last error of a call or a worker, or "".
         missing_resources: Why Ray has not started some of the workers, or "".
         activity: What the workers have recently done.
@@ -113,7 +116,12 @@ class WorkerPool:
     """
 
     def __init__(
-        self, spec: StageSpec, worker_class: type, on_progress: Callable[[], None], on_failure: Callable[[str], None]
+        self,
+        spec: StageSpec,
+        worker_class: type,
+        on_progress: Callable[[], None],
+        on_failure: Callable[[str], None],
+        is_restarted: bool = False,
     ) -> None:
         self.is_stopping = False
         self.has_constructed = False
@@ -139,6 +147,7 @@ class WorkerPool:
         # Their failures.
         self._crashes = CrashTracker()
         self._failures = FailureStreak()
+        self._policy = FailurePolicy(spec.max_consecutive_failures, has_worked=is_restarted)
         self._recent_deaths: list[str] = []  # The reasons since a worker has last made progress.
         self._changed = asyncio.Event()
         self.supervising = start_task(self._supervise(), "The supervisor cannot continue", on_failure)
@@ -188,6 +197,25 @@ class WorkerPool:
     def count_failure(self, worker_id: str, successes: int, record_id: int) -> int:
         """Calls `FailureStreak.add`."""
         return self._failures.add(worker_id, successes, record_id)
+
+    def judge(self, worker_id: str, report: FailureReport) -> Verdict:
+        """Calls `FailurePolicy.judge`."""
+        worker = self._workers.get(worker_id)
+        if worker is None:
+            return Verdict.BACK_OFF  # The worker has died since it sent the message.
+        verdict = self._policy.judge(time.monotonic(), worker.slot, report)
+        if verdict is Verdict.REPLACE:
+            # Any of the other workers can get its partitions.
+            for other in self._workers.values():
+                self._send_isolation(other)
+        elif verdict is Verdict.GIVE_UP:
+            log.info("Worker %d gives up its failed records, because it has no others to try.", worker.slot)
+        return verdict
+
+    def _send_isolation(self, worker: _Worker) -> None:
+        policy = self._policy
+        if policy.isolated:
+            worker.actor.handle.remote(message("isolate", ranges=policy.isolated, triggers=list(policy.triggers)))
 
     # The state
 
@@ -348,7 +376,7 @@ class WorkerPool:
     # One worker
 
     async def _run_slot(self, slot: int) -> None:
-        """Runs a worker until it has stopped, and replaces it whenever it dies."""
+        """Runs a worker until it has stopped, and replaces it whenever it dies or breaks."""
         failed_starts = 0
         while self._is_wanted(slot):
             worker = self._create_worker(slot)
@@ -356,13 +384,12 @@ class WorkerPool:
             try:
                 ending = await worker.actor.handle.remote(message("run", **self._settings()))
                 self._observe(worker, from_fields(WorkerReport, ending["report"]))
-                if ending["failure"]:
-                    self._on_failure(ending["failure"])
-                if not ending["is_fenced"]:
+                if ending["is_fenced"]:
+                    log.info("Replacing worker %d, because another producer with its id has fenced it.", slot)
+                    delay_s = 2 * CHECK_INTERVAL_S  # The next entry shows whether the stage has been replaced.
+                elif not self._needs_replacement(worker, ending["failure"], ending.get("broken_by", "")):
                     log.info("Worker %d has stopped.", slot)
                     return
-                log.info("Replacing worker %d, because another producer with its id has fenced it.", slot)
-                delay_s = 2 * CHECK_INTERVAL_S  # The next entry shows whether the stage has been replaced.
             except DEATHS as error:
                 if isinstance(error, ray.exceptions.RayActorError) and error.actor_init_failed:
                     raise  # The node cannot load the code or the spec, which a replacement could not either.
@@ -371,8 +398,29 @@ class WorkerPool:
                 del self._workers[worker.worker_id]
                 self._failures.forget(worker.worker_id)
                 ray.kill(worker.actor)
-            failed_starts = 0 if worker.is_ready else failed_starts + 1
+            # No process succeeds on a broken GPU. The other workers keep its partitions for longer each time.
+            is_useless = worker.is_broken and not worker.report.successful_calls and self.ready
+            failed_starts = 0 if worker.is_ready and not is_useless else failed_starts + 1
             await asyncio.sleep(delay_s + doubled(MIN_RESTART_DELAY_S, failed_starts, MAX_RESTART_DELAY_S))
+
+    def _needs_replacement(self, worker: _Worker, failure: str, broken_by: str) -> bool:
+        """Handles a worker that has ended in an orderly way. Its failure normally fails the stage."""
+        if failure:
+            if worker.report.is_constructed or not self._policy.tolerates_failed_start(time.monotonic(), worker.slot):
+                self._on_failure(failure)
+                return False
+            self.error = failure
+            cause = "The replacement of a worker cannot start. " + failure.partition("\n")[0]
+        elif broken_by:
+            worker.is_broken = True
+            cause = f"All calls of a worker have failed with {broken_by}."
+        else:
+            return False
+        log.warning("The stage %r replaces worker %d. %s", self._spec.label, worker.slot, cause)
+        self.restarts += 1
+        if failure:
+            self._recent_deaths = [*self._recent_deaths[-1:], cause]
+        return True
 
     def _create_worker(self, slot: int) -> _Worker:
         spec = self._spec
@@ -383,6 +431,8 @@ class WorkerPool:
         actor_class: Any = ray.remote(self._worker_class).options(**spec.actor_options, max_concurrency=threads)
         actor = actor_class.remote(start)
         self._workers[worker_id] = _Worker(actor, worker_id, slot)
+        self._policy.on_process_started(slot)
+        self._send_isolation(self._workers[worker_id])
         self._changed.set()
         return self._workers[worker_id]
 
@@ -437,6 +487,7 @@ class WorkerPool:
         if new.error != old.error:
             self.error = new.error
         self._failures.observe(worker.worker_id, new.successes)
+        self._policy.observe(worker.slot, new.successful_calls, new.survived)
         worker.report = new
         self._note_progress(worker, new.is_constructed, new.is_ready)
 

@@ -53,6 +53,7 @@ from rayqueue.stage.control.supervisor_handle import (
     find_others,
 )
 from rayqueue.stage.control.supervisor_log import open_supervisor_log
+from rayqueue.stage.failures import FailureReport
 from rayqueue.stage.messages import (
     Fields,
     Phase,
@@ -60,6 +61,7 @@ from rayqueue.stage.messages import (
     StatusResponse,
     SupervisorState,
     fields_of,
+    from_fields,
     spec_from_fields,
 )
 from rayqueue.stage.spec import StageSpec
@@ -203,7 +205,7 @@ class Supervisor:
             )
         self._changed = asyncio.Event()
         self._cluster = _ClusterView(self._spec)
-        self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail)
+        self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail, self._is_restarted)
         self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.downscale_delay)
         self._phase = Phase.CANDIDATE
         # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
@@ -229,6 +231,7 @@ class Supervisor:
             "update_successor": self.update_successor,
             "announce": self.announce,
             "count_failure": self.count_failure,
+            "judge": self.judge,
         }
 
     # Messages of handles
@@ -341,6 +344,10 @@ class Supervisor:
 
     async def count_failure(self, worker_id: str, successes: int, record_id: int) -> int:
         return self._pool.count_failure(worker_id, successes, record_id)
+
+    async def judge(self, worker_id: str, report: Fields) -> str:
+        """Receives a `FailureReport`, and returns the value of a `Verdict`."""
+        return self._pool.judge(worker_id, from_fields(FailureReport, report)).value
 
     # The state
 

@@ -7,40 +7,20 @@ because Python cannot end a call that hangs.
 from __future__ import annotations
 
 import asyncio
-import errno
 import gc
 import inspect
 import queue
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any
 
-from rayqueue.errors import RayQueueError
 from rayqueue.stage.spec import StageSpec
 
 # Receives one table of a call's result, on the thread of the call.
 AddResult = Callable[[Any], None]
 # Receives the exception of a call or None, on the same thread.
 OnEnd = Callable[[BaseException | None], None]
-
-# These errors are not derived from the built-in ones, and often have no such cause. Each is a package and a class.
-_EQUIVALENT_ERRORS: dict[type, set[tuple[str, str]]] = {
-    ConnectionError: {
-        ("socket", "gaierror"),
-        ("http", "IncompleteRead"),
-        ("requests", "ConnectionError"),
-        ("urllib3", "ProtocolError"),
-        ("httpx", "NetworkError"),
-        ("httpx", "RemoteProtocolError"),
-        ("aiohttp", "ClientConnectionError"),
-        ("aiohttp", "ClientPayloadError"),
-    },
-    TimeoutError: {("requests", "Timeout"), ("httpx", "TimeoutException")},
-}
-# Every database driver has its own classes with these names (PEP 249). The second one reports a closed connection.
-_DATABASE_ERRORS = ("OperationalError", "InterfaceError")
-_UNREACHABLE_ERRNOS = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 
 
 def is_async(fn: Callable[..., Any]) -> bool:
@@ -50,50 +30,6 @@ def is_async(fn: Callable[..., Any]) -> bool:
     owner = fn if inspect.isclass(fn) else type(fn)
     candidates = (fn, owner.__call__)
     return any(inspect.iscoroutinefunction(call) or inspect.isasyncgenfunction(call) for call in candidates)
-
-
-def is_environment_error(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
-    """Returns whether an exception, or one that has led to it, is in `retry_exceptions` or is a fault of the cluster.
-
-    HTTP libraries raise their own classes, and some suppress the context. The chain still contains the socket's error.
-    """
-    for current in _with_causes(error):
-        if _matches(current, retry_exceptions) or (isinstance(current, RayQueueError) and current.retriable):
-            return True
-    return False
-
-
-def is_database_error(error: BaseException) -> bool:
-    """Returns whether an exception, or one that has led to it, shows that a database connection does not work."""
-    return any(map(_is_from_database, _with_causes(error)))
-
-
-def _with_causes(error: BaseException) -> Iterator[BaseException]:
-    pending = [error]
-    seen = set()
-    while pending:
-        current = pending.pop()
-        if id(current) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        pending += [cause for cause in (current.__cause__, current.__context__) if cause is not None]
-        if isinstance(current, BaseExceptionGroup):
-            pending += current.exceptions
-
-
-def _is_from_database(error: BaseException) -> bool:
-    return any(kind.__name__ in _DATABASE_ERRORS for kind in type(error).__mro__)
-
-
-def _matches(error: BaseException, retry_exceptions: Sequence[type[BaseException]]) -> bool:
-    if isinstance(error, tuple(retry_exceptions)):
-        return True
-    is_unreachable = isinstance(error, OSError) and error.errno in _UNREACHABLE_ERRNOS
-    if ConnectionError in retry_exceptions and (is_unreachable or _is_from_database(error)):
-        return True
-    names = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(error).__mro__}
-    return any(names & _EQUIVALENT_ERRORS.get(kind, set()) for kind in retry_exceptions)
 
 
 class UserFunction:

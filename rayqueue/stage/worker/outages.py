@@ -4,14 +4,24 @@ An error such as `ConnectionError` can mean that a service is down, or that one 
 other records can show which is true. A record is therefore blamed by a clock that stands still during an outage.
 
 During a clear outage, the worker acts like a half-open circuit breaker. It makes single calls, which are its *probes*.
+
+A rate limit is no outage, because the service works. `RateLimiter` slows the calls down instead.
 """
 
 from __future__ import annotations
 
+import math
+
+from rayqueue._internal.backoff import doubled
+from rayqueue.stage.failures import PLAUSIBLE_BAD_RECORDS
+from rayqueue.stage.spec import MAX_RETRY_DELAY_S
+from rayqueue.stage.timer import Timer
+
 # The worker slows down during an outage after this many records have failed alone.
 RECORDS_BEFORE_PROBING = 10
-# If more records than this fail alone without a success between them, an outage is more likely than that all are bad.
-PLAUSIBLE_BAD_RECORDS = 100
+# The first pause after the HTTP status 429. A longer `Retry-After` takes precedence, up to the second value.
+MIN_RATE_LIMIT_DELAY_S = 0.25
+MAX_RETRY_AFTER_S = 300.0
 
 
 class OutageDetector:
@@ -70,3 +80,45 @@ class OutageDetector:
     def on_isolated_failure(self) -> None:
         """Records that a record has failed alone for the first time."""
         self._isolated_failures += 1
+
+
+class RateLimiter:
+    """Pauses all calls of a worker after the HTTP status 429, and then raises their number as TCP does (RFC 5681).
+
+    Attributes:
+        pause: No call starts while it runs.
+        paused_s: The length of all pauses since the last success, including the current one.
+    """
+
+    def __init__(self) -> None:
+        self.pause = Timer()
+        self.paused_s = 0.0
+        self._pauses = 0  # Since the last success.
+        self._window = math.inf  # The number of calls that may run at once.
+        self._threshold = 0.0  # The window grows quickly up to this size, and slowly beyond it.
+        self._calls_before_pause = 0  # The number of calls that had started when the last pause began.
+
+    def allows_call(self, now_s: float, running: int) -> bool:
+        return running + 1 <= self._window and not self.pause.is_running(now_s)
+
+    def on_rejection(self, now_s: float, number: int, started_calls: int, running: int, retry_after_s: float) -> float:
+        """Records that the service has rejected a call, and returns the remaining length of the pause."""
+        delay_s = min(retry_after_s, MAX_RETRY_AFTER_S)
+        # Concurrent calls are rejected together, and count as one event.
+        if number > self._calls_before_pause:
+            delay_s = max(delay_s, doubled(MIN_RATE_LIMIT_DELAY_S, self._pauses, MAX_RETRY_DELAY_S))
+            if not self._pauses:
+                self._threshold = (running + 1) / 2
+            self._window = 1
+            self._pauses += 1
+            self.paused_s += delay_s
+            self._calls_before_pause = started_calls
+        end_s = max(now_s + delay_s, self.pause.deadline_s or now_s)
+        self.pause = Timer(end_s)
+        return end_s - now_s
+
+    def on_success(self, number: int) -> None:
+        if number > self._calls_before_pause:
+            self._window += 1 if self._window < self._threshold else 1 / self._window
+            self._pauses = 0
+            self.paused_s = 0.0

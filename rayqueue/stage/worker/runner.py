@@ -18,7 +18,8 @@ from rayqueue.stage.calls import CallFailed, CallRequest, CallSucceeded, CallSus
 from rayqueue.stage.records import Batch
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.timer import Timer
-from rayqueue.stage.worker.function import UserFunction, is_database_error, is_environment_error
+from rayqueue.stage.worker.classification import classify, is_database_error, is_environment_error
+from rayqueue.stage.worker.function import UserFunction
 from rayqueue.stage.worker.results import InvalidResult, ResultBuilder
 
 OnOutcome = Callable[[Outcome], None]
@@ -236,11 +237,7 @@ class CallRunner:
                 "the source, select its input with columns."
             )
             return CallFailed.of_deployment(reason, advice, error.__cause__ or error)
-        # After a rollback, the next read ends the worker.
-        is_environment = isinstance(error, ClusterRolledBack) or is_environment_error(
-            error, self._spec.retry_exceptions
-        )
-        return CallFailed.of(Cause.ENVIRONMENT if is_environment else Cause.RECORD, error)
+        return classify(error, self._spec.retry_exceptions)
 
 
 def cannot_continue(error: BaseException) -> CallFailed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -10,11 +11,12 @@ from typing import Any
 
 import ray
 
-from rayqueue.errors import ProducerFenced, StageFailed
+from rayqueue.errors import ProducerFenced, StageFailed, UnsupportedVersion
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.stage.calls import CallRequest, Outcome
+from rayqueue.stage.failures import FailurePolicy, FailureReport, LaneRanges, Verdict
 from rayqueue.stage.messages import Fields, Message, fields_of, message, spec_from_fields
-from rayqueue.stage.worker.threads import StageWorker
+from rayqueue.stage.worker.threads import ProcessBroken, StageWorker
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -31,16 +33,24 @@ class RayLinks:
         peers: The actors of the other workers, by their ids. Any thread may replace the dict.
     """
 
-    def __init__(self, supervisor: Any, worker_id: str) -> None:
+    def __init__(self, supervisor: Any, worker_id: str, max_consecutive_failures: int | None) -> None:
         self.peers: dict[str, Any] = {}
         self._supervisor = supervisor
         self._worker_id = worker_id
+        self._own_policy = FailurePolicy(max_consecutive_failures, can_replace=False)
 
     def announce(self, record_ids: Sequence[int]) -> int:
-        return self._ask_supervisor("announce", record_ids=list(record_ids))
+        return int(self._ask_supervisor("announce", record_ids=list(record_ids)))
 
     def count_failure(self, successes: int, record_id: int) -> int:
-        return self._ask_supervisor("count_failure", successes=successes, record_id=record_id)
+        return int(self._ask_supervisor("count_failure", successes=successes, record_id=record_id))
+
+    def judge(self, report: FailureReport) -> Verdict:
+        try:
+            return Verdict(self._ask_supervisor("judge", report=fields_of(report)))
+        except UnsupportedVersion:
+            # A supervisor of release 0.4 has started this worker after an upgrade. It replaces only workers that die.
+            return self._own_policy.judge(time.monotonic(), 0, report)
 
     def ask_free_slots(self, peer: str, on_response: Callable[[int], None]) -> None:
         self._ask_peer(peer, message("free_slots", release=THIS_RELEASE.version), on_response, default=0)
@@ -48,9 +58,8 @@ class RayLinks:
     def send_call(self, peer: str, request: CallRequest, on_end: Callable[[Outcome | None], None]) -> None:
         self._ask_peer(peer, message("call", request=request), on_end, default=None)
 
-    def _ask_supervisor(self, kind: str, **arguments: Any) -> int:
-        response: int = ray.get(self._supervisor.handle.remote(message(kind, worker_id=self._worker_id, **arguments)))
-        return response
+    def _ask_supervisor(self, kind: str, **arguments: Any) -> Any:
+        return ray.get(self._supervisor.handle.remote(message(kind, worker_id=self._worker_id, **arguments)))
 
     def _ask_peer(self, peer: str, request: Message, callback: Callable[[Any], None], default: Any) -> None:
         actor = self.peers.get(peer)
@@ -78,11 +87,13 @@ class WorkerService:
     """
 
     def __init__(self, spec: Fields, slot: int, worker_id: str, supervisor: Any) -> None:
-        self._links = RayLinks(supervisor, worker_id)
-        self._worker = StageWorker(spec_from_fields(spec), slot, self._links)
+        stage = spec_from_fields(spec)
+        self._links = RayLinks(supervisor, worker_id, stage.max_consecutive_failures)
+        self._worker = StageWorker(stage, slot, self._links)
         self.handlers: dict[str, Callable[..., Any]] = {
             "run": self.run,
             "poll": self.poll,
+            "isolate": self.isolate,
             "stop": self.stop,
             "free_slots": self.free_slots,
             "call": self._worker.run_for_peer,
@@ -91,9 +102,10 @@ class WorkerService:
     # Messages of the supervisor
 
     def run(self, is_active: bool, announces_batches: bool) -> Fields:
-        """Returns when the worker has ended. The response has its last report, its failure and `is_fenced`."""
+        """Returns when the worker has ended. The response has its last report, and why it has ended."""
         self.poll(is_active, announces_batches, None)
         failure = ""
+        broken_by = ""
         is_fenced = False
         try:
             self._worker.run()
@@ -101,7 +113,14 @@ class WorkerService:
             failure = str(error)
         except ProducerFenced:
             is_fenced = True
-        return {"report": fields_of(self._worker.report()), "failure": failure, "is_fenced": is_fenced}
+        except ProcessBroken as error:
+            broken_by = str(error)
+        return {
+            "report": fields_of(self._worker.report()),
+            "failure": failure,
+            "is_fenced": is_fenced,
+            "broken_by": broken_by,
+        }
 
     def poll(self, is_active: bool, announces_batches: bool, peers: dict[str, Any] | None) -> Fields:
         """Configures the worker, and returns its `WorkerReport`. `peers` is None if they have not changed."""
@@ -111,6 +130,9 @@ class WorkerService:
         if is_active:
             self._worker.activate()
         return fields_of(self._worker.report())
+
+    def isolate(self, ranges: LaneRanges, triggers: list[int]) -> None:
+        self._worker.isolate(ranges, triggers)
 
     def stop(self) -> None:
         self._worker.stop()

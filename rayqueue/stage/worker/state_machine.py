@@ -29,13 +29,15 @@ from rayqueue.protocol.backlog import Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
-from rayqueue.stage.failures import SUSPICION_S, FailureStreak
+from rayqueue.stage.failures import MAX_FAILING_S, SUSPICION_S, FailureReport, FailureStreak, LaneRanges, Verdict
 from rayqueue.stage.inputs.interface import ReadResult, SourceResult
 from rayqueue.stage.records import RESENT_LANE, Batch, Lane, record_id
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSpec
 from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.flow_control import FlowControl
-from rayqueue.stage.worker.schedule import Call, CallSchedule, Candidate, Run
+from rayqueue.stage.worker.health import LocalCall
+from rayqueue.stage.worker.runs import Call, Run
+from rayqueue.stage.worker.schedule import CallSchedule, Candidate
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
 READ_BATCHES = 8
@@ -48,6 +50,8 @@ REBALANCE_CHECK_INTERVAL_S = 0.25
 MAX_CHECKPOINT_BYTES = 16 << 20
 # A worker that has found a peer busy waits for this time before it asks the next one.
 PEER_PAUSE_S = 0.02
+# A broken worker fails quickly, so it is always free. It declines its peers for a growing time after each failure.
+MAX_DECLINE_S = 1.0
 
 
 # Actions. The docstring of each names the event that must follow it.
@@ -94,6 +98,14 @@ class AskPeer:
 
 
 @dataclass(frozen=True)
+class RequestVerdict:
+    """Calls the stage's `FailurePolicy.judge`, and then `on_verdict`."""
+
+    report: FailureReport
+    error: CallFailed
+
+
+@dataclass(frozen=True)
 class PrepareLetter:
     """Builds the dead letter of a run's only record, and then calls `on_letter_prepared`.
 
@@ -120,13 +132,15 @@ class End:
     Attributes:
         failure: Why the stage must stop, or None.
         is_outcome_unknown: Whether another worker must continue, because a commit has an unknown outcome.
+        broken_by: The error for which a new process must continue, or None.
     """
 
     failure: CallFailed | None = None
     is_outcome_unknown: bool = False
+    broken_by: CallFailed | None = None
 
 
-Action = Read | CheckRoom | ReleaseLanes | Rewind | StartCall | AskPeer | PrepareLetter | Commit | End
+Action = Read | CheckRoom | ReleaseLanes | Rewind | StartCall | AskPeer | RequestVerdict | PrepareLetter | Commit | End
 
 
 class Phase(enum.Enum):
@@ -210,6 +224,7 @@ class WorkerStateMachine:
     Attributes:
         successes: The number of calls whose results have been added to a checkpoint.
         last_error: The traceback of the last error of a call or a record, or "".
+        health: The outcomes of the calls in this process.
     """
 
     def __init__(self, spec: StageSpec, forwards_tombstones: bool = False) -> None:
@@ -217,6 +232,7 @@ class WorkerStateMachine:
         self.last_error = ""
         self._spec = spec
         self._schedule = CallSchedule(spec, forwards_tombstones)
+        self.health = self._schedule.health
         self._phase = Phase.PROCESSING
         self._end = End()
         # The input.
@@ -232,6 +248,8 @@ class WorkerStateMachine:
         self._running: dict[Call, str | None] = {}  # With the peer that runs each.
         self._calls_for_peers = 0  # The number of those that are running.
         self._peers = PeerSlots()
+        self._decline_timer = Timer()
+        self._verdict_request: RequestVerdict | None = None  # It is set until the response.
         self._gil_timer = Timer()  # While it runs, the worker commits before each call. See `on_gil_held`.
         # The output.
         self._flow = FlowControl(is_sink=not spec.targets)
@@ -319,6 +337,31 @@ class WorkerStateMachine:
             self.last_error = outcome.traceback
         self._schedule.end(call, outcome, now_s)
 
+    def on_verdict(self, verdict: Verdict, now_s: float) -> None:
+        assert self._verdict_request is not None
+        error = self._verdict_request.error
+        self._verdict_request = None
+        if self._phase is not Phase.PROCESSING:
+            return
+        self._schedule.apply_verdict(verdict, now_s)
+        if verdict is Verdict.REPLACE:
+            self._end = End(broken_by=error)
+            self.on_stop()
+        elif verdict in (Verdict.NEVER_WORKED, Verdict.TIMED_OUT):
+            reason = f"All calls have failed for {MAX_FAILING_S / 60:g} minutes"
+            if verdict is Verdict.NEVER_WORKED:
+                limit = self._spec.max_consecutive_failures
+                reason = f"No call has succeeded, and {limit} records have failed in a row (max_consecutive_failures)"
+            advice = (
+                "Fix the function or its service, and deploy the stage again. If all those records are bad, pass "
+                "max_consecutive_failures=None and a dead_letter_topic."
+            )
+            self._end = End(replace(error, reason=f"{reason}: {error.reason}", advice=advice))
+            self.on_stop()
+
+    def on_isolation_changed(self, ranges: LaneRanges, triggers: Collection[int]) -> None:
+        self._schedule.isolate(ranges, triggers)
+
     def on_gil_held(self, now_s: float) -> None:
         """Records that a call has blocked all threads. Such a call must not keep a transaction open."""
         self._gil_timer = Timer(now_s + SUSPICION_S)
@@ -332,19 +375,25 @@ class WorkerStateMachine:
 
     def free_slots(self, now_s: float) -> int:
         """Returns the number of calls that the worker would run for its peers now. Its own records come first."""
-        if not self._may_start_calls() or not self._has_local_slot(now_s) or self._schedule.plan(now_s):
+        if not self._may_start_calls(now_s) or not self._has_local_slot(now_s) or self._schedule.plan(now_s):
             return 0
+        if self.health.streak.calls:  # One call at a time is enough to show whether the process works.
+            return int(not self._local_calls() and not self._decline_timer.is_running(now_s))
         return self._spec.max_batches_in_flight - self._local_calls()
 
-    def admit_peer_call(self, now_s: float) -> bool:
-        """Returns whether to run a call for a peer. If so, `on_peer_call_ended` must follow."""
+    def admit_peer_call(self, request: CallRequest, now_s: float) -> LocalCall | None:
+        """Returns None if the worker declines a peer's call. Otherwise `on_peer_call_ended` must follow."""
         if not self.free_slots(now_s):
-            return False
+            return None
         self._calls_for_peers += 1
-        return True
+        return self.health.start(request.batch.positions, now_s)
 
-    def on_peer_call_ended(self) -> None:
+    def on_peer_call_ended(self, call: LocalCall, outcome: Outcome, now_s: float) -> None:
         self._calls_for_peers -= 1
+        self._schedule.end_local(call, outcome, now_s)
+        if isinstance(outcome, CallFailed) and outcome.cause is Cause.RECORD:
+            self._decline_timer = Timer(now_s + doubled(PEER_PAUSE_S, self.health.streak.strikes, MAX_DECLINE_S))
+            self.health.streak.strikes += 1
 
     # Events of the output
 
@@ -372,7 +421,7 @@ class WorkerStateMachine:
         failures_left = math.inf
         limit = self._spec.max_consecutive_failures
         if request.successes is not None and limit is not None:
-            # A worker whose node is broken fails alone, and a faulty function fails in all workers.
+            # The unreadable records can be in one partition or in all.
             own_streak = self._streak.add("", request.successes, record_id(record.lane, record.start))
             failures_left = limit - max(own_streak, streak)
         # The record that reaches the limit still gets its letter. Beyond the limit, another worker has already stopped
@@ -436,6 +485,7 @@ class WorkerStateMachine:
             actions += self._commit(now_s)
         if self._phase is Phase.PROCESSING and self._input_state is InputState.REVOKING and self._is_drained():
             actions += self._release_lanes()
+        actions += self._request_verdict(now_s)
         actions += self._start_calls(now_s)
         if self._can_end():
             self._phase = Phase.ENDED
@@ -487,7 +537,8 @@ class WorkerStateMachine:
             self._fail_at(record.lane, replace(error, reason=reason, advice=advice), now_s)
         else:
             # Resent letters have all failed before, so a series of failures among them is no sign of a new bug.
-            is_counted = self._spec.max_consecutive_failures is not None and not record.is_resent
+            # The `FailurePolicy` applies the limit to the errors of calls.
+            is_counted = self._spec.max_consecutive_failures is not None and not record.is_resent and not run.is_judged
             self._letter = PrepareLetter(run, error, self.successes if is_counted else None)
             return [self._letter]
         return []
@@ -545,32 +596,49 @@ class WorkerStateMachine:
             return self._is_drained() and not self._calls_for_peers
         return self._phase is Phase.ABANDONING or (self._phase is Phase.FAILING and self._is_committed())
 
-    def _may_start_calls(self) -> bool:
+    def _request_verdict(self, now_s: float) -> list[Action]:
+        # A running call can still succeed, which makes the verdict unnecessary.
+        if self._phase is not Phase.PROCESSING or self._verdict_request or self._running or self._calls_for_peers:
+            return []
+        if not self._schedule.needs_verdict(now_s):
+            return []
+        self._verdict_request = RequestVerdict(self._schedule.failure_report(), self._schedule.suspected_error())
+        return [self._verdict_request]
+
+    def _may_start_calls(self, now_s: float) -> bool:
         if self._phase is not Phase.PROCESSING or self._input_state is InputState.REVOKING:
+            return False
+        if self._verdict_request or self._schedule.needs_verdict(now_s):
             return False
         return not self._is_checkpoint_full() and not self._flow.room.is_exhausted
 
     def _local_calls(self) -> int:
-        return self._calls_for_peers + sum(peer is None for peer in self._running.values())
+        return len(self.health.running)
 
     def _has_local_slot(self, now_s: float) -> bool:
-        if self._local_calls() >= self._spec.max_batches_in_flight or any(call.deaths for call in self._running):
+        if self._local_calls() >= self._spec.max_batches_in_flight:
+            return False
+        if any(call.deaths or call.runs[0].is_isolated for call in self._running):
             return False
         return not self._gil_timer.is_running(now_s) or self._is_committed()
 
     def _start_calls(self, now_s: float) -> list[Action]:
         actions: list[Action] = []
-        while self._may_start_calls() and (self._peers.has_peers or self._has_local_slot(now_s)):
+        while self._may_start_calls(now_s) and (self._peers.has_peers or self._has_local_slot(now_s)):
             plan = self._schedule.plan(now_s)
             # Records on which a worker has died run alone, so that another death blames them and loses no other work.
             if not plan or (_has_deaths(plan) and (self._calls_for_peers or not self._is_drained())):
+                break
+            if plan[0].run.is_isolated and self._local_calls():
+                break
+            if len(plan) == 1 and plan[0].run.needs_own_process and not self._has_local_slot(now_s):
                 break
             peer = None
             if not self._has_local_slot(now_s) and (peer := self._peers.take()) is None:
                 if (asked := self._peers.ask(now_s)) is not None:
                     actions.append(AskPeer(asked))
                 break
-            call = self._schedule.start(plan, now_s)
+            call = self._schedule.start(plan, now_s, is_local=peer is None)
             self._running[call] = peer
             request = CallRequest(Batch.of([run.records for run in call.runs]), call.deaths)
             actions.append(StartCall(call, request, peer))
@@ -633,7 +701,7 @@ class WorkerStateMachine:
         return self._shard_count + sum(lane != RESENT_LANE for lane in self._read_positions)
 
     def problem(self) -> str:
-        """Returns why the environment keeps records from being processed, or ""."""
+        """Returns why records are not processed although the function is called, or ""."""
         return self._schedule.problem()
 
 

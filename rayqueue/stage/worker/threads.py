@@ -22,6 +22,7 @@ from rayqueue.data.connection import connect
 from rayqueue.errors import ClusterRolledBack, ProducerFenced, RecordTooLarge, StageFailed
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
+from rayqueue.stage.failures import FailureReport, LaneRanges, Verdict
 from rayqueue.stage.inputs.interface import InputFailed, SourceResult, StageInput
 from rayqueue.stage.inputs.tombstones import choose_policy
 from rayqueue.stage.inputs.topic_columns import TopicColumns
@@ -34,7 +35,8 @@ from rayqueue.stage.worker.function import UserFunction
 from rayqueue.stage.worker.output import OutputProducer
 from rayqueue.stage.worker.results import ResultBuilder
 from rayqueue.stage.worker.runner import CallRunner, cannot_continue
-from rayqueue.stage.worker.schedule import Call, retry_delay_s
+from rayqueue.stage.worker.runs import Call
+from rayqueue.stage.worker.schedule import retry_delay_s
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
@@ -44,6 +46,7 @@ from rayqueue.stage.worker.state_machine import (
     PrepareLetter,
     Read,
     ReleaseLanes,
+    RequestVerdict,
     Rewind,
     StartCall,
     WorkerStateMachine,
@@ -67,6 +70,10 @@ PUBLISH_INTERVAL_S = 0.1
 Event = Callable[[WorkerStateMachine, float], object]
 
 
+class ProcessBroken(Exception):
+    """All calls in this process fail, so a new one must continue. The message is the error of the last call."""
+
+
 class WorkerLinks(Protocol):
     """The connections of a worker to its supervisor and to its peers. Any thread may use them."""
 
@@ -75,6 +82,9 @@ class WorkerLinks(Protocol):
 
     def count_failure(self, successes: int, record_id: int) -> int:
         """Calls the stage's `FailureStreak.add`."""
+
+    def judge(self, report: FailureReport) -> Verdict:
+        """Calls the stage's `FailurePolicy.judge`."""
 
     def ask_free_slots(self, peer: str, on_response: Callable[[int], None]) -> None:
         """Calls a peer's `free_slots` without waiting. The response of a peer that has died is 0."""
@@ -101,6 +111,8 @@ class WorkerReport:
         overdue_records: The ids of that call's records if it has exceeded `batch_timeout`.
         problem: Why it keeps retrying, or "".
         error: The last error with its traceback, or "".
+        successful_calls: The number of calls that have succeeded in its process, including those for peers.
+        survived: See `ProcessHealth`.
     """
 
     is_constructed: bool = False
@@ -116,6 +128,8 @@ class WorkerReport:
     overdue_records: Sequence[int] = ()
     problem: str = ""
     error: str = ""
+    successful_calls: int = 0
+    survived: Sequence[str] = ()
 
 
 class _Snapshot(NamedTuple):
@@ -125,6 +139,20 @@ class _Snapshot(NamedTuple):
     successes: int = 0
     problem: str = ""
     error: str = ""
+    successful_calls: int = 0
+    survived: Sequence[str] = ()
+
+    @staticmethod
+    def of(machine: WorkerStateMachine) -> _Snapshot:
+        health = machine.health
+        return _Snapshot(
+            machine.lane_count,
+            machine.successes,
+            machine.problem(),
+            machine.last_error,
+            health.successes,
+            tuple(health.survived),
+        )
 
 
 class _Mailbox:
@@ -226,6 +254,10 @@ class StageWorker:
         self._runner.announces_batches = announces_batches
         self._mailbox.post(lambda machine, _: machine.on_peers_changed(peers))
 
+    def isolate(self, ranges: LaneRanges, triggers: Collection[int]) -> None:
+        """Passes on the records that may have broken an earlier process. See `FailurePolicy`."""
+        self._mailbox.post(lambda machine, _: machine.on_isolation_changed(ranges, triggers))
+
     def report(self) -> WorkerReport:
         snapshot = self._snapshot
         problem = snapshot.problem
@@ -255,6 +287,8 @@ class StageWorker:
             overdue_records=oldest.batch.record_ids() if oldest is not None and is_overdue else (),
             problem=problem or self._input.problem,
             error=error,
+            successful_calls=snapshot.successful_calls,
+            survived=snapshot.survived,
         )
 
     def free_slots(self) -> int:
@@ -263,14 +297,19 @@ class StageWorker:
 
     def run_for_peer(self, request: CallRequest) -> Outcome:
         """Calls the function with the records of another worker, and waits for the outcome."""
-        if not self._is_ready or not self._mailbox.ask(WorkerStateMachine.admit_peer_call, False):
+        if not self._is_ready:
             return CallDeclined()
-        outcome: Future[Outcome] = Future()
-        self._runner.start(request, outcome.set_result)
-        try:
-            return self._mailbox.wait_for(outcome, CallDeclined())
-        finally:
-            self._mailbox.post(lambda machine, _: machine.on_peer_call_ended())
+        call = self._mailbox.ask(lambda machine, now_s: machine.admit_peer_call(request, now_s), None)
+        if call is None:
+            return CallDeclined()
+        result: Future[Outcome] = Future()
+
+        def on_outcome(outcome: Outcome) -> None:
+            result.set_result(outcome)
+            self._mailbox.post(lambda machine, now_s: machine.on_peer_call_ended(call, outcome, now_s))
+
+        self._runner.start(request, on_outcome)
+        return self._mailbox.wait_for(result, CallDeclined())
 
     # Starting
 
@@ -281,6 +320,7 @@ class StageWorker:
             StageFailed: The class cannot be constructed, a record has failed, or the stage cannot continue. The first
                 line of the message contains the cause and the way out, and the traceback follows it.
             ProducerFenced: Another worker has taken the slot, or must continue after a rollback or an unknown outcome.
+            ProcessBroken: The worker has committed its work, and a new process must continue.
         """
         try:
             with closing(self._function), ExitStack() as clients:
@@ -301,6 +341,8 @@ class StageWorker:
             raise _stage_failed(_failure_of(error)) from error
         if end.failure is not None:
             raise _stage_failed(end.failure)
+        if end.broken_by is not None:
+            raise ProcessBroken(end.broken_by.reason)
         if end.is_outcome_unknown:
             raise ProducerFenced("The outcome of a commit is unknown. The stored positions show it to the next worker.")
 
@@ -371,10 +413,11 @@ class StageWorker:
             now_s = time.monotonic()
             for action in machine.actions(now_s):
                 if isinstance(action, End):
+                    self._snapshot = _Snapshot.of(machine)
                     return action
                 self._perform(action)
             if now_s - published_s >= PUBLISH_INTERVAL_S:
-                self._snapshot = _Snapshot(machine.lane_count, machine.successes, machine.problem(), machine.last_error)
+                self._snapshot = _Snapshot.of(machine)
                 published_s = now_s
             deadline_s = min(machine.deadline_s(now_s), now_s + MAX_WAIT_S)
             events = self._mailbox.take(max(0.0, deadline_s - time.monotonic()))
@@ -404,6 +447,8 @@ class StageWorker:
                 self._links.ask_free_slots(
                     asked, lambda slots: post(lambda machine, now_s: machine.on_peer_responded(asked, slots, now_s))
                 )
+            case RequestVerdict(report):
+                self._submit(self._writer, partial(self._request_verdict, report))
             case PrepareLetter():
                 self._submit(self._writer, partial(self._prepare_letter, action))
             case Commit():
@@ -456,6 +501,10 @@ class StageWorker:
         self._input_wait.retry(self._input.rewind)
         self._output_wait.clear()  # The checkpoint that could not be committed has been discarded.
         return lambda machine, _: machine.on_rewound()
+
+    def _request_verdict(self, report: FailureReport) -> Event:
+        verdict = self._links.judge(report)
+        return lambda machine, now_s: machine.on_verdict(verdict, now_s)
 
     def _prepare_letter(self, action: PrepareLetter) -> Event:
         assert isinstance(self._input, TopicInput)  # Only the records of a topic reach the function.

@@ -517,7 +517,7 @@ def test_record_whose_call_always_hangs_becomes_a_dead_letter(env: Env) -> None:
 
 
 @pytest.mark.soak
-def test_faulty_function_in_two_workers_writes_no_more_letters_than_the_limit(env: Env) -> None:
+def test_faulty_function_in_two_workers_fails_the_stage_without_letters(env: Env) -> None:
     source, target, dead = env.topic(2, schema=NUMBERS), env.topic(schema=NUMBERS), unique_name("dlq")
     options = {"dead_letter_topic": dead, "concurrency": 2, "max_consecutive_failures": 10}
     with start(env, lambda _: 1 / 0, source, target, **options) as stage:
@@ -531,7 +531,32 @@ def test_faulty_function_in_two_workers_writes_no_more_letters_than_the_limit(en
             env.write_table(source, pa.table({"n": range(50)}), partition=partition)
         with pytest.raises(errors.StageFailed):
             stage.wait(TIMEOUT)
-    assert len(env.read(dead)) == 10
+    assert env.read(dead) == []
+
+
+def test_record_that_breaks_its_process_is_the_only_letter_although_a_replacement_fails_to_start(
+    env: Env, tmp_path: Path
+) -> None:
+    class Model:
+        def __init__(self) -> None:
+            (tmp_path / str(os.getpid())).touch()
+            if len(list(tmp_path.iterdir())) == 2:
+                raise RuntimeError("The device is busy.")
+
+        def __call__(self, batch: pa.Table) -> pa.Table:
+            if "DEVICE_IS_BROKEN" in os.environ:
+                raise RuntimeError("The device has failed.")
+            if 13 in batch["n"].to_pylist():
+                os.environ["DEVICE_IS_BROKEN"] = "1"
+                raise IndexError("The token is unknown.")
+            return batch
+
+    source, target = numbers_topic(env, 1, 40), env.topic(schema=NUMBERS)
+    with start(env, Model, source, target, dead_letter_topic=unique_name("dlq"), batch_size=8, max_retries=1) as stage:
+        status = stage.wait(TIMEOUT, until_caught_up=True)
+        (letter,) = env.admin.list_dead_letters(status.group_id)
+    assert letter.error.startswith("IndexError")
+    assert results(env, target) == [number for number in range(40) if number != 13]
 
 
 @pytest.mark.soak

@@ -49,12 +49,17 @@ class Checker:
     Attributes:
         committed: The committed position of each lane.
         blamed_for_crash: The records that a worker had announced when a fault killed it.
+        unproven: The records that a verdict has allowed a worker to give up.
+        letters: The error of each record that a worker has given up.
     """
 
     def __init__(self, world: World) -> None:
         self.committed = dict.fromkeys(world.source.logs, 0)
         self.counts: Counter[str] = Counter()
         self.blamed_for_crash: set[Record] = set()
+        self.max_delay_s = MAX_DELAY_S
+        self.unproven: set[Record] = set()
+        self.letters: dict[Record, CallFailed] = {}
         self._world = world
         self._source = world.source
         self._succeeded: set[Record] = set()
@@ -124,10 +129,13 @@ class Checker:
         if is_concurrent and spec.targets and not spec.batch_by_partition and owner.has_environment_errors:
             self.allow_repeats(owner)
 
-    def on_letter_prepared(self, owner: Ownership, record: Record) -> None:
+    def on_letter_prepared(self, owner: Ownership, record: Record, error: CallFailed) -> None:
+        self.letters[record] = error
         owner.finished.add(record)
         owner.failed.pop(record, None)
         owner.has_letters = True
+        if record in self.unproven:
+            return
         if record.kind is Kind.UNREACHABLE or not (record.is_faulty or record in self.blamed_for_crash):
             since_s = self._failing_since_s.get(record, math.inf)
             has_timed_out = self._world.now_s - since_s >= self._world.spec.retry_timeout
@@ -189,7 +197,7 @@ class Checker:
             if record in given_up:
                 self._last_letter_s[record.lane] = now_s
             delay_s = now_s - max(record.produced_s, self._disturbed_s, self._last_letter_s[record.lane])
-            assert delay_s <= MAX_DELAY_S, f"delayed lane: {record} has waited for {delay_s:.0f} s"
+            assert delay_s <= self.max_delay_s, f"delayed lane: {record} has waited for {delay_s:.0f} s"
 
 
 def _check_results(found: list[Record], expected: list[Record]) -> None:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from rayqueue.stage.calls import CallFailed, CallSucceeded, Cause
 from tests.stage.simulation.checker import Checker
 from tests.stage.simulation.source import Kind, Record
 from tests.stage.simulation.world import World
 
-CONNECTION_ERROR = CallFailed(Cause.ENVIRONMENT, "ConnectionError", "", "")
-VALUE_ERROR = CallFailed(Cause.RECORD, "ValueError", "", "")
+CONNECTION_ERROR = CallFailed(Cause.ENVIRONMENT, "ConnectionError", "", "", signature="connection")
+VALUE_ERROR = CallFailed(Cause.RECORD, "ValueError", "", "", signature="value")
+POISON_ERROR = CallFailed(Cause.RECORD, "UniqueViolation", "", "", signature="poison")
+BROKEN_ERROR = CallFailed(Cause.RECORD, "The process is broken", "", "", signature="broken")
+SERVER_ERROR = CallFailed(Cause.RECORD, "HTTP 500", "", "", signature="500")
+RATE_LIMIT = CallFailed(Cause.ENVIRONMENT, "HTTP 429", "", "", signature="429", retry_after_s=0.0)
 INVALID_RESULT = CallFailed(Cause.DEPLOYMENT, "The result does not fit", "", "")
 
 
@@ -23,6 +27,9 @@ class Function:
         outage_failures: The number of calls that have failed in an outage.
         slow_calls: The number of further calls that take seconds.
         invalid_results: The number of further calls that fail the deployment.
+        broken: The names of the workers in which every call fails.
+        service: Returns the error with which the service rejects a call, or None.
+        calls: The time at which each call has ended, its worker and its records.
     """
 
     def __init__(self, world: World, checker: Checker) -> None:
@@ -30,6 +37,9 @@ class Function:
         self.outage_failures = 0
         self.slow_calls = 0
         self.invalid_results = 0
+        self.broken: set[str] = set()
+        self.service: Callable[[Sequence[Record]], CallFailed | None] = lambda _: None
+        self.calls: list[tuple[float, str, Sequence[Record]]] = []
         self._world = world
         self._checker = checker
         self._max_duration_s = world.random.choice((0.002, 0.02, 0.05))
@@ -41,9 +51,13 @@ class Function:
             return self._world.random.uniform(1, 5)
         return self._world.random.uniform(0.0005, self._max_duration_s)
 
-    def outcome(self, records: Sequence[Record]) -> CallSucceeded | CallFailed:
+    def outcome(self, worker: str, records: Sequence[Record]) -> CallSucceeded | CallFailed:
         """Returns the error of the first record that fails, or the results."""
         received = [record for record in records if record.kind is not Kind.TOMBSTONE]
+        self.calls.append((self._world.now_s, worker, records))
+        if received and (error := BROKEN_ERROR if worker in self.broken else self.service(received)):
+            self._checker.on_disturbance()
+            return error
         for record in received:
             if self.outages[record.shard]:
                 self.outage_failures += 1
@@ -53,6 +67,9 @@ class Function:
                 return CONNECTION_ERROR
             if record.kind is Kind.BAD:
                 return VALUE_ERROR
+            if record.kind is Kind.POISON:
+                self.broken.add(worker)
+                return POISON_ERROR
         if received and self.invalid_results:
             self.invalid_results -= 1
             return INVALID_RESULT

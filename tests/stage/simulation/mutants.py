@@ -16,7 +16,7 @@ _add_results = Checkpoint.add_results
 _on_commit_ended = WorkerStateMachine.on_commit_ended
 _is_drained = WorkerStateMachine._is_drained
 _callable_rows = CallSchedule._callable_rows
-_wait_or_give_up = CallSchedule._wait_or_give_up
+_fail_unreachable = CallSchedule._fail_unreachable
 
 
 def drained_without_commit(machine: WorkerStateMachine) -> bool:
@@ -53,9 +53,9 @@ def ignore_keys(schedule: CallSchedule, records: Records, _: Any, is_blocked: bo
     return _callable_rows(schedule, records, set(), is_blocked)
 
 
-def blame_at_once(schedule: CallSchedule, run: Any, now_s: float, clock_s: float) -> None:
+def blame_at_once(schedule: CallSchedule, run: Any, *arguments: Any) -> None:
     run.waiting_since_s = -math.inf
-    _wait_or_give_up(schedule, run, now_s, clock_s)
+    _fail_unreachable(schedule, run, *arguments)
 
 
 MUTANTS: Mutants = {
@@ -75,9 +75,9 @@ MUTANTS: Mutants = {
     "a rebalance does not wait for calls": (WorkerStateMachine, "_is_drained", drained_with_running_calls),
     "a sink ignores keys": (CallSchedule, "_callable_rows", ignore_keys),
     "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),
-    "a record is blamed without retry_timeout": (CallSchedule, "_wait_or_give_up", blame_at_once),
-    "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda _: None),
-    "the read-ahead has no limit": (CallSchedule, "_needs_probe_records", lambda *_: True),
+    "a record is blamed without retry_timeout": (CallSchedule, "_fail_unreachable", blame_at_once),
+    "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda *_: None),
+    "the read-ahead has no limit": (CallSchedule, "_is_buffer_full", lambda *_: False),
     "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
     "results take no room": (FlowControl, "use", lambda *_: None),
     "a grant ignores uncommitted results": (FlowControl, "_count", lambda *_: None),

@@ -13,10 +13,12 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.records import RESENT_LANE
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import schedule, state_machine
 from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, increase, problem_of
+from tests.stage.simulation.function import RATE_LIMIT, SERVER_ERROR
 from tests.stage.simulation.source import SHARDS, Kind, Record, Source
 from tests.stage.simulation.worker import Supervisor, Worker
 from tests.stage.simulation.world import World
@@ -85,6 +87,7 @@ class Simulation:
         self._group = self._supervisor.group
         self._function = self._supervisor.function
         self._unreachable: list[Record] = []
+        self._used_errors: list[CallFailed] = []
         faults = self._faults()
         chosen = list(kinds) or random.sample(list(faults), random.randint(1, MAX_KINDS))
         world.trace.add("settings", f"{spec}, {self._partitions} partitions, faults {chosen}")
@@ -178,6 +181,10 @@ class Simulation:
             "unreadable record": partial(self._add_faulty_record, Kind.UNREADABLE),
             "unreachable record": partial(self._add_faulty_record, Kind.UNREACHABLE),
             "killer record": partial(self._add_faulty_record, Kind.KILLER),
+            "poison record": partial(self._add_faulty_record, Kind.POISON),
+            "broken worker": partial(self._with_worker, self._break),
+            "server errors": partial(self._reject_calls, SERVER_ERROR),
+            "rate limit": partial(self._reject_calls, RATE_LIMIT),
             "resend": self._resend,
             "outage": partial(self._outage, range(SHARDS)),
             "outage of a shard": partial(self._outage, [0]),
@@ -204,6 +211,20 @@ class Simulation:
         self._checker.blamed_for_crash.update(worker.announced)
         worker.kill()
         return Injected(f"killed {worker.name}")
+
+    def _break(self, worker: Worker) -> Injected:
+        self._function.broken.add(worker.name)
+        return Injected(f"broke {worker.name}")
+
+    def _reject_calls(self, error: CallFailed) -> Injected | None:
+        """Starts one such outage at most. Two with a single success between them can cost some records."""
+        if error in self._used_errors:
+            return None
+        self._used_errors.append(error)
+        self._function.service = lambda _: error
+        return Injected(
+            f"all calls fail with {error.reason}", partial(setattr, self._function, "service", lambda _: None)
+        )
 
     def _stop(self, worker: Worker) -> Injected:
         worker.stop()

@@ -23,6 +23,7 @@ class Kind(enum.Enum):
     BAD = enum.auto()  # The function raises an error.
     UNREADABLE = enum.auto()  # The input cannot convert it.
     UNREACHABLE = enum.auto()  # The function raises an error of the environment.
+    POISON = enum.auto()  # The function raises an error, and all later calls in that process raise another one.
     KILLER = enum.auto()  # The worker that runs the function dies.
 
 

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from rayqueue.protocol.backlog import Room
-from rayqueue.stage.calls import CallDeclined, CallRequest, CallSuspected, Outcome
+from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, CallSuspected, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
-from rayqueue.stage.failures import SUSPICION_S, CrashTracker
+from rayqueue.stage.failures import SUSPICION_S, CrashTracker, FailurePolicy, FailureReport, Verdict
 from rayqueue.stage.inputs.interface import ReadResult
-from rayqueue.stage.records import Lane, record_id
+from rayqueue.stage.records import RESENT_LANE, Lane, record_id
 from rayqueue.stage.worker import schedule, state_machine
-from rayqueue.stage.worker.schedule import Call
+from rayqueue.stage.worker.runs import Call
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
@@ -23,6 +23,7 @@ from rayqueue.stage.worker.state_machine import (
     PrepareLetter,
     Read,
     ReleaseLanes,
+    RequestVerdict,
     Rewind,
     StartCall,
     WorkerStateMachine,
@@ -42,6 +43,8 @@ class Supervisor:
 
     Attributes:
         workers: The workers that are running, by name.
+        replacements: The number of workers that have ended because all their calls failed.
+        failure: The last error with which a worker has failed the stage. The worker is started again nevertheless.
     """
 
     def __init__(self, world: World) -> None:
@@ -51,6 +54,9 @@ class Supervisor:
         self.function = Function(world, self.checker)
         self.grants = Grants(world.scheduler, world.random)
         self.crashes = CrashTracker()
+        self.policy = FailurePolicy(world.spec.max_consecutive_failures)
+        self.replacements = 0
+        self.failure: CallFailed | None = None
         self.workers: dict[str, Worker] = {}
         self._started = 0
 
@@ -58,12 +64,28 @@ class Supervisor:
         self._started += 1
         worker = Worker(self, slot, f"worker-{self._started}")
         self.workers[worker.name] = worker
+        self.policy.on_process_started(slot)
         worker.start()
+        worker.isolate()
         self._configure_soon()
+
+    def judge(self, worker: Worker, report: FailureReport) -> Verdict:
+        for other in self.workers.values():
+            other.report_health()
+        verdict = self.policy.judge(self.world.now_s, worker.slot, report)
+        if verdict is Verdict.REPLACE:
+            self.checker.on_disturbance()
+            for other in self.workers.values():
+                self.world.after(self.world.latency_s(), other.isolate)
+        elif verdict is Verdict.GIVE_UP:
+            self.checker.unproven.update(self.world.source.find(*divmod(each, 1 << 64)) for each in report.suspects)
+            self.checker.unproven.update(self.world.source.logs[RESENT_LANE].records)
+        return verdict
 
     def on_ended(self, worker: Worker, has_died: bool) -> None:
         world = self.world
         del self.workers[worker.name]
+        worker.report_health()
         if has_died:
             self.crashes.worker_died(world.now_s, worker.slot)
         world.after(world.random.uniform(0, 0.5) if has_died else 0, self.group.remove, worker.member)
@@ -119,6 +141,17 @@ class Worker:
         self._announces_batches = self._supervisor.crashes.is_suspicious(self._world.now_s)
         peers = [name for name in self._supervisor.workers if name != self.name]
         self._post(lambda: self._machine.on_peers_changed(peers))
+
+    def isolate(self) -> None:
+        policy = self._supervisor.policy
+        self._post(partial(self._machine.on_isolation_changed, dict(policy.isolated), list(policy.triggers)))
+
+    def report_health(self) -> None:
+        health = self._machine.health
+        self._supervisor.policy.observe(self.slot, health.successes, sorted(health.survived))
+
+    def problem(self) -> str:
+        return self._machine.problem()
 
     # Faults
 
@@ -212,6 +245,10 @@ class Worker:
                 self._start_call(action)
             case AskPeer(peer):
                 world.after(world.latency_s(), self._ask, peer)
+            case RequestVerdict(report):
+                verdict = self._supervisor.judge(self, report)
+                self._log(f"gets the verdict {verdict} for {report}")
+                world.after(world.latency_s(), self._post, lambda: self._machine.on_verdict(verdict, world.now_s))
             case PrepareLetter():
                 world.after(world.latency_s(), self._post, partial(self._on_letter_prepared, action))
             case Commit(checkpoint):
@@ -220,7 +257,9 @@ class Worker:
             case End():
                 self._log(f"ends with {action}")
                 self._checker.on_released(self._ownership, ())
+                self._supervisor.replacements += action.broken_by is not None
                 if action.failure is not None:
+                    self._supervisor.failure = action.failure
                     self._checker.allow_repeats(self._ownership)
                 self._end(has_died=False)
 
@@ -258,7 +297,7 @@ class Worker:
     def _on_letter_prepared(self, action: PrepareLetter) -> None:
         record = self._world.source.find(action.run.records.lane, action.run.records.start)
         self._log(f"gives up {record}: {action.error.reason}")
-        self._checker.on_letter_prepared(self._ownership, record)
+        self._checker.on_letter_prepared(self._ownership, record, action.error)
         self._machine.on_letter_prepared(letter_of(record), 0, self._world.now_s)
 
     def _commit(self, checkpoint: Checkpoint) -> None:
@@ -340,9 +379,9 @@ class Worker:
 
         def on_end(outcome: Outcome | None) -> None:
             respond(outcome)
-            self._post(self._machine.on_peer_call_ended)
+            self._post(lambda: self._machine.on_peer_call_ended(call, outcome, self._world.now_s))
 
-        if self._machine.admit_peer_call(self._world.now_s):
+        if call := self._machine.admit_peer_call(request, self._world.now_s):
             self._run(request, records, on_end)
         else:
             respond(CallDeclined())
@@ -370,6 +409,6 @@ class Worker:
         if any(record.kind is Kind.KILLER for record in records):
             self.kill()
             return
-        outcome = self._supervisor.function.outcome(records)
+        outcome = self._supervisor.function.outcome(self.name, records)
         self._checker.on_function_returned(records, outcome)
         on_end(outcome)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -15,6 +16,7 @@ from rayqueue.client.admin.stages import StageProgress
 from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.stage.calls import CallRequest, Outcome
 from rayqueue.stage.control.cluster_client import StageClient, deployment_of
+from rayqueue.stage.failures import FailurePolicy, FailureReport, Verdict
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.threads import StageWorker
 from rayqueue.testing import wait_until
@@ -31,11 +33,16 @@ class Links:
         deaths: Returns how many workers have died on some records.
         streak: The number of records that have failed in a row in the whole stage.
         peers: The other workers by their ids.
+        policy: Gives the verdicts. A thread cannot be replaced by a new process.
     """
 
     deaths: Callable[[Sequence[int]], int] = lambda _: 0
     streak: int = 0
     peers: dict[str, StageWorker] = field(default_factory=dict)
+    policy: FailurePolicy = field(default_factory=lambda: FailurePolicy(100, can_replace=False))
+
+    def judge(self, report: FailureReport) -> Verdict:
+        return self.policy.judge(time.monotonic(), 0, report)
 
     def announce(self, record_ids: Sequence[int]) -> int:
         return self.deaths(record_ids)

@@ -12,7 +12,7 @@ import pytest
 import requests
 
 from rayqueue import errors
-from rayqueue.stage.worker.function import is_environment_error
+from rayqueue.stage.worker.classification import is_environment_error
 
 DEFAULT = (ConnectionError, TimeoutError)
 

@@ -16,7 +16,8 @@ from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause
 from rayqueue.stage.records import KEY, TOMBSTONE, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import schedule as schedule_module
-from rayqueue.stage.worker.schedule import MAX_BATCH_BYTES, MAX_DELAYED_BYTES, Call, CallSchedule
+from rayqueue.stage.worker.runs import Call
+from rayqueue.stage.worker.schedule import MAX_BATCH_BYTES, MAX_DELAYED_BYTES, CallSchedule
 from tests.simulation.framework import slow_but
 from tests.support.seeds import seeded_random
 

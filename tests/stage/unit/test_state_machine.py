@@ -68,7 +68,7 @@ class Worker:
         self.machine.on_read(ReadResult([ReadRecords(records_of([3]))], {0: 4}), self.now_s)
 
     def fail_record(self) -> PrepareLetter:
-        self.end_call(VALUE_ERROR)
+        self.end_call(CallSuspected(4))
         request, *self.calls = self.expect(PrepareLetter, StartCall)
         return request
 

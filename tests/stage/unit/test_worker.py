@@ -223,9 +223,11 @@ def test_result_with_the_wrong_form_stops_the_stage_without_a_dead_letter(env: E
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_other_workers", "letters"), [(0, 3), (2, 1), (3, 0)])
-def test_stage_stops_after_consecutive_failures(env: Env, in_other_workers: int, letters: int) -> None:
-    spec = new_spec(env, fail_on(*range(9, 20)), dead_letter_topic=env.topic(), max_consecutive_failures=3)
-    with running_worker(StageWorker(spec, 0, Links(streak=in_other_workers + 1))) as run:
+def test_stage_stops_after_consecutive_fatal_records(env: Env, in_other_workers: int, letters: int) -> None:
+    spec = new_spec(env, fail_on(), batch_size=1, dead_letter_topic=env.topic(), max_consecutive_failures=3)
+    worker = StageWorker(spec, 0, Links(lambda record_ids: 4 * (record_ids[0] >= 9), streak=in_other_workers + 1))
+    worker.configure(announces_batches=True, peers=())
+    with running_worker(worker) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     assert len(env.read(spec.dead_letter_topic)) == letters
     assert env.admin.describe_stage(spec.group_id).records_in == 9 + letters
