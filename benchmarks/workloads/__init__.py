@@ -72,6 +72,7 @@ WORKLOADS: list[Workload] = [
     stages.PARTITIONS,
     stages.BUSY,
     stages.BUFFER,
+    stages.DEAD_ADDRESSES,
     stages.MODEL,
     sources.LARGE,
     sources.SMALL,

@@ -38,6 +38,9 @@ BUSY_HOT_KEY = Metric(
 BUFFERED_RATE = Metric(
     "stage_buffer", "A slow stage behind a full bounded buffer", "records/s", higher_is_better=True, target_ratio=0.95
 )
+DEAD_ADDRESS_RATE = Metric(
+    "stage_dead_addresses", "A stage with 1% of dead addresses", "records/s", higher_is_better=True, target_ratio=0.3
+)
 MODEL_RATE = Metric(
     "stage_model", "An embedding model over a backlog", "records/s", higher_is_better=True, target_ratio=0.95
 )
@@ -49,6 +52,7 @@ BACKLOG_RECORDS = 8_000
 BACKLOG_BATCH_SIZE = 64
 BUFFERED_RECORDS = 2_560
 BUFFER_RECORDS = 4 * BACKLOG_BATCH_SIZE
+CRAWLED_RECORDS = 2_048
 MODEL_RECORDS = 640
 MODEL_BATCH_SIZE = 32
 TIMEOUT_S = 300.0
@@ -211,6 +215,40 @@ def run_buffer(session: Session) -> dict[Metric, Figure]:
     return {BUFFERED_RATE: Figure(rates[BUFFER_RECORDS], "no limit", rates[-1])}
 
 
+# Dead addresses
+
+
+def _crawl(batch: pa.Table) -> pa.Table:
+    """Spends the time for the whole batch before it fails, which is the worst case for the search."""
+    result = _sleep(batch, 0.0, 0.004)
+    if "dead" in batch["user"].to_pylist():
+        raise ConnectionRefusedError
+    return result
+
+
+def _crawl_rate(session: Session, system: RayqueueSystem, dead_share: float) -> float:
+    """Returns the rate from the write to the last committed result, with the default batch size."""
+    count = int(session.scaled(CRAWLED_RECORDS))
+    is_dead = np.random.default_rng(0).permutation(count) < dead_share * count
+    with (
+        system.topic(1, {"schema": _EVENTS}) as source,
+        system.topic(1, {"schema": f"{_EVENTS},{_TIMES}"}) as target,
+        system.topic(1, {}) as letters,
+        running_stage(system, _crawl, source, target, retry_timeout=0, dead_letter_topic=letters),
+        rayqueue.Producer(**system.connection) as producer,
+    ):
+        started_s = time.monotonic()
+        producer.produce_batch(source, pa.table({"user": np.where(is_dead, "dead", "live"), "sent": np.zeros(count)}))
+        _results(system, target, count - int(is_dead.sum()))
+        return count / (time.monotonic() - started_s)
+
+
+def run_dead_addresses(session: Session) -> dict[Metric, Figure]:
+    system = session.rayqueue(brokers=1)
+    rates = session.alternate({share: functools.partial(_crawl_rate, session, system, share) for share in (0.01, 0.0)})
+    return {DEAD_ADDRESS_RATE: Figure(rates[0.01], "no dead addresses", rates[0.0])}
+
+
 # A real model
 
 
@@ -266,4 +304,5 @@ def run_model(session: Session) -> dict[Metric, Figure]:
 PARTITIONS = Workload("stage-latency", [LATENCY], run_latency)
 BUSY = Workload("stage-busy", [BUSY_ONE_PARTITION, BUSY_HOT_KEY], run_busy)
 BUFFER = Workload("stage-buffer", [BUFFERED_RATE], run_buffer)
+DEAD_ADDRESSES = Workload("stage-dead-addresses", [DEAD_ADDRESS_RATE], run_dead_addresses)
 MODEL = Workload("stage-model", [MODEL_RATE], run_model)
