@@ -340,6 +340,19 @@ def test_rows_that_the_leader_would_reject_are_dead_letters(env: Env, tmp_path: 
     assert [(letter.source_offset, letter.omitted is None) for letter in source.letters()] == [(2, True), (3, False)]
 
 
+@pytest.mark.slow
+def test_row_that_a_changed_target_rejects_is_a_dead_letter(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "a.csv", "n,pad\n1,a\n")
+    target = env.topic(schema=PADDED, key_column="n")
+    source = file_source(env, tmp_path, target)
+    with source.running():
+        source.catch_up()
+        env.admin.alter_topic_config(target, {"cleanup.policy": "compact"})
+        write(tmp_path / "b.csv", "n,pad\n2,b\n,c\n4,d\n")
+        source.catch_up()
+    assert (source.column(), len(source.letters())) == ([1, 2, 4], 1)
+
+
 def test_new_column_stops_the_source_unless_it_may_add_it(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.csv", csv([1]))
     write(tmp_path / "b.parquet", parquet(n=[2], offset=[5]))
