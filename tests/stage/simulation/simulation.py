@@ -212,7 +212,12 @@ class Simulation:
         worker.kill()
         return Injected(f"killed {worker.name}")
 
+    def _excuse_triggers(self) -> None:
+        """A record at whose call a second fault begins cannot be distinguished from one that breaks its process."""
+        self._supervisor.allow_letters(self._supervisor.policy.triggers)
+
     def _break(self, worker: Worker) -> Injected:
+        self._excuse_triggers()
         self._function.broken.add(worker.name)
         return Injected(f"broke {worker.name}")
 
@@ -221,6 +226,7 @@ class Simulation:
         if error in self._used_errors:
             return None
         self._used_errors.append(error)
+        self._excuse_triggers()
         self._function.service = lambda _: error
         return Injected(
             f"all calls fail with {error.reason}", partial(setattr, self._function, "service", lambda _: None)

@@ -78,9 +78,12 @@ class Supervisor:
             for other in self.workers.values():
                 self.world.after(self.world.latency_s(), other.isolate)
         elif verdict is Verdict.GIVE_UP:
-            self.checker.unproven.update(self.world.source.find(*divmod(each, 1 << 64)) for each in report.suspects)
+            self.allow_letters(report.suspects)
             self.checker.unproven.update(self.world.source.logs[RESENT_LANE].records)
         return verdict
+
+    def allow_letters(self, record_ids: Collection[int]) -> None:
+        self.checker.unproven.update(self.world.source.find(*divmod(each, 1 << 64)) for each in record_ids)
 
     def on_ended(self, worker: Worker, has_died: bool) -> None:
         world = self.world

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
@@ -13,6 +14,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Result
+from rayqueue.stage.failures import MAX_UNPROVEN_LETTERS, Verdict
 from rayqueue.stage.records import KEY, TOMBSTONE, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker import schedule as schedule_module
@@ -458,3 +460,30 @@ def test_one_success_between_two_outages_costs_no_record_of_a_finite_input() -> 
     assert driver.until(5 * RETRY_TIMEOUT_S).letters == []
     driver.function = failing()
     assert (len(driver.until(6 * RETRY_TIMEOUT_S).finished_s), driver.letters) == (8, [])
+
+
+def test_cost_of_a_decision_does_not_grow_with_the_waiting_runs() -> None:
+    def function_calls(count: int) -> int:
+        driver = Driver(failing(unreachable=range(0, count, 4)), count, batch_size=1, max_retries=0).until(20)
+        assert driver.read == count and not driver.finished_s
+        with cProfile.Profile() as profile:
+            driver.schedule.demand()
+            driver.schedule.plan(20)
+            driver.schedule.next_due_s(20)
+            driver.schedule.next_given_up()
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert function_calls(400) < 2 * function_calls(8)
+
+
+def test_record_that_succeeds_after_its_verdict_is_not_given_up() -> None:
+    driver = Driver(failing(bad={0}), 1).until(5)
+    assert driver.schedule.needs_verdict(5)
+    driver.schedule.apply_verdict(Verdict.GIVE_UP, 5)
+    driver.function = failing()
+    driver.until(6).assert_letters(())
+
+
+def test_one_success_amid_unknown_errors_costs_at_most_ten_records_of_a_batch() -> None:
+    driver = Driver(lambda records, _: SUCCESS if records == list(range(32)) else VALUE_ERROR, 64, batch_size=64)
+    assert len(driver.until(10).letters) == MAX_UNPROVEN_LETTERS
