@@ -154,15 +154,16 @@ def test_slot_whose_processes_are_all_broken_costs_no_record() -> None:
         stage.finish(20)
 
 
-def test_process_that_breaks_during_the_search_for_a_bad_record_costs_no_other(deploy: Deploy) -> None:
+@pytest.mark.parametrize("last_call", [5, 12], ids=["first half", "last pair"])
+def test_process_that_breaks_during_the_search_for_a_bad_record_costs_no_other(deploy: Deploy, last_call: int) -> None:
     stage = deploy().after_success()
 
-    def break_after_the_first_half(_: Sequence[Record]) -> None:
-        if len(stage.function.calls) == 5:
+    def break_process(_: Sequence[Record]) -> None:
+        if len(stage.function.calls) == last_call:
             stage.function.broken.add(stage.function.calls[-1][1])
 
-    stage.function.service = break_after_the_first_half
-    stage.add(30)
+    stage.function.service = break_process
+    stage.add(31)
     bad = stage.add(1, Kind.BAD)
     stage.add(100)
     stage.finish(60, bad)
@@ -281,9 +282,8 @@ def test_long_rate_limit_without_a_header_divides_no_batch(deploy: Deploy) -> No
     stage.add(20 * stage.spec.batch_size)
     stage.run(200)
     assert len(stage.function.calls) <= 40 * stage.spec.max_workers
-    stage.function.calls.clear()
+    assert {len(records) for _, _, records in stage.function.calls} == {stage.spec.batch_size}
     stage.finish(30)
-    assert len(stage.function.calls) <= 26
 
 
 def test_stage_adapts_to_a_limit_of_calls_per_second(deploy: Deploy) -> None:
