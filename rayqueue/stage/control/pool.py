@@ -239,6 +239,10 @@ class WorkerPool:
         """Whether several workers have died without any progress in between."""
         return len(self._recent_deaths) > 1
 
+    @property
+    def is_rate_limited(self) -> bool:
+        return any(worker.report.is_rate_limited for worker in self._workers.values())
+
     def utilizations(self) -> list[float]:
         """Returns for each ready worker the fraction of its time that it has recently been busy."""
         ready = [worker for worker in self._workers.values() if worker.is_ready]

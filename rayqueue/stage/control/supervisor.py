@@ -699,6 +699,8 @@ class Supervisor:
         # The first worker stays until it has constructed the class, even if the stage has no input.
         if not autoscaler.is_fixed and cluster.stage is not None and self._is_deployed():
             useful = cluster.partitions if self._spec.ordered_calls else MAX_SCALED_WORKERS
+            if self._pool.is_rate_limited:  # Short pauses leave the workers busy and the stage in the state "running".
+                useful = autoscaler.target
             autoscaler.observe(time.monotonic(), self._pool.utilizations(), cluster.stage, useful)
         limit = self._successors.worker_limit(time.monotonic())
         if limit is not None:

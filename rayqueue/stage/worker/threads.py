@@ -29,6 +29,7 @@ from rayqueue.stage.inputs.topic_columns import TopicColumns
 from rayqueue.stage.inputs.topic_input import TopicInput
 from rayqueue.stage.records import Batch, Lane, record_id
 from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.timer import Timer
 from rayqueue.stage.waiting import ClusterWait, Stopped
 from rayqueue.stage.worker import output
 from rayqueue.stage.worker.function import UserFunction
@@ -65,6 +66,8 @@ MAX_WAIT_S = 0.2
 BLOCKED_LOOP_S = 1.0
 # The loop updates the statistics for `report` this often.
 PUBLISH_INTERVAL_S = 0.1
+# A worker reports a rate limit for this time after the last rejected call. Many services count their calls per minute.
+RATE_LIMIT_REPORT_S = 60.0
 
 # Passes an event to the state machine. It receives the time.
 Event = Callable[[WorkerStateMachine, float], object]
@@ -109,6 +112,7 @@ class WorkerReport:
         call_s: The age of its oldest running call, or 0.
         call_place: The first record of that call in words, or "".
         overdue_records: The ids of that call's records if it has exceeded `batch_timeout`.
+        is_rate_limited: Whether a service has recently rejected a call because of its rate.
         problem: Why it keeps retrying, or "".
         error: The last error with its traceback, or "".
         successful_calls: The number of calls that have succeeded in its process, including those for peers.
@@ -126,6 +130,7 @@ class WorkerReport:
     call_s: float = 0.0
     call_place: str = ""
     overdue_records: Sequence[int] = ()
+    is_rate_limited: bool = False
     problem: str = ""
     error: str = ""
     successful_calls: int = 0
@@ -238,6 +243,7 @@ class StageWorker:
         self._is_ready = False
         self._ready_at_s = 0.0
         self._snapshot = _Snapshot()
+        self._rate_limit = Timer()
 
     def activate(self) -> None:
         """Lets the worker take over its slot and join the work. Until then, it disturbs no other deployment."""
@@ -282,6 +288,7 @@ class StageWorker:
             calls=stats.calls,
             called_records=stats.records,
             successes=snapshot.successes,
+            is_rate_limited=self._rate_limit.is_running(now_s),
             call_s=call_s,
             call_place="" if oldest is None else oldest.batch.place,
             overdue_records=oldest.batch.record_ids() if oldest is not None and is_overdue else (),
@@ -471,6 +478,8 @@ class StageWorker:
             elif isinstance(outcome, CallFailed) and all(run.error is None for run in call.runs):
                 # Only the first failure is logged, because the retries and the bisection repeat it many times.
                 log.warning("A call of the stage %r has failed: %s", self._spec.label, outcome.reason)
+            if isinstance(outcome, CallFailed) and outcome.retry_after_s is not None:
+                self._rate_limit = Timer(now_s + RATE_LIMIT_REPORT_S)
             machine.on_call_ended(call, outcome, now_s)
 
         self._mailbox.post(handle)

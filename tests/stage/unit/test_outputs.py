@@ -12,6 +12,8 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
+from urllib.error import HTTPError
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -128,6 +130,16 @@ def test_batch_that_cannot_be_converted_uses_up_no_record(env: Env, monkeypatch:
     with running(spec) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     assert env.read(spec.dead_letter_topic) == []
+
+
+@pytest.mark.parametrize("status", [429, 503])
+def test_worker_still_reports_a_rate_limit_after_a_success(env: Env, status: int) -> None:
+    function = Mock(side_effect=[HTTPError("", status, "", {}, None), None])
+    spec = new_spec(env, function, count=1)
+    worker = StageWorker(spec, 0, Links())
+    with running_worker(worker) as run:
+        wait_for_progress(env, spec, run, 1)
+        assert worker.report().is_rate_limited == (status == 429)
 
 
 # Rows that the target rejects

@@ -195,6 +195,23 @@ def test_stage_without_input_scales_to_zero_only_after_a_worker_has_constructed_
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 
+def test_busy_stage_grows_only_after_its_rate_limit_has_ended(
+    cluster: FakeCluster, workers: FakeWorkers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayqueue.stage.control.autoscaler.SCALE_UP_DELAY_S", 0)
+    monkeypatch.setattr(pool.WorkerPool, "utilizations", lambda _: [1.0])
+    monkeypatch.setattr(pool.WorkerPool, "is_rate_limited", True)
+    monkeypatch.setattr(cluster, "find", lambda *_: StageStatus("", "group", "source", "target", "running", lag=1000))
+
+    async def end_rate_limit(_: Supervisor) -> None:
+        await pass_rounds(cluster)
+        assert len(workers.runs) == 1
+        monkeypatch.setattr(pool.WorkerPool, "is_rate_limited", False)
+        await until(lambda: len(workers.runs) == 2)
+
+    deploy(replace(SPEC, max_workers=2, ordered_calls=False), end_rate_limit)
+
+
 def store_remote_deployment(cluster: FakeCluster, deployment_id: str) -> None:
     cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id=deployment_id))))
 
