@@ -56,6 +56,8 @@ STAGE_POLL_INTERVAL_S = 0.2
 STOP_MARGIN_MS = 2 * SUPERVISOR_TIMEOUT_MS
 # A lower rate per second gives no estimate. Any member can report a rate, and the result must stay finite.
 MIN_RATE = 1e-6
+# The reason of a paused stage whose supervisor sends no reports.
+CODE_IS_LOST = "Its code was lost with its supervisor. Deploy it again, and then resume it."
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
@@ -271,7 +273,7 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
     is_paused = stage.control is not None and stage.control.is_followed and stage.control.is_paused
     if is_paused and report.state not in FINAL_STATES:
         if is_silent:
-            return "paused", "Its code was lost with its supervisor. Deploy it again, and then resume it."
+            return "paused", CODE_IS_LOST
         return "paused" if report.state == "paused" and not group.members else "pausing", ""
     if is_silent and report.state not in FINAL_STATES:
         if stage.entry.deployment.name:

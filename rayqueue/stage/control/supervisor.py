@@ -21,7 +21,7 @@ from typing import Any
 import ray
 
 from rayqueue._internal.error_text import summary, with_traceback
-from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
+from rayqueue.client.admin.stages import CODE_IS_LOST, STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus
 from rayqueue.operations.replay import recount_letters
@@ -517,12 +517,13 @@ class Supervisor:
         stage = self._cluster.stage
         if entry is None:
             current_id = ""
-            current_state = None
+            current_state: StageState | None = None
         elif stage is None:
             return Decision(Step.WAIT, "The cluster did not respond.")
         else:
             current_id = entry.deployment.deployment_id
-            current_state = stage.state
+            # Ray has restarted during a pause. No version is left to protect, and a user can only resume this one.
+            current_state = "not running" if stage.reason == CODE_IS_LOST else stage.state
         is_ready = self._pool.has_constructed
         return self._rollout.decide(time.monotonic(), current_id, current_state, is_ready, bool(self._failure))
 

@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 import ray
 
+from rayqueue.client.admin.stages import CODE_IS_LOST
 from rayqueue.errors import RequestTimeout
 from rayqueue.health.stages import StageStatus
 from rayqueue.protocol.stages import StageControl, StageEntry, StageReport, UpdateStageRequest, UpdateStageResponse
@@ -457,3 +458,11 @@ def test_paused_stage_tests_its_class_and_has_no_worker_until_it_is_resumed(clus
             await asyncio.sleep(0.01)
 
     assert deploy(then=resume)["workers"] == 1
+
+
+def test_deployment_needs_no_worker_to_replace_a_paused_stage_without_code(cluster, workers, monkeypatch) -> None:
+    store_remote_deployment(cluster, "old")
+    lost = StageStatus("", "group", "source", "target", "paused", reason=CODE_IS_LOST)
+    monkeypatch.setattr(cluster, "find", lambda *_: lost)
+    workers.holds_gil = True
+    run_until(lambda: cluster.entry.deployment.deployment_id == SPEC.deployment_id)
