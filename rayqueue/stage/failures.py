@@ -98,7 +98,7 @@ class FailureReport:
             before, and lose nothing by becoming letters again.
         has_other_records: Whether the worker can still try a record that is no suspect.
         is_unreachable: Whether the last error is one of the environment. Only `retry_timeout=0` reports such errors.
-        signature: The `CallFailed.signature` of the last error.
+        signatures: See `ErrorStreak`.
         survived: See `ProcessHealth`.
         has_follow_up_error: See `ErrorStreak`.
         trigger_id: The record that may have broken the process, if it was alone in its call.
@@ -111,7 +111,7 @@ class FailureReport:
     suspects: list[int]
     has_other_records: bool
     is_unreachable: bool = False
-    signature: str = ""
+    signatures: list[str] = field(default_factory=list)
     survived: list[str] = field(default_factory=list)
     has_follow_up_error: bool = False
     trigger_id: int | None = None
@@ -205,8 +205,9 @@ class FailurePolicy:
         if report.is_unreachable:
             return self._give_up(report) if may_give_up and self._has_worked else Verdict.CONTINUE
         # Loading the model again is pointless if processes survive this error, or if it has been tried for this record.
-        is_familiar = report.signature in self._survived and report.successes > 0
-        if may_give_up and (report.is_trigger_repeated or (is_familiar and report.strikes <= MAX_UNPROVEN_LETTERS)):
+        is_familiar = self._survived.issuperset(report.signatures) and report.successes > 0
+        seems_healthy = is_familiar and not report.has_follow_up_error and report.strikes <= MAX_UNPROVEN_LETTERS
+        if may_give_up and (seems_healthy or report.is_trigger_repeated):
             return self._give_up(report)
         if is_familiar and report.has_other_records and report.strikes < PLAUSIBLE_BAD_RECORDS:
             return Verdict.CONTINUE

@@ -571,8 +571,8 @@ class CallSchedule:
             return False
         if run.is_trigger:  # Its earlier failure was in another process.
             return not call.local.follows_failure
-        # Many new records have failed since that success, so it no longer shows anything.
-        if self.health.streak.strikes >= MAX_UNPROVEN_LETTERS:
+        # That success no longer counts if another record seems to have broken the process since, or many have failed.
+        if self.health.streak.has_follow_up_error or self.health.streak.strikes >= MAX_UNPROVEN_LETTERS:
             return False
         return run.error is not None and run.error.signature == error.signature
 
@@ -753,7 +753,7 @@ class CallSchedule:
             has_other_records=self._has_other_records()
             or streak.strikes >= self._reported_strikes + STRIKES_PER_REPORT,
             is_unreachable=error.cause is not Cause.RECORD,
-            signature=error.signature,
+            signatures=list(streak.signatures),
             survived=sorted(self.health.survived),
             has_follow_up_error=streak.has_follow_up_error,
             trigger_id=streak.trigger_id(),

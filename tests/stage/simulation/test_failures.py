@@ -14,7 +14,7 @@ from rayqueue.stage.failures import MAX_FAILING_S, MAX_UNPROVEN_LETTERS
 from rayqueue.stage.records import RESENT_LANE
 from rayqueue.stage.spec import StageSpec
 from tests.simulation.framework import Scheduler, Trace, slow_but
-from tests.stage.simulation.function import CONNECTION_ERROR, POISON_ERROR, RATE_LIMIT, SERVER_ERROR
+from tests.stage.simulation.function import BROKEN_ERROR, CONNECTION_ERROR, POISON_ERROR, RATE_LIMIT, SERVER_ERROR
 from tests.stage.simulation.source import SHARDS, Kind, Record, Source
 from tests.stage.simulation.worker import Supervisor
 from tests.stage.simulation.world import World
@@ -205,6 +205,16 @@ def test_record_that_breaks_its_process_becomes_a_letter_with_the_first_error(de
 
     stage.add(4)  # The last call may have broken the process again.
     stage.finish(20, faulty)
+
+
+@pytest.mark.parametrize("before", [1, 4])
+def test_follow_up_error_convicts_no_record_that_had_it_before_a_reconnection(deploy: Deploy, before: int) -> None:
+    stage = deploy().after_success()
+    stage.reject_calls(BROKEN_ERROR, 1.2)
+    stage.add(before)
+    poison = stage.add(1, Kind.POISON)
+    stage.add(4)
+    stage.finish(60, poison)
 
 
 # Unknown errors everywhere
