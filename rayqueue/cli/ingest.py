@@ -123,6 +123,13 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
 )
 @click.option("--include-paths", is_flag=True, help="Add the full path of its file to each row, in the column 'path'.")
 @click.option("--poll-interval", type=DurationType(), default=5, show_default=True, help="Time between two listings.")
+@click.option(
+    "--unfinished-timeout",
+    type=DurationType(),
+    default=60,
+    show_default=True,
+    help="Time after its last write for which a file without its footer or its last line break waits.",
+)
 @_deployment_options
 def files(deployment: _Deployment, uri: str, topic: str, file_format: str | None, **arguments: Any) -> None:
     """Write the rows of the files in a directory or a bucket to a typed topic.

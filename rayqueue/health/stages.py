@@ -188,7 +188,7 @@ class SourceFile:
             * `"waiting"`: The source has not finished it yet.
             * `"done"`: The target has all of its rows, or a user has chosen to omit the others.
             * `"failed"`: Some of its rows do not fit the target, or the rest of the file cannot be read.
-            * `"changed"`: The file has changed after the source had read it.
+            * `"changed"`: The file no longer begins with the rows that the target has of it.
             * `"missing"`: The file has vanished before the source had finished it.
         size: Its size, in bytes.
         rows: The number of its rows that are in the target.

@@ -7,7 +7,7 @@ import logging
 import os
 from collections.abc import Mapping
 from contextlib import closing
-from dataclasses import asdict, replace
+from dataclasses import replace
 from itertools import islice
 from typing import Any
 from urllib.parse import unquote, urlsplit
@@ -48,6 +48,7 @@ def ingest_files(
     include_paths: bool = False,
     add_columns: bool = False,
     poll_interval: Duration = 5,
+    unfinished_timeout: Duration = 60,
     dead_letter_topic: str | None = None,
     concurrency: int | tuple[int, int] = 1,
     group_id: str | None = None,
@@ -62,8 +63,8 @@ def ingest_files(
     transaction of the rows (KIP-618). It never changes or deletes a file.
 
     A file is identified by its path. The source ignores names that start with `.` or `_`, and names with an ending such
-    as `.tmp`. It reads a file in a directory after that has stopped changing for three seconds. If a file changes after
-    it was read, the source only reports it. See `AdminClient.list_files` and `AdminClient.retry_files`.
+    as `.tmp`. It reads a file in a directory after that has stopped changing for three seconds. A changed file
+    continues if the written rows are still its beginning. See `AdminClient.list_files` and `AdminClient.retry_files`.
 
     A directory such as `day=2026-01-31` becomes a column. The target's schema decides how text is parsed.
 
@@ -84,6 +85,8 @@ def ingest_files(
         add_columns: Whether to add a column or a nested field that the target lacks. Otherwise the source fails at the
             first file that has one, and names it.
         poll_interval: The time between two listings, in seconds, as a `timedelta` or as a text such as `"1m"`.
+        unfinished_timeout: The time after its last write for which a file in a directory waits if it lacks its footer
+            or its last line break. The source then reads it as it is. Pass 0 if all files are complete.
         dead_letter_topic: The untyped topic that receives the rows that do not fit, and a letter for each file that
             cannot be read. It is created if necessary. Without it, the source fails at the first such row or file.
         concurrency: The number of workers, or the lowest and the highest number. One worker reads each file. The first
@@ -115,11 +118,12 @@ def ingest_files(
         include_paths=bool(include_paths),
         add_columns=bool(add_columns),
         poll_interval=duration_ms(poll_interval, "poll_interval", INT32_MAX) / 1000,
+        unfinished_timeout=duration_ms(unfinished_timeout, "unfinished_timeout", INT32_MAX) / 1000,
     )
     check_options(format, options.reader_options)
     if options.poll_interval == 0:
         raise ConfigError("poll_interval must be positive.")
-    spec = prepare_ledger(spec, options.origin, asdict(prepare_target(spec, options)))
+    spec = prepare_ledger(spec, options.origin, prepare_target(spec, options).to_dict())
     return Stage(deploy(spec), spec.connection)
 
 

@@ -48,7 +48,7 @@ def list_files(session: Session, name: str, states: Iterable[str] | None) -> lis
         raise ConfigError(f"{unknown.pop()!r} is no state of a file. The states are {', '.join(get_args(FileState))}.")
     files = []
     for path, (_, entry) in sorted(_read_files(session, stage).items()):
-        if entry.reported_state in wanted:
+        if entry.reported_state in wanted and entry != entry.forgotten():
             failed_rows = len(entry.failed_rows)
             files.append(
                 SourceFile(path, entry.reported_state, entry.size, entry.committed_rows, failed_rows, entry.error)

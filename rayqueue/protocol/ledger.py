@@ -52,7 +52,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         state: See `SourceFile`. A file is also `"done"` if some of its rows have failed.
         version: The version in the last listing, or "" if the file is missing.
-        read_version: In the state `"changed"`, the version that was read.
+        read_version: In the state `"changed"`, the version that was read. Only release 0.4 writes it.
         size: The size of the file, in bytes.
         rows: The number of rows that have been read, including the failed ones.
         checksum: The `RowChecksum` of those rows, without the failed ones.
@@ -60,6 +60,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         error: Why the file, or else the last of those rows, has failed.
         omits_failed_rows: Whether a user has chosen to leave the failed rows out.
         retries: The `number` of the last `RetryRequest` that has been applied.
+        is_settling: Whether the file is unread, and its writer may not have finished it.
     """
 
     state: FileState
@@ -72,6 +73,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     error: str = ""
     omits_failed_rows: bool = False
     retries: int = 0
+    is_settling: bool = False
 
     @property
     def committed_rows(self) -> int:
@@ -87,6 +89,10 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def reported_state(self) -> FileState:
         """The state that users see."""
         return "failed" if self.state == "done" and self.open_rows else self.state
+
+    def forgotten(self) -> FileEntry:
+        """Returns the entry of a file that counts as unknown. Release 0.4 cannot read a ledger with a tombstone."""
+        return FileEntry("done", retries=self.retries)
 
     def after(self, request: RetryRequest) -> FileEntry:
         """Returns the entry after a request. A request that has been applied before changes nothing."""

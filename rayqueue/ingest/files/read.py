@@ -1,7 +1,7 @@
 """One read of one version of a file.
 
 A read always starts at the beginning. It passes over the rows that the file's entry has counted, and continues only if
-their checksum is unchanged. This one rule covers a restart, a file that was replaced, and the retry of a repaired file.
+their checksum is unchanged. This one rule covers a restart, a touch, an append, and the retry of a repaired file.
 The checksum omits the failed rows, so the user can repair them. Each read tries those rows again.
 """
 
@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 import pyarrow as pa
 from msgspec.structs import replace
 
 from rayqueue._internal.error_text import summary
+from rayqueue.ingest.files.stores import ListedFile
 from rayqueue.ingest.formats import FileReader, RowChecksum, UnreadableFile
+from rayqueue.ingest.formats.options import format_of
 from rayqueue.ingest.target import Converted, Target
 from rayqueue.protocol.ledger import FileEntry
 
@@ -23,6 +25,16 @@ from rayqueue.protocol.ledger import FileEntry
 MAX_FAILED_ROWS = 10_000
 # The repaired rows stay in memory until the checksum is known. A further retry takes those beyond this size.
 MAX_REPAIRED_BYTES = 128 << 20
+
+# The first bytes of PNG, JPEG and PDF, and the bytes that a complete file has near its end.
+_FOOTERS = {b"\x89PNG": b"IEND", b"\xff\xd8\xff": b"\xff\xd9", b"%PDF-": b"%%EOF"}
+# The first bytes of gzip, bzip2, Zstandard, LZ4 and xz.
+_COMPRESSED = (b"\x1f\x8b", b"BZh", b"\x28\xb5\x2f\xfd", b"\x04\x22\x4d\x18", b"\xfd7zXZ")
+_TAIL_BYTES = 64 << 10
+
+
+class RowsChanged(Exception):
+    """A file no longer begins with the rows that the target has of it."""
 
 
 class FailedRow(NamedTuple):
@@ -97,20 +109,47 @@ class _Replay:
             self.checksum.update(raw)
 
     def check(self) -> None:
-        """Raises `UnreadableFile` unless the file still has the rows that the target has."""
+        """Raises `RowsChanged` unless the file still has the rows that the target has."""
         # If the target has no row of the file, any content can take its place.
         if self._entry.committed_rows and self._committed.value != self._entry.checksum:
-            raise UnreadableFile(
+            raise RowsChanged(
                 f"The target has {self._entry.committed_rows:,} of its rows, but the file no longer has the same rows "
                 "in the same positions. Retry it with rows='all' to add all of its rows, or with rows='none' to leave "
                 "the target as it is."
             )
 
 
+def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) -> bool:
+    """Returns whether a file lacks its footer or its last line break, or has a name such as `a.csv.uploading`."""
+    format = format or format_of(file.path)
+    if format is None:
+        return format_of(file.path.rpartition(".")[0]) is not None
+    head, tail = _read_ends(content, file.size)
+    if head.startswith(_COMPRESSED):  # The decompressor raises `TruncatedFile`.
+        return False
+    if format == "parquet":
+        return not tail[4:].endswith(b"PAR1")
+    if format == "binary":
+        return any(head.startswith(start) and footer not in tail for start, footer in _FOOTERS.items())
+    last_line = tail.rpartition(b"\n")[2].rpartition(b"\r")[2]
+    if format in ("json", "jsonl") and last_line.rstrip(b"\0 ").endswith((b"}", b"]")):
+        # Most writers of JSON add no line break. The brace may close only a nested object, though.
+        return last_line.count(b"{") > last_line.count(b"}")
+    return last_line not in (b"", b"\0", b"\0\0\0")  # The zeros belong to a line break in UTF-16 or UTF-32.
+
+
+def _read_ends(content: BinaryIO, size: int) -> tuple[bytes, bytes]:
+    content.seek(0)
+    head = content.read(8)
+    content.seek(max(0, size - _TAIL_BYTES))
+    return head, content.read()
+
+
 def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) -> Iterator[Progress]:
     """Yields the rows that the target lacks. It yields often, also while it finds none.
 
     Raises:
+        RowsChanged: The file cannot be continued.
         UnreadableFile: The rest of the file cannot be read.
         Exception: The errors of the file's store and of `Target.convert`.
     """
@@ -124,7 +163,14 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
     replay.check()
     checksum = replay.checksum
     failed_rows = tuple(replay.failed_rows)
-    entry = replace(entry, rows=replay.position, checksum=checksum.value, failed_rows=failed_rows, error=replay.error)
+    entry = replace(
+        entry,
+        rows=replay.position,
+        checksum=checksum.value,
+        failed_rows=failed_rows,
+        error=replay.error,
+        is_settling=False,
+    )
     yield Progress(entry, tuple(replay.repaired))
     del replay  # The repaired rows must not stay in memory for the rest of the file.
     raw = next(chunks, None) if rest is None else rest
@@ -141,7 +187,9 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
             error = _describe_failure(number, converted)
             if len(entry.failed_rows) >= MAX_FAILED_ROWS:
                 raise UnreadableFile(f"More than {MAX_FAILED_ROWS:,} of its rows do not fit the target. {error}")
-            entry = replace(entry, rows=number + 1, failed_rows=(*entry.failed_rows, number), error=error)
+            entry = replace(
+                entry, rows=number + 1, failed_rows=(*entry.failed_rows, number), error=error, omits_failed_rows=False
+            )
             yield Progress(entry, failed=FailedRow(number, reader.describe_row(converted.raw)))
         raw = next(chunks, None)
 

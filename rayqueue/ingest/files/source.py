@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, BinaryIO, NamedTuple
 
 import pyarrow as pa
@@ -16,7 +16,7 @@ import pyarrow as pa
 from rayqueue._internal.error_text import printable
 from rayqueue.admin import AdminClient
 from rayqueue.errors import SchemaMismatch, TopicAlreadyExists
-from rayqueue.ingest.files.read import FailedRow, Progress, read_file
+from rayqueue.ingest.files.read import FailedRow, Progress, RowsChanged, looks_unfinished, read_file
 from rayqueue.ingest.files.state import FileSourceState, WaitingFile, shard_of
 from rayqueue.ingest.files.stores import (
     PREFETCHED_FILES,
@@ -27,6 +27,7 @@ from rayqueue.ingest.files.stores import (
     compile_pattern,
 )
 from rayqueue.ingest.formats import MAX_ROW_BYTES, FileReader, UnreadableFile, open_reader, propose_schema
+from rayqueue.ingest.formats.streams import TruncatedFile
 from rayqueue.ingest.source import MAX_STEP_S, Shard, Step, start_thread
 from rayqueue.ingest.target import Target
 from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
@@ -65,6 +66,11 @@ class FileOptions:
     poll_interval: float
     shards: int = 0
     creates_target: bool = False
+    unfinished_timeout: float = 60.0
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns the options that differ from their defaults. A worker of release 0.4 rejects the newer ones."""
+        return {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
 
     def uri_of(self, path: str) -> str:
         """Returns the full path of a file as valid Unicode."""
@@ -126,9 +132,10 @@ class FileSource:
         self._target = target
         self._must_create_target = options.creates_target
         self._matches = compile_pattern(options.pattern).fullmatch
-        self.state = FileSourceState(self._matches)
+        self.state = FileSourceState(self._matches, options.unfinished_timeout)
         self._listing: _Listing | None = None
         self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
+        self._is_reading_recent_file = False
         self._pending_chunk: _PendingChunk | None = None
 
     @property
@@ -234,6 +241,7 @@ class FileSource:
         """Adds the next rows of the current file or of the next one to a step."""
         if (file := self.state.reading) is None:
             file = self.state.begin_read()
+            self._is_reading_recent_file = self.state.is_recent(file, time.monotonic())
             self._progress = self._read_file(file)
         self._pending_chunk = _PendingChunk(file.path, time.monotonic())
         try:
@@ -245,7 +253,12 @@ class FileSource:
             self.state.on_file_changed(file, time.monotonic())
         except StoreError as error:
             self.state.on_store_failed(file, printable(str(error)), time.monotonic())
+        except RowsChanged as error:
+            self.state.on_rows_changed(file, str(error))
         except (UnreadableFile, SchemaMismatch) as error:
+            if isinstance(error, TruncatedFile) and self._is_reading_recent_file:
+                self.state.on_unfinished(file)
+                return
             self._stop_without_letters(file, str(error))
             self.state.on_unreadable(file, str(error))
             self._add_letter(step, file, str(error))
@@ -268,6 +281,8 @@ class FileSource:
         with closing(self._store.open(listed, upcoming)) as content:
             if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
                 return
+            if self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):
+                raise TruncatedFile
             reader = self._options.open_reader(content, listed)
             if self._must_create_target and not self._create_target([listed, *upcoming]):
                 # The target has no schema yet. A file with only a header is done without one.

@@ -1,14 +1,14 @@
 """Compares each listing with the ledger's entries, and decides which file is read next. It does no I/O.
 
-A file is identified by its path alone, so neither names nor times need to be in order. The source forgets no file.
+A file is identified by its path alone, so neither names nor times need to be in order.
 
 | State | The listing has another version | The listing lacks the file |
 |---|---|---|
-| waiting | The read starts again. | It becomes missing. |
+| waiting | The read starts again. | It becomes missing. If it was settling and unread, it is forgotten. |
 | missing | It becomes waiting, also with the same version. | Nothing changes. |
-| done | It becomes changed, or waiting if the target has none of its rows. | Nothing changes. |
-| failed | It becomes waiting if the target has none of its rows. | Nothing changes. |
-| changed | It becomes done if that is the version that was read. | Nothing changes. |
+| done, failed, changed | It becomes waiting, and keeps its position. | Nothing changes. |
+
+A file becomes changed if a read finds that the rows in the target are no longer its beginning.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from rayqueue.protocol.ledger import (
     FILE_PREFIX,
     RETRY_PREFIX,
     FileEntry,
+    FileState,
     decode_file_entry,
     decode_retry_request,
     path_in,
@@ -45,8 +46,12 @@ from rayqueue.stage.worker.schedule import retry_delay_s
 
 # The first delay after a failed listing or read, and the delay of the listing after a file has changed under a read.
 RETRY_DELAY_S = 0.5
+# Each read of a growing file starts at its beginning. The pauses between the reads limit them to this mean rate.
+REREAD_BYTES_PER_S = 5 << 20
+# A file that vanishes while it is settling is noticed within this time, unless other files keep the worker busy.
+NOTICE_S = 60.0
 
-_CHANGED = "The file has changed after it was read."
+_UNFINISHED = "The file looks unfinished. The source waits for its writer until unfinished_timeout has passed."
 _CHANGING = "The file was still changing at the last listing."
 _MISSING = "The file has vanished, or no longer matches the pattern. The source continues if it returns."
 
@@ -59,6 +64,9 @@ class WaitingFile:
         first_poll: The number of the first poll that must wait for it.
         listed: The version to read, or None until the next listing.
         failures: The number of reads that the store has failed.
+        is_continued: Whether the target already had rows of it when it began to wait.
+        modified_s: The time at which the listed version was written.
+        settled_s: The time from which that version may be read, or None before the first listing.
     """
 
     shard: _FileShard
@@ -66,6 +74,9 @@ class WaitingFile:
     first_poll: int
     listed: ListedFile | None = None
     failures: int = 0
+    is_continued: bool = False
+    modified_s: float = 0.0
+    settled_s: float | None = None
 
     @property
     def entry(self) -> FileEntry:
@@ -80,6 +91,7 @@ class _FileShard:
         entries: The entries after the steps so far and the changes in `unsaved`, by path.
         waiting: The waiting files, in the order of `first_poll`.
         unsaved: The paths whose entries no step contains yet.
+        next_read_s: The earliest time for another read of each file that has recently been continued.
         listed_in: The number of the last poll whose listing has been applied, or 0.
         failed_files: The number of entries that need a person.
         open_letters: The number of dead letters that those stand for.
@@ -89,6 +101,7 @@ class _FileShard:
     entries: dict[str, FileEntry] = field(default_factory=dict)
     waiting: dict[str, WaitingFile] = field(default_factory=dict)
     unsaved: set[str] = field(default_factory=set)
+    next_read_s: dict[str, float] = field(default_factory=dict)
     listed_in: int = 0
     failed_files: int = 0
     open_letters: int = 0
@@ -151,6 +164,7 @@ class FileSourceState:
 
     Args:
         matches: Returns a true value for a path that the source's pattern selects.
+        unfinished_timeout_s: The time after its last change for which a file that looks unfinished waits.
 
     Attributes:
         poll: The number of the last poll that has begun.
@@ -161,7 +175,7 @@ class FileSourceState:
         changing_since_s: The time since which each file keeps changing, in the order of the times.
     """
 
-    def __init__(self, matches: Callable[[str], object]) -> None:
+    def __init__(self, matches: Callable[[str], object], unfinished_timeout_s: float = 0.0) -> None:
         self.poll = 0
         self.listing_error = ""
         self.queue = _FileQueue()
@@ -169,6 +183,7 @@ class FileSourceState:
         self.read_errors: dict[WaitingFile, str] = {}
         self.changing_since_s: dict[WaitingFile, float] = {}
         self._matches = matches
+        self._unfinished_timeout_s = unfinished_timeout_s
         self._shards: dict[Shard, _FileShard] = {}
         self._listed_shards: list[_FileShard] = []  # The shards at the start of the last listing.
         self._listing_failures = 0
@@ -199,7 +214,9 @@ class FileSourceState:
             entry = files.entries[path]
             if not entry.committed_rows and not self._matches(path):
                 # The user has excluded the file. Without a version, it is read if a later pattern includes it.
-                self._set_entry(files, path, FileEntry("done", retries=entry.retries))
+                self._set_entry(files, path, entry.forgotten())
+            elif entry.read_version:  # Release 0.4 has reported a change without comparing the rows.
+                self._set_entry(files, path, replace(entry, state="waiting", read_version="", error=""))
 
     def release(self, shard: Shard) -> None:
         for file in self._shards.pop(shard).waiting.values():
@@ -214,6 +231,7 @@ class FileSourceState:
         if retried is not entry:  # Each new owner also receives the requests that have been applied.
             if path in files.waiting:  # A read in progress would overwrite the entry with its own progress.
                 self._forget_version(files.waiting[path])
+            files.next_read_s.pop(path, None)
             self._set_entry(files, path, retried)
 
     def _set_entry(self, files: _FileShard, path: str, entry: FileEntry) -> None:
@@ -227,7 +245,8 @@ class FileSourceState:
                 self._forget(files.waiting.pop(path))
         elif path not in files.waiting:
             # If the listings of earlier polls have failed, the file may already have existed at the first of them.
-            files.waiting[path] = WaitingFile(files, path, min(self.poll, files.listed_in + 1))
+            first_poll = min(self.poll, files.listed_in + 1)
+            files.waiting[path] = WaitingFile(files, path, first_poll, is_continued=entry.committed_rows > 0)
 
     def _forget(self, file: WaitingFile) -> None:
         self._forget_version(file)
@@ -289,15 +308,23 @@ class FileSourceState:
             if self._shards.get(files.number) is files:
                 listed_waiting |= self._apply_listing(files, found[files.number])
                 files.listed_in = self.poll
+                files.next_read_s = {path: due_s for path, due_s in files.next_read_s.items() if due_s > now_s}
                 for file in files.waiting.values():
                     # A read in progress ends with its own error, unless it has the file open and can finish it.
                     if file not in listed_waiting and file is not self.reading:
                         missing.append(file)
         for file in missing:
-            self._update(file, state="missing", version="", error=_MISSING)
+            self._on_vanished(file, now_s)
         for file in sorted(listed_waiting, key=lambda file: file.path):
             self._enqueue(file, listed_waiting[file], now_s)
-        return sorted(missing, key=lambda file: file.path)
+        return sorted((file for file in missing if file.entry.state == "missing"), key=lambda file: file.path)
+
+    def _on_vanished(self, file: WaitingFile, now_s: float) -> None:
+        is_overdue = file.settled_s is not None and now_s > file.settled_s + NOTICE_S
+        if file.entry.is_settling and not is_overdue:  # Its writer has renamed it, or has given up.
+            self._set_entry(file.shard, file.path, file.entry.forgotten())
+        else:
+            self._update(file, state="missing", version="", error=_MISSING, is_settling=False)
 
     def _apply_listing(self, files: _FileShard, found: list[ListedFile]) -> dict[WaitingFile, ListedFile]:
         """Changes the entries of the listed files, and returns those that are waiting."""
@@ -314,10 +341,17 @@ class FileSourceState:
     def _enqueue(self, file: WaitingFile, listed: ListedFile, now_s: float) -> None:
         if file.listed is not None:  # The file is in the queue, or is being read.
             if file.listed.version == listed.version:
+                if file.entry.is_settling and file.settled_s is not None and now_s > file.settled_s:
+                    self._update(file, is_settling=False)  # It only waits for its turn, so its loss must be reported.
                 return
             self._note_change(file, now_s)
         file.listed = listed
-        self.queue.add(file, now_s + listed.settle_s)
+        file.modified_s = now_s - listed.age_s
+        file.settled_s = now_s + listed.settle_s
+        if file.path in file.shard.next_read_s:
+            file.settled_s = max(file.settled_s, file.shard.next_read_s[file.path])
+            self.changing_since_s.pop(file, None)  # The source causes this delay, not the writer.
+        self.queue.add(file, file.settled_s)
 
     # Reads
 
@@ -330,6 +364,18 @@ class FileSourceState:
         self.reading = self.queue.take()
         return self.reading
 
+    def is_recent(self, file: WaitingFile, now_s: float) -> bool:
+        """Returns whether a file must wait if it looks unfinished."""
+        return now_s < file.modified_s + self._unfinished_timeout_s
+
+    def on_unfinished(self, file: WaitingFile) -> None:
+        """Lets a recent file wait for a new version. Without one, it is read as it is after the timeout."""
+        self.reading = None
+        self.read_errors.pop(file, None)
+        file.settled_s = file.modified_s + self._unfinished_timeout_s
+        self.queue.add(file, file.settled_s)
+        self._update(file, error=_UNFINISHED, is_settling=not file.entry.rows)
+
     def on_progress(self, step: Step, file: WaitingFile, progress: Progress) -> None:
         for rows in progress.rows:
             step.add_rows(file.shard.number, rows)
@@ -339,7 +385,16 @@ class FileSourceState:
         self._set_entry(file.shard, file.path, progress.entry)
 
     def on_end_of_file(self, file: WaitingFile) -> None:
-        self._update(file, state="done", error=file.entry.error if file.entry.failed_rows else "")
+        self._end_read(file, "done", file.entry.error if file.entry.failed_rows else "")
+
+    def on_rows_changed(self, file: WaitingFile, error: str) -> None:
+        """Reports a file that no longer begins with the rows in the target."""
+        self._end_read(file, "changed", error)
+
+    def _end_read(self, file: WaitingFile, state: FileState, error: str) -> None:
+        if file.is_continued and file.settled_s is not None:
+            file.shard.next_read_s[file.path] = file.settled_s + file.entry.size / REREAD_BYTES_PER_S
+        self._update(file, state=state, error=error, is_settling=False)
 
     def on_file_changed(self, file: WaitingFile, now_s: float) -> None:
         """Lets the file wait for a listing, which is the only origin of a version."""
@@ -355,7 +410,7 @@ class FileSourceState:
 
     def on_unreadable(self, file: WaitingFile, error: str) -> None:
         """Gives up the rest of a file."""
-        self._update(file, state="failed", error=error_text(error))
+        self._end_read(file, "failed", error_text(error))
 
     def on_source_stopped(self, file: WaitingFile, error: str) -> None:
         """Records why the source stops at a file. It keeps waiting, so the next deployment tries it again."""
@@ -372,15 +427,14 @@ def shard_of(path: str, shards: int) -> Shard:
 
 def _with_new_version(entry: FileEntry | None, listed: ListedFile) -> FileEntry:
     """Returns the entry of a file that is new or has another version. It implements the module's table."""
-    if entry is None:
-        return FileEntry("waiting", listed.version, size=listed.size)
-    current = replace(entry, version=listed.version, size=listed.size)
-    if entry.state == "waiting":
-        return replace(current, error=_CHANGING if entry.version else "")
-    if entry.state == "missing" or not entry.committed_rows:  # The read was interrupted, or can repeat no row.
-        return replace(current, state="waiting", error="", omits_failed_rows=False)
-    if entry.state == "done":
-        return replace(current, state="changed", read_version=entry.version, error=_CHANGED)
-    if entry.state == "changed" and entry.read_version == listed.version:  # The user has restored the file.
-        return replace(current, state="done", read_version="", error="")
-    return current
+    entry = entry or FileEntry("waiting")
+    return replace(
+        entry,
+        state="waiting",
+        version=listed.version,
+        size=listed.size,
+        error=_CHANGING if entry.state == "waiting" and entry.version else "",
+        # An append does not undo the user's choice to omit the earlier failed rows.
+        omits_failed_rows=entry.omits_failed_rows and entry.committed_rows > 0,
+        is_settling=listed.settle_s > 0 and not entry.rows,
+    )

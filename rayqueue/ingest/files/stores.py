@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import math
 import os
 import re
 import time
@@ -56,12 +57,14 @@ class ListedFile(NamedTuple):
         version: A text that changes with its content.
         size: Its size, in bytes.
         settle_s: The time for which it must keep this version before it is read.
+        age_s: The time since its last write. It is infinite for an object, which appears only when it is complete.
     """
 
     path: str
     version: str
     size: int
     settle_s: float = 0.0
+    age_s: float = math.inf
 
 
 class FileStore(Protocol):
@@ -143,7 +146,13 @@ class DirectoryFiles:
                     elif is_wanted(path) and entry.is_file():
                         status = entry.stat()
                         is_old = max(status.st_mtime, status.st_ctime) < old_before_s
-                        yield ListedFile(path, _version_of(status), status.st_size, 0.0 if is_old else SETTLE_S)
+                        yield ListedFile(
+                            path,
+                            _version_of(status),
+                            status.st_size,
+                            0.0 if is_old else SETTLE_S,
+                            max(0.0, time.time() - status.st_mtime),
+                        )
                 except OSError as error:
                     # The file has been deleted during the listing, or is a link that leads to itself.
                     if error.errno not in (errno.ENOENT, errno.ELOOP):

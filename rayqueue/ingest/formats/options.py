@@ -104,6 +104,14 @@ def _check_values(options: ReaderOptions) -> None:
             raise ValueError(f"the format {time_format!r} has no year")
 
 
+def format_of(path: str) -> str | None:
+    """Returns the format that the suffix of a file implies, or None."""
+    suffixes = path.rpartition("/")[2].lower().split(".")[1:]
+    if suffixes and suffixes[-1] in _COMPRESSION_OF_SUFFIX:
+        suffixes.pop()
+    return _FORMAT_OF_SUFFIX.get(suffixes[-1]) if suffixes else None
+
+
 def options_for_file(path: str, format: str | None, options: Mapping[str, Any]) -> tuple[str, ReaderOptions]:
     """Returns the format and the options for one file, with the defaults that its suffixes imply.
 

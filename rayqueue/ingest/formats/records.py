@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, UnreadableFile, row_too_large
+from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, TruncatedFile, UnreadableFile, row_too_large
 
 # The text that is divided at a time. The positions of very short records take 30 times as much memory.
 _WINDOW_BYTES = 1 << 20
@@ -160,7 +160,7 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
     if damage is not None:
         raise damage
     if pending:
-        raise UnreadableFile(
+        raise TruncatedFile(
             f"The file ends inside quotes or after an escape character, in the row that starts with "
             f"{bytes(pending[:60])!r}. Repair the row, or set the reader option quote_char to False."
         )

@@ -33,6 +33,10 @@ class UnreadableFile(Exception):
     """The rest of a file cannot be read."""
 
 
+class TruncatedFile(UnreadableFile):
+    """A file seems to end too early, so its writer may not have finished it."""
+
+
 def row_too_large(advice: str) -> UnreadableFile:
     """Returns the error for a row above `MAX_ROW_BYTES`."""
     return UnreadableFile(f"The file has a row of more than {MAX_ROW_BYTES >> 20} MiB, which is the limit. {advice}")
@@ -106,7 +110,7 @@ class InputFile:
                 raise self._error from self._error.__cause__
             if isinstance(error, MemoryError):  # The worker is at fault, not the file.
                 raise
-            raise UnreadableFile(
+            raise TruncatedFile(
                 f"The file is truncated or is not valid {format_name} ({str(error).strip():.300}). Write it again, or "
                 "check the source's format and compression."
             ) from error

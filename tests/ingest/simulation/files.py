@@ -43,6 +43,7 @@ class File:
         requests: The number of its last retry request.
         moves: How often it has been moved away.
         is_omitted: Whether the operator has given up its remaining rows.
+        unwritten: The number of bytes at its end that a stalled writer has not written yet.
     """
 
     path: str
@@ -54,11 +55,17 @@ class File:
     moves: int = 0
     exists: bool = True
     is_omitted: bool = False
+    unwritten: int = 0
+
+    @property
+    def content(self) -> bytes:
+        whole = b"".join(row + b"\n" for row in self.rows)
+        return whole[: len(whole) - self.unwritten]
 
 
 class _OpenFile(io.BytesIO):
     def __init__(self, world: World, file: File, version: str) -> None:
-        super().__init__(b"\n".join(file.rows))
+        super().__init__(file.content)
         self._world = world
         self._file = file
         self._version = version
@@ -101,7 +108,7 @@ class Files:
             raise StoreError("The listing has failed")
         for file in self._files.values():
             if file.exists and is_wanted(file.path):
-                yield ListedFile(file.path, str(file.version), len(b"\n".join(file.rows)), self._settle_s)
+                yield ListedFile(file.path, str(file.version), len(file.content), self._settle_s, 0.0)
 
     def open(self, file: ListedFile, upcoming: Iterable[ListedFile] = ()) -> _OpenFile:
         return _OpenFile(self._world, self._files[file.path], file.version)
@@ -116,6 +123,8 @@ class Files:
     def faults(self) -> dict[str, Callable[[], Injected | None]]:
         return {
             "appended file": partial(self._with_recent_file, self._append),
+            "touched file": partial(self._with_recent_file, self._touch),
+            "stalled writer": partial(self._with_recent_file, self._stall),
             "replaced file": partial(self._with_recent_file, self._replace),
             "vanished file": partial(self._with_recent_file, self._hide),
             "needless retry": partial(self._with_recent_file, self._retry),
@@ -129,6 +138,19 @@ class Files:
             file.rows.append(self._world.new_row(file.origins[-1], len(file.rows)))
         file.version += 1
         return Injected(f"appended to {file.path}")
+
+    def _touch(self, file: File) -> Injected:
+        file.version += 1
+        return Injected(f"touched {file.path}")
+
+    def _stall(self, file: File) -> Injected:
+        def finish() -> None:
+            file.unwritten = 0
+            file.version += 1
+
+        self._append(file)
+        file.unwritten = 2
+        return Injected(f"stalled within a row of {file.path}", finish)
 
     def _replace(self, file: File) -> Injected:
         file.origins.append(f"{file.path}v{file.version}")
@@ -154,7 +176,7 @@ class Files:
             if has_old_rows and "rows='none'" in self._entry(file).error:  # The operator follows that advice.
                 file.is_omitted = True
                 self._retry(file, "none")
-            elif self._state(file) in FAILED_STATES:
+            elif self._state(file) == "failed":  # A file that was touched, appended to or moved needs no request.
                 self._retry(file)
 
     # Invariants

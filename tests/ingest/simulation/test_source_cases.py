@@ -105,12 +105,12 @@ def test_rows_before_a_failure_of_the_source_have_their_entry(world, tmp_path):
     assert (entry.state, entry.rows, rows) == ("waiting", 1, 1)
 
 
-@pytest.mark.parametrize(("content", "state"), [(None, "missing"), ("", "failed"), ("other\nrows\n", "failed")])
-def test_file_that_has_lost_its_committed_rows_gets_a_letter(world, tmp_path, content, state):
+@pytest.mark.parametrize(("content", "state"), [(None, "missing"), ("", "changed"), ("other\nrows\n", "changed")])
+def test_file_that_has_lost_its_committed_rows_is_reported(world, tmp_path, content, state):
     if content is not None:
         (tmp_path / "a").write_text(content)
     entry, rows, letters = read_step(world, tmp_path, FileEntry("waiting", "old", rows=1, checksum=1))
-    assert (entry.state, entry.rows, rows, letters) == (state, 1, 0, 1)
+    assert (entry.state, entry.rows, rows, letters) == (state, 1, 0, state == "missing")
 
 
 def test_repaired_rows_beyond_the_limit_wait_for_the_next_retry(world, tmp_path, monkeypatch):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -111,8 +111,10 @@ def file_source(
 ) -> LocalSource:
     """Deploys a source that lists its files only on request, unless the options have a `poll_interval`."""
     spec = source_spec(env, files.open_source, target, has_letters, name)
-    options = replace(FileOptions(str(directory), None, "**", {}, False, False, 3600.0), **given)
-    return LocalSource(env, prepare_ledger(spec, options.origin, asdict(prepare_target(spec, options))))
+    options = replace(
+        FileOptions(str(directory), None, "**", {}, False, False, 3600.0, unfinished_timeout=0.0), **given
+    )
+    return LocalSource(env, prepare_ledger(spec, options.origin, prepare_target(spec, options).to_dict()))
 
 
 def kafka_source(

@@ -223,7 +223,7 @@ def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Pat
         assert source.states() == {"a.csv": "changed"}
         env.admin.retry_files(source.name)
         source.catch_up()
-        assert source.states() == {"a.csv": "failed"}
+        assert source.states() == {"a.csv": "changed"}
         assert source.column() == [1, 2]
         env.admin.retry_files(source.name, rows=rows)
         source.catch_up()
@@ -231,7 +231,7 @@ def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Pat
     assert source.column() == expected
 
 
-def test_omission_covers_only_the_version_that_has_failed(env: Env, tmp_path: Path) -> None:
+def test_omission_covers_only_the_rows_that_have_failed(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", "junk")
     write(tmp_path / "b.csv", csv([1, "x", 3]))
     source = numbers_source(env, tmp_path)
@@ -242,9 +242,9 @@ def test_omission_covers_only_the_version_that_has_failed(env: Env, tmp_path: Pa
         assert source.catch_up().failed_files == 0
         write(tmp_path / "a.parquet", parquet(n=[0]))
         write(tmp_path / "b.csv", csv([1, "x", 3, 4]))
-        source.catch_up()
-        assert env.admin.retry_files(source.name) == ["b.csv"]
-        source.catch_up()
+        assert source.catch_up().failed_files == 0
+        write(tmp_path / "b.csv", csv([1, "x", 3, 4, "y"]))
+        assert source.catch_up().failed_files == 1
     assert source.column() == [1, 3, 0, 4]
 
 
@@ -297,9 +297,6 @@ def test_truncated_file_continues_after_its_repair(env: Env, tmp_path: Path) -> 
         assert source.states() == {"a.csv.gz": "failed", "b.parquet": "failed"}
         write(tmp_path / "a.csv.gz", whole)
         write(tmp_path / "b.parquet", parquet(n=[-1]))
-        source.catch_up()
-        assert "b.parquet" not in source.files()  # The target had none of its rows, so it needs no request.
-        env.admin.retry_files(source.name)
         assert source.catch_up().failed_files == 0
     assert sorted(source.column()) == list(range(-1, 50_000))
 
@@ -407,7 +404,7 @@ def test_file_that_is_overwritten_during_its_read_is_never_mixed(
         assert (len(numbers), source.files()) == (LARGE + 1, {})
     else:
         file = source.files()["a.csv"]
-        assert file.state == "failed"
+        assert file.state == "changed"
         assert 0 < file.rows == len(numbers) < LARGE
 
 

@@ -44,7 +44,7 @@ def test_function_of_a_source_has_the_same_pickle_as_in_release_0_4(function: An
 
 def test_options_of_a_source_are_those_of_release_0_4(env: Env, tmp_path: Path) -> None:
     """A worker of either release rejects an unknown option, and cannot load a class that has moved."""
-    of_files = file_source(env, tmp_path, has_letters=False).spec.source_options
+    of_files = file_source(env, tmp_path, has_letters=False, unfinished_timeout=60).spec.source_options
     of_kafka = kafka_source(env, env.topic(), has_letters=False).spec.source_options
     shared = {"origin", "add_columns", "shards"}
     assert of_files.keys() == shared | {

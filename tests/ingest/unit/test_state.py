@@ -44,9 +44,11 @@ def files_with(entry: FileEntry | None = None, matches: bool = True) -> FileSour
     return state
 
 
-def list_version(state: FileSourceState, version: str | None, settle_s: float = 0.0) -> None:
+def list_version(
+    state: FileSourceState, version: str | None, settle_s: float = 0.0, now_s: float = 0.0, size: int = 1
+) -> None:
     state.begin_listing(state.poll + 1)
-    state.on_listed({0: [] if version is None else [ListedFile("a", version, 1, settle_s)]}, 0.0)
+    state.on_listed({0: [] if version is None else [ListedFile("a", version, size, settle_s)]}, now_s)
 
 
 def saved_entry(state: FileSourceState) -> FileEntry | None:
@@ -66,15 +68,15 @@ def test_shards_of_files_are_those_in_existing_ledgers() -> None:
         ("waiting", "new", "waiting"),
         ("waiting", None, "missing"),
         ("missing", "new", "waiting"),
-        ("done", "new", "changed"),
+        ("done", "new", "waiting"),
         ("done", None, "done"),
-        ("failed", "new", "failed"),
-        ("changed", "new", "changed"),
-        ("changed", "read", "done"),
+        ("failed", "new", "waiting"),
+        ("changed", "new", "waiting"),
+        ("changed", "old", "changed"),
     ],
 )
 def test_listing_changes_the_state_of_a_file_but_never_its_position(before: Any, version: Any, after: str) -> None:
-    stored = FileEntry(before, "old", "read", **POSITION)
+    stored = FileEntry(before, "old", **POSITION)
     state = files_with(stored)
     list_version(state, version)
     entry = saved_entry(state) or stored
@@ -122,6 +124,40 @@ def test_poll_whose_listing_has_failed_waits_for_the_files_of_the_next_one() -> 
     assert state.has_work(0.0) and not state.is_caught_up(0, 1)
     state.on_end_of_file(state.begin_read())
     assert state.is_caught_up(0, 2)
+
+
+def test_file_that_release_0_4_has_reported_as_changed_is_compared() -> None:
+    state = files_with(FileEntry("changed", "2", "1", **POSITION))
+    assert saved_entry(state) == FileEntry("waiting", "2", **POSITION)
+
+
+@pytest.mark.parametrize(
+    ("rows", "seen_s", "noticed_s", "is_forgotten"),
+    [(0, 1, 5, True), (1, 1, 5, False), (0, 4, 5, False), (0, 1, 999, False)],
+)
+def test_only_an_unread_file_that_is_settling_is_forgotten(rows, seen_s, noticed_s, is_forgotten) -> None:
+    state = files_with(FileEntry("done", "0", rows=rows))
+    list_version(state, "1", 3.0)
+    list_version(state, "1", 3.0, seen_s)
+    list_version(state, None, now_s=noticed_s)
+    assert state.backlog(0)[:2] == (0, 0 if is_forgotten else 1)
+
+
+def test_next_owner_forgets_a_file_that_was_settling() -> None:
+    state = files_with()
+    list_version(state, "1", 3.0)
+    state = files_with(saved_entry(state))
+    list_version(state, None)
+    assert saved_entry(state) == FileEntry("done")
+
+
+def test_large_file_that_keeps_growing_is_read_less_often() -> None:
+    state = files_with(FileEntry("done", "0", rows=1))
+    list_version(state, "1", size=1 << 30)
+    assert state.has_work(0.0)
+    state.on_end_of_file(state.begin_read())
+    list_version(state, "2", size=1 << 30)
+    assert not state.has_work(100.0) and state.has_work(300.0)
 
 
 # Kafka
