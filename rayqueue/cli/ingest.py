@@ -42,6 +42,7 @@ class _Deployment:
 
     name: str | None
     once: bool
+    columns: str | None
     add_columns: bool
     dead_letter_topic: str | None
     concurrency: int
@@ -62,7 +63,10 @@ def _deployment_options(command: Callable[..., None]) -> Callable[..., None]:
         help="Show the progress, and stop the source when it has written the input that exists now. The exit status is "
         "1 if a part of the input has failed. Without this option, the source keeps running in the Ray cluster.",
     )
-    @click.option("--add-columns", is_flag=True, help="Add the columns that the topic lacks, instead of stopping.")
+    @click.option("--columns", metavar="A,B", help="Top-level fields to read. The source ignores all others.")
+    @click.option(
+        "--add-columns", is_flag=True, help="Add the columns that the topic lacks. Otherwise their input fails."
+    )
     @click.option(
         "--dead-letter-topic",
         metavar="TOPIC",
@@ -75,6 +79,7 @@ def _deployment_options(command: Callable[..., None]) -> Callable[..., None]:
     def with_options(
         source_name: str | None,
         once: bool,
+        columns: str | None,
         add_columns: bool,
         dead_letter_topic: str | None,
         concurrency: int,
@@ -82,7 +87,9 @@ def _deployment_options(command: Callable[..., None]) -> Callable[..., None]:
         connection: ConnectionOptions,
         **arguments: Any,
     ) -> None:
-        options = _Deployment(source_name, once, add_columns, dead_letter_topic, concurrency, as_json, connection)
+        options = _Deployment(
+            source_name, once, columns, add_columns, dead_letter_topic, concurrency, as_json, connection
+        )
         command(options, **arguments)
 
     return with_options
@@ -109,7 +116,7 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
 @click.option(
     "--format",
     "file_format",
-    type=click.Choice(["parquet", "csv", "jsonl", "text", "binary"]),
+    type=click.Choice(["parquet", "csv", "json", "jsonl", "text", "binary"]),
     help="Format of the files. By default, the suffix of each file decides.",
 )
 @click.option("--pattern", default="**", show_default=True, help="Glob that the path of a file must match, below URI.")
@@ -242,6 +249,7 @@ def _deploy(deployment: _Deployment, function: str, origin: str, topic: str, **a
     source: Stage = getattr(rayqueue, function)(
         origin,
         topic,
+        columns=None if deployment.columns is None else deployment.columns.split(","),
         add_columns=deployment.add_columns,
         dead_letter_topic=deployment.dead_letter_topic,
         concurrency=deployment.concurrency,

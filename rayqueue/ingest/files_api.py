@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import islice
@@ -16,7 +16,7 @@ import pyarrow as pa
 import ray
 
 from rayqueue.admin import AdminClient
-from rayqueue.client.arguments import check_text, duration_ms
+from rayqueue.client.arguments import check_text, column_names, duration_ms
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import files
@@ -46,6 +46,7 @@ def ingest_files(
     pattern: str = "**",
     reader_options: Mapping[str, Any] | None = None,
     include_paths: bool = False,
+    columns: Sequence[str] | None = None,
     add_columns: bool = False,
     poll_interval: Duration = 5,
     unfinished_timeout: Duration = 60,
@@ -76,14 +77,16 @@ def ingest_files(
         target: The topic to write. If it does not exist, the source creates it with one partition and the schema of the
             first files.
         name: Makes the source outlive this process. Any process can then find it with `get_stage`.
-        format: `"parquet"`, `"csv"`, `"jsonl"`, `"text"` or `"binary"`. By default, the suffix of each file decides. A
-            text file has a row for each line, in the column `text`. A binary file is one row, in the column `bytes`.
+        format: `"parquet"`, `"csv"`, `"json"`, `"jsonl"`, `"text"` or `"binary"`. By default, the suffix of each file
+            decides. A text file has a row for each line, in the column `text`. A binary file is one row, in the column
+            `bytes`.
         pattern: The glob that the path of a file must match, relative to `uri`. `*` matches within a name, and `**`
             also matches directories. For example, `"**/*.csv"` selects the CSV files at every depth.
         reader_options: Options for parsing, such as `{"delimiter": ";", "encoding": "latin-1"}`. The guide lists them.
         include_paths: Whether each row gets the full path of its file, in the column `path`.
-        add_columns: Whether to add a column or a nested field that the target lacks. Otherwise the source fails at the
-            first file that has one, and names it.
+        columns: The top-level columns of the files and of their directories to read. The source ignores all others.
+        add_columns: Whether to add a column or a nested field that the target lacks, until the topic has had 500
+            changes. Otherwise such a field of JSON fails its row, and such a column fails its file.
         poll_interval: The time between two listings, in seconds, as a `timedelta` or as a text such as `"1m"`.
         unfinished_timeout: The time after its last write for which a file in a directory waits if it lacks its footer
             or its last line break. The source then reads it as it is. Pass 0 if all files are complete.
@@ -116,6 +119,7 @@ def ingest_files(
         pattern=check_text(pattern, "pattern"),
         reader_options=dict(reader_options or {}),
         include_paths=bool(include_paths),
+        columns=column_names(columns),
         add_columns=bool(add_columns),
         poll_interval=duration_ms(poll_interval, "poll_interval", INT32_MAX) / 1000,
         unfinished_timeout=duration_ms(unfinished_timeout, "unfinished_timeout", INT32_MAX) / 1000,

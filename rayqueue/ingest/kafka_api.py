@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from rayqueue.client.arguments import column_names
 from rayqueue.data.topic_range import OnMissing, ValueFormat
 from rayqueue.ingest.deployment import new_spec
 from rayqueue.ingest.kafka.state import KafkaOptions
@@ -24,6 +25,7 @@ def ingest_kafka(
     kafka_config: Mapping[str, Any],
     name: str | None = None,
     value_format: ValueFormat | None = None,
+    columns: Sequence[str] | None = None,
     add_columns: bool = False,
     on_missing: OnMissing = "error",
     dead_letter_topic: str | None = None,
@@ -56,7 +58,9 @@ def ingest_kafka(
         name: Makes the source outlive this process. Any process can then find it with `get_stage`.
         value_format: Decodes the values for a typed target. It is `"json"` for plain JSON objects, or `"registry"` for
             the serializers of the registry at `schema_registry_url`. By default, the target is untyped.
-        add_columns: Whether to add a field that a typed target lacks. Otherwise the source fails, and names the field.
+        columns: The top-level fields of the decoded values to keep. The source ignores all others.
+        add_columns: Whether to add a field that a typed target lacks, until the topic has had 500 changes. Otherwise a
+            record with such a field does not fit.
         on_missing: What to do if retention deletes records that the source has not read. With `"error"`, the source
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         dead_letter_topic: The untyped topic that receives the records which cannot be decoded or do not fit the target.
@@ -85,7 +89,7 @@ def ingest_kafka(
         settings["value_format"] = value_format
     worker_settings = worker_fields(concurrency, num_cpus, 0, ray_remote_args, settings)
     spec = new_spec(open_source, target, name, group_id, dead_letter_topic, worker_settings)
-    spec = prepare_source(spec, topic, kafka_config, add_columns, on_missing)
+    spec = prepare_source(spec, topic, kafka_config, add_columns, on_missing, column_names(columns))
     return Stage(deploy(spec), spec.connection)
 
 

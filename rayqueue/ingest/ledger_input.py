@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shlex
 import time
 from collections.abc import Collection
 
@@ -23,6 +24,8 @@ from rayqueue.stage.worker.runner import cannot_continue
 from rayqueue.types import TopicPartition
 
 _COLUMNS = ("partition", "key", "value")
+# The status reports a problem when this many rows or files in a row have become dead letters.
+MAX_LETTERS_IN_A_ROW = 10
 
 
 class LedgerInput:
@@ -45,10 +48,17 @@ class LedgerInput:
         # With a fixed start of the round robin, short runs would fill only one partition of the target.
         self._state = LedgerState(spec, source.state, poll_interval_s, random.randrange(2**31))
         self._failure: InputFailed | None = None
+        self._letters_in_a_row = 0
 
     @property
     def problem(self) -> str:
-        return self._source.problem
+        problem = self._source.problem
+        if problem or self._letters_in_a_row < MAX_LETTERS_IN_A_ROW:
+            return problem
+        return (
+            "All of its recent input has failed, so the format or the columns have probably changed. Run 'rayqueue "
+            f"stage dead-letters {shlex.quote(self._spec.label)}' to see the errors and their remedies."
+        )
 
     def start(self, listener: OwnershipListener) -> None:
         def on_revoke(_: Consumer, revoked: list[TopicPartition]) -> None:
@@ -93,9 +103,19 @@ class LedgerInput:
             self._failure = failure
         except RayQueueError as error:  # The worker must not repeat the call, because the source is past the lost step.
             raise InputFailed(cannot_continue(error)) from error
+        self._count_letters(step)
         return SourceResult(
             len(self._state.shards), self._state.complete(step), time.monotonic() - started_s - waited_s
         )
+
+    def _count_letters(self, step: Step) -> None:
+        if any(counts.records_out for counts in step.counts.values()):
+            self._letters_in_a_row = 0
+        self._letters_in_a_row += step.final_letters
+        # A user has omitted the failed files, or they belong to another worker now.
+        backlogs = map(self._source.state.backlog, self._state.shards)
+        if self._letters_in_a_row and self._state.is_loaded and all(each.open_letters == 0 for each in backlogs):
+            self._letters_in_a_row = 0
 
     def _read_ledger(self, timeout_s: float) -> None:
         table = self._consumer.consume_arrow(None, timeout_s, _COLUMNS)

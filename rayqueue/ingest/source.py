@@ -54,11 +54,13 @@ class Step:
     Attributes:
         counts: What it adds to the figures of each shard.
         resent: The number of dead letters that it has processed again, for each shard. `counts` includes them.
+        final_letters: The number of its dead letters that no written row follows.
     """
 
     def __init__(self, room: Room = UNLIMITED_ROOM) -> None:
         self._room = room
         self._row_count = 0
+        self.final_letters = 0
         self.counts: defaultdict[Shard, Counts] = defaultdict(Counts)
         self.resent: defaultdict[Shard, int] = defaultdict(int)
         self._rows: list[_Rows] = []
@@ -78,6 +80,7 @@ class Step:
         """Adds a result of `Target.convert`. Without a partition, the keys or else the order of the steps choose it."""
         self._rows.append(_Rows(rows, partition))
         self._row_count += rows.num_rows
+        self.final_letters = 0
         self.counts[shard].records_in += rows.num_rows
         self.counts[shard].records_out += rows.num_rows
         self._work.size += rows.get_total_buffer_size()
@@ -85,6 +88,7 @@ class Step:
     def add_letter(self, shard: Shard, letter: RecordContent, records: int = 1) -> None:
         """Adds a dead letter that stands for a number of records."""
         self._work.letters.append(letter)
+        self.final_letters += 1
         self.counts[shard].records_in += records
         self.counts[shard].dead_letters += 1
         self._work.size += len(letter.value or b"") + sum(len(value or b"") for _, value in letter.headers)

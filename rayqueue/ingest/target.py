@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
 import pyarrow as pa
 
 from rayqueue.admin import AdminClient
@@ -22,7 +23,8 @@ from rayqueue.errors import (
     UnknownSchemaVersion,
 )
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.ingest.formats import NewField, UnfitRows, UnknownFields
+from rayqueue.format.schema.schemas import MAX_COLUMNS
+from rayqueue.ingest.formats import NewField, UnfitRows, UnknownFields, UnreadableFile
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
@@ -33,6 +35,10 @@ from rayqueue.stage.worker.output import OutputProducer, check_rows
 log = logging.getLogger("rayqueue.stage")
 
 MAX_NAMED_FIELDS = 10
+# Objects whose keys are data would use up all schema changes in the life of a topic. `add_columns` stops at this many
+# changes and at this size of their history, so that a user can still repair the topic.
+MAX_AUTOMATIC_CHANGES = 500
+MAX_AUTOMATIC_BYTES = 128 << 10
 
 # Turns raw rows into a table for the producer, with one row for each. It raises `UnfitRows` or `UnknownFields`.
 Parse = Callable[[pa.Table, LogSchema], pa.Table]
@@ -107,7 +113,8 @@ class Target:
         """Yields all raw rows in their order. `place` names their file or partition.
 
         Raises:
-            InputFailed: The target lacks a column, and the source may not add it.
+            InputFailed: The target lacks a column, and the source can neither add it nor write a dead letter.
+            UnreadableFile: The target lacks a column that all rows of a file have.
             SchemaMismatch: The rows lack a column that the target requires.
         """
         try:
@@ -130,10 +137,7 @@ class Target:
         while pending:
             part = pending.pop()
             try:
-                rows = self._convert_all(part, parse)
-            except UnknownFields as unknown:
-                self._add_fields(unknown.fields, place)
-                pending.append(part)
+                rows = self._convert_with_new_fields(part, parse, place)
             except _ROW_ERRORS as error:
                 if isinstance(error, SchemaMismatch) and error.has_wrong_columns:  # Each single row would fail too.
                     raise
@@ -145,29 +149,49 @@ class Target:
             else:
                 yield Converted(part, rows)
 
-    def _add_fields(self, fields: list[NewField], place: str) -> None:
-        """Returns when the producer has a newer version of the schema."""
-        names = ", ".join(f"{'.'.join(field.path)!r} ({field.type})" for field in fields[:MAX_NAMED_FIELDS])
-        if len(fields) > MAX_NAMED_FIELDS:
-            names += f" and {len(fields) - MAX_NAMED_FIELDS} more"
-        reason = f"Topic {self.name!r} lacks these columns of {place}: {names}"
+    def _convert_with_new_fields(self, raw: pa.Table, parse: Parse, place: str) -> pa.RecordBatch:
+        while True:
+            try:
+                return self._convert_all(raw, parse)
+            except UnknownFields as unknown:
+                reason = f"Topic {self.name!r} lacks these columns of {place}: {_describe(unknown.fields)}"
+                advice = self._add_fields(unknown.fields)
+                if not advice:
+                    log.info("%s. The source %r has added them.", reason, self._spec.label)
+                elif self._spec.dead_letter_topic is None:
+                    raise InputFailed(CallFailed.of_deployment(reason, f"{advice} Then deploy it again.")) from None
+                else:
+                    raise (UnreadableFile if unknown.is_in_all_rows else UnfitRows)(f"{reason}. {advice}") from None
+
+    def _add_fields(self, fields: list[NewField]) -> str:
+        """Returns "" when the producer has a newer version of the schema. Otherwise it returns what the user can do."""
+        command = f"'rayqueue topic alter-schema {shlex.quote(self.name)} --add FIELD:TYPE'"
         if not self._spec.source_options["add_columns"]:
-            advice = (
-                f"Deploy the source with add_columns=True, or add them with 'rayqueue topic alter-schema "
-                f"{shlex.quote(self.name)} --add FIELD:TYPE' and deploy it again."
+            return f"Pass add_columns=True to the source, select other fields with columns, or run {command}."
+        if not self._has_room_for(fields):
+            return (
+                "The topic has reached the limit of add_columns. If the keys of an object are data, store it in a "
+                f"column of the type json. Otherwise select fields with columns, or run {command}."
             )
-            raise InputFailed(CallFailed.of_deployment(reason, advice))
         version = self.topic.schema.version
         rejection = None
         try:
             self.administer(lambda admin: admin.alter_topic_schema(self.name, add=dict(fields)))
-            log.info("%s. The source %r has added them.", reason, self._spec.label)
         except SchemaMismatch as error:  # Another worker may have added one of them first.
             rejection = error
         self._wait.retry(partial(self._wait_for_version, version, rejection is None))
         if self.topic.schema.version == version:
-            advice = f"The source cannot add them: {rejection} Change the topic or the input, and deploy it again."
-            raise InputFailed(CallFailed.of_deployment(reason, advice, rejection))
+            return f"The source cannot add them: {rejection} Change the topic, or select other fields with columns."
+        return ""
+
+    def _has_room_for(self, fields: list[NewField]) -> bool:
+        updates = self.topic.schemas.definition.updates
+        changes = sum(len(update.changes) for update in updates) + len(fields)
+        added = pa.schema([(field.path[-1], field.type) for field in fields])
+        size = len(msgspec.msgpack.encode(updates)) + added.serialize().size
+        # A repair renames a column and adds another one, so the last columns must stay free too.
+        columns = len(self.topic.schema.declared) + len(fields)
+        return changes <= MAX_AUTOMATIC_CHANGES and size <= MAX_AUTOMATIC_BYTES and columns <= 0.95 * MAX_COLUMNS
 
     def _wait_for_version(self, old_version: int, must_change: bool) -> None:
         self._producer.refresh_topic(self.name)
@@ -182,3 +206,8 @@ class Target:
         except RecordTooLarge:
             return build_dead_letter(failure, "The record is too large for the dead-letter topic.")
         return letter
+
+
+def _describe(fields: list[NewField]) -> str:
+    names = ", ".join(f"{'.'.join(field.path)!r:.100} ({field.type!s:.60})" for field in fields[:MAX_NAMED_FIELDS])
+    return names if len(fields) <= MAX_NAMED_FIELDS else f"{names} and {len(fields) - MAX_NAMED_FIELDS} more"

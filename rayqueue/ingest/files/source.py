@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from dataclasses import dataclass, fields
@@ -66,6 +66,7 @@ class FileOptions:
     poll_interval: float
     shards: int = 0
     creates_target: bool = False
+    columns: Sequence[str] | None = None
     unfinished_timeout: float = 60.0
 
     def to_dict(self) -> dict[str, Any]:
@@ -79,7 +80,13 @@ class FileOptions:
     def open_reader(self, content: BinaryIO, file: ListedFile) -> FileReader:
         uri = self.uri_of(file.path) if self.include_paths else None
         return open_reader(
-            content, file.size, file.path, format=self.format, options=self.reader_options, path_column_value=uri
+            content,
+            file.size,
+            file.path,
+            format=self.format,
+            options=self.reader_options,
+            path_column_value=uri,
+            columns=self.columns,
         )
 
 
@@ -104,7 +111,7 @@ def sample_schema(store: FileStore, options: FileOptions, files: list[ListedFile
         if len(samples) == SAMPLED_FILES:
             break
     with suppress(UnreadableFile):
-        return propose_schema(samples) if samples else None
+        return propose_schema(samples, options.add_columns) if samples else None
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, BinaryIO
 
 import pyarrow as pa
@@ -10,7 +11,7 @@ import pyarrow as pa
 from rayqueue.ingest.formats.checksum import RowChecksum
 from rayqueue.ingest.formats.columns import NewField, SchemaInference, UnknownFields, find_new_fields
 from rayqueue.ingest.formats.delimited import CsvReader
-from rayqueue.ingest.formats.json_lines import JsonLinesReader, parse_objects
+from rayqueue.ingest.formats.json_rows import JsonLinesReader, JsonReader, parse_objects, sample_objects
 from rayqueue.ingest.formats.options import FORMATS, check_options, options_for_file
 from rayqueue.ingest.formats.parquet import ParquetReader
 from rayqueue.ingest.formats.reader import BinaryReader, FileReader, TextReader
@@ -32,11 +33,13 @@ __all__ = [
     "open_reader",
     "parse_objects",
     "propose_schema",
+    "sample_objects",
 ]
 
 _READERS: dict[str, type[FileReader]] = {
     "parquet": ParquetReader,
     "csv": CsvReader,
+    "json": JsonReader,
     "jsonl": JsonLinesReader,
     "text": TextReader,
     "binary": BinaryReader,
@@ -51,6 +54,7 @@ def open_reader(
     format: str | None,
     options: Mapping[str, Any],
     path_column_value: str | None,
+    columns: Sequence[str] | None = None,
 ) -> FileReader:
     """Returns the reader for a file. The reader neither changes the file's exceptions nor closes the file.
 
@@ -61,23 +65,25 @@ def open_reader(
         format: One of `FORMATS`, or None to use the suffix of the path.
         options: Options that `check_options` has accepted.
         path_column_value: The value of the column `path`, or None to omit that column.
+        columns: The columns of the file and of its directories to read, or None for all.
 
     Raises:
         UnreadableFile: The suffix is unknown.
     """
     file_format, file_options = options_for_file(path, format, options)
-    return _READERS[file_format](InputFile(file, size), path, file_options, path_column_value)
+    return _READERS[file_format](InputFile(file, size), path, file_options, path_column_value, columns)
 
 
-def propose_schema(samples: Sequence[tuple[FileReader, pa.Table]]) -> pa.Schema:
+def propose_schema(samples: Sequence[tuple[FileReader, pa.Table]], add_columns: bool = False) -> pa.Schema:
     """Returns the schema of a new topic for some raw rows of each file. It ignores rows that no schema accepts.
 
     Raises:
         UnreadableFile: The rows have no column.
     """
-    inference = SchemaInference()
+    inference = SchemaInference(add_columns)
     for reader, raw in samples:
-        reader.sample_rows(raw, inference)
+        with suppress(UnreadableFile):  # The file has none of the selected columns.
+            reader.sample_rows(raw, inference)
     if not inference.has_columns:
         raise UnreadableFile(
             "The first files have no valid row from which to infer a schema. Check the format and its options, or "

@@ -26,23 +26,30 @@ class NewField(NamedTuple):
 
 
 class UnknownFields(Exception):
-    """The rows have values for columns or nested fields that the topic lacks."""
+    """The rows have values for columns or nested fields that the topic lacks.
 
-    def __init__(self, fields: list[NewField]) -> None:
+    Attributes:
+        is_in_all_rows: Whether they are columns of a whole file. In JSON, each row has its own fields.
+    """
+
+    def __init__(self, fields: list[NewField], is_in_all_rows: bool = True) -> None:
         super().__init__(fields)
         self.fields = fields
+        self.is_in_all_rows = is_in_all_rows
 
     def __str__(self) -> str:
         names = ", ".join(repr(".".join(field.path)) for field in self.fields)
         return f"The topic's schema lacks these fields: {names:.1000}."
 
 
-def find_new_fields(columns: pa.Schema, schema: LogSchema) -> list[NewField]:
+def find_new_fields(columns: pa.Schema, schema: LogSchema, keeps_null_types: bool = False) -> list[NewField]:
     """Returns the columns and nested fields that a topic lacks, except those of the null type.
 
     The former names of fields and the names of dropped fields are known. The names of metadata columns are not.
+    The null types within a new field become strings, unless `keeps_null_types` is set.
     """
-    return list(_new_fields(columns, schema.root, ()))
+    fields = _new_fields(columns, schema.root, ())
+    return [NewField(path, kind if keeps_null_types else _open_type(kind)) for path, kind in fields]
 
 
 def _new_fields(fields: Iterable[pa.Field], struct: SchemaField, path: tuple[str, ...]) -> Iterator[NewField]:
@@ -52,7 +59,7 @@ def _new_fields(fields: Iterable[pa.Field], struct: SchemaField, path: tuple[str
         kind = field.type
         if existing is None:
             if not pa.types.is_null(kind):
-                yield NewField((*path, field.name), _open_type(kind))
+                yield NewField((*path, field.name), kind)
         elif existing.children and not existing.dropped:
             nested_path = (*path, existing.name)
             while (existing.is_list and is_list(kind)) or (existing.is_map and pa.types.is_map(kind)):
@@ -83,10 +90,29 @@ def _open_type(kind: pa.DataType) -> pa.DataType:
     return with_fields(kind, [child.with_type(_open_type(child.type)) for child in children])
 
 
-class SchemaInference:
-    """Collects the samples of several files, so that each column gets one type that fits all of them."""
+def without_null_fields(kind: pa.DataType, observed: pa.DataType) -> pa.DataType:
+    """Removes the nested fields for which JSON has had no value, so that their first value can choose their type."""
+    if is_list(kind) and is_list(observed):
+        return with_fields(kind, [kind.field(0).with_type(without_null_fields(kind.value_type, observed.value_type))])
+    if not (pa.types.is_struct(kind) and pa.types.is_struct(observed)):
+        return kind
+    types = {field.name: field.type for field in observed if not pa.types.is_null(field.type)}
+    fields = [
+        field.with_type(without_null_fields(field.type, types[field.name])) for field in kind if field.name in types
+    ]
+    return pa.struct(fields) if fields else kind  # A struct needs at least one field.
 
-    def __init__(self) -> None:
+
+class SchemaInference:
+    """Collects the samples of several files, so that each column gets one type that fits all of them.
+
+    Args:
+        add_columns: Whether the source can add a field later. A field without a value is then left out, and otherwise
+            it becomes a string.
+    """
+
+    def __init__(self, add_columns: bool = False) -> None:
+        self._add_columns = add_columns
         self._names: dict[str, None] = {}
         self._fields: dict[str, pa.Field] = {}
         self._texts: dict[str, tuple[list[pa.Array], ReaderOptions]] = {}
@@ -125,8 +151,9 @@ class SchemaInference:
             fields[field.name] = _merge(fields.get(field.name), field)
         for name, (arrays, options) in self._texts.items():
             fields[name] = _merge(fields.get(name), pa.field(name, infer_type(pa.concat_arrays(arrays), options)))
+        with_values = [name for name in self._names if not pa.types.is_null(fields[name].type)]
         columns = []
-        for name in self._names:
+        for name in with_values if self._add_columns and with_values else self._names:
             field = fields[name].with_type(_open_type(fields[name].type)).with_nullable(True)
             columns.append(ColumnType(field).to_field() if field.metadata else field)
         return pa.schema(columns)
@@ -140,6 +167,8 @@ class SchemaInference:
         except InvalidJson as error:
             raise UnreadableFile(f"{error} Read the files as text, or create the topic with a schema.") from error
         for field, observed_field in zip(proposal.schema, observed, strict=True):
+            if self._add_columns:
+                field = field.with_type(without_null_fields(field.type, observed_field.type))
             yield observed_field if pa.types.is_null(observed_field.type) else field
 
 

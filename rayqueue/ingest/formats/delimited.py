@@ -64,7 +64,7 @@ class CsvReader(FileReader):
         parse_options = _parse_options(self._options)
         parse_options.invalid_row_handler = lambda row: "skip"
         fields = self._read_fields(pa.array(records, pa.binary()), parse_options)
-        for name, texts in zip(self._names, fields.columns, strict=True):
+        for name, texts in zip(fields.column_names, fields.columns, strict=True):
             inference.add_texts(name, single_array(texts), self._options)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
@@ -80,9 +80,9 @@ class CsvReader(FileReader):
             raise UnfitRows(f"The parser found {len(fields)} rows in {len(raw)} records. Check their quotes.")
         check_values(fields)
         columns = []
-        for name, texts in zip(self._names, fields.columns, strict=True):
+        for name, texts in zip(fields.column_names, fields.columns, strict=True):
             columns.append(parse_column(name, single_array(texts), schema, self._options))
-        return pa.Table.from_arrays(columns, self._names)
+        return pa.Table.from_arrays(columns, fields.column_names)
 
     def _check_quotes(self, records: pa.Array) -> None:
         """Rejects the rows that a stray quote has joined. pyarrow would take them for one value."""
@@ -106,7 +106,7 @@ class CsvReader(FileReader):
         one_list = pa.Array.from_buffers(_LINES_TYPE, 1, [None, offsets], children=[lines])
         text = pc.binary_join(one_list, _LINE_BREAK)[0].as_buffer()
         convert_options = _convert_options(self._names, self._options.null_values)
-        return _read_csv(text, self._names, parse_options, convert_options)
+        return self._selected(_read_csv(text, self._names, parse_options, convert_options))
 
 
 def _read_csv(

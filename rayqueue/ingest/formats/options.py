@@ -12,19 +12,20 @@ import msgspec
 from rayqueue.errors import ConfigError
 from rayqueue.ingest.formats.streams import UnreadableFile
 
-FORMATS = ("parquet", "csv", "jsonl", "text", "binary")
+FORMATS = ("parquet", "csv", "json", "jsonl", "text", "binary")
 
 _SUFFIXES = {
     "parquet": "parquet pq",
     "csv": "csv tsv",
-    "jsonl": "jsonl ndjson json",
+    "json": "json",
+    "jsonl": "jsonl ndjson",
     "text": "txt log",
     "binary": "avif bmp gif heic jpeg jpg png tif tiff webp aac flac m4a mp3 ogg opus wav avi mkv mov mp4 webm pdf",
 }
 _FORMAT_OF_SUFFIX = {suffix: name for name, suffixes in _SUFFIXES.items() for suffix in suffixes.split()}
 _COMPRESSION_OF_SUFFIX = {"gz": "gzip", "gzip": "gzip", "bz2": "bz2", "zst": "zstd", "lz4": "lz4", "xz": "xz"}
 # The options that are not only for CSV, with their formats.
-_FORMATS_OF_OPTION = {"compression": FORMATS, "encoding": ("csv", "jsonl", "text")}
+_FORMATS_OF_OPTION = {"compression": FORMATS, "encoding": ("csv", "json", "jsonl", "text"), "field": ("json", "jsonl")}
 _ISO_8601 = "ISO8601"
 
 # One ASCII character other than a line break.
@@ -35,7 +36,8 @@ class ReaderOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The options of a reader, with the names that `pyarrow.csv` uses.
 
     Attributes:
-        compression: The codec of the whole file. None means that the suffix decides.
+        compression: The codec of the whole file. None means that the suffix decides, or the mark of gzip in a text.
+        field: The field of a top-level JSON object that has the array of rows.
         null_values: The unquoted texts that are null in every column. None means the usual texts, such as "NA", in
             the columns that do not store text. An unquoted empty field is always null.
         timestamp_parsers: Formats of `datetime.strptime`. ISO 8601 is always accepted.
@@ -43,6 +45,7 @@ class ReaderOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     compression: Literal["none", "gzip", "bz2", "zstd", "lz4", "xz"] | None = None
     encoding: str = "utf-8"
+    field: str | None = None
     delimiter: _Character = ","
     quote_char: _Character | bool | None = '"'
     double_quote: bool = True

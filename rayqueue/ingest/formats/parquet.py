@@ -106,10 +106,11 @@ class ParquetReader(FileReader):
         return encode_json(row)
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
-        for field in raw.schema:
+        for field in self._selected(raw).schema:
             inference.add_field(field)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
+        raw = self._selected(raw)
         check_values(raw)
         return raw.replace_schema_metadata(None)  # `TableConverter` would look for the index of pandas in it.
 

@@ -19,6 +19,7 @@ from rayqueue.ingest.formats.text_values import UnfitRows, infer_type, parse_tex
 
 PATH_COLUMN = "path"
 PATH_CONFLICT = f"The file has its own column {PATH_COLUMN!r}. Rename that column, or do not include paths."
+_GZIP_MARK = b"\x1f\x8b\x08"
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
 # The options for CSV do not apply to the names of directories.
 _DIRECTORY_OPTIONS = ReaderOptions(null_values=())
@@ -31,12 +32,20 @@ class FileReader(ABC):
     Raw rows do not depend on the topic's schema, so their positions and their checksum survive a change of it.
     """
 
-    def __init__(self, file: InputFile, path: str, options: ReaderOptions, path_column_value: str | None) -> None:
+    def __init__(
+        self,
+        file: InputFile,
+        path: str,
+        options: ReaderOptions,
+        path_column_value: str | None,
+        columns: Sequence[str] | None,
+    ) -> None:
         self._file = file
         self._path = path
         self._options = options
         self._path_column_value = path_column_value
-        self._directories = _hive_directories(path)
+        self._columns = columns
+        self._directories = {name: value for name, value in _hive_directories(path).items() if self._is_selected(name)}
         self._check_names(list(self._directories))
 
     @abstractmethod
@@ -86,6 +95,19 @@ class FileReader(ABC):
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         """Returns the file's own columns. Those that the topic lacks have an inferred type."""
 
+    def _is_selected(self, name: str) -> bool:
+        return self._columns is None or name in self._columns
+
+    def _selected(self, table: pa.Table) -> pa.Table:
+        """Returns the columns of a file that the user wants, or raises `UnreadableFile` if there are none."""
+        names = [name for name in table.schema.names if self._is_selected(name)]
+        if self._columns is not None and not names:
+            raise UnreadableFile(
+                f"The file has none of the selected columns, but {', '.join(table.schema.names):.300}. Correct the "
+                "source's columns, or exclude the file with a pattern."
+            )
+        return table if self._columns is None else table.select(names)
+
     def _with_directories(self, table: pa.Table, schema: LogSchema) -> pa.Table:
         """Adds the column of each directory, unless the file has that column."""
         own_names = {current_name(name, schema) for name in table.schema.names}
@@ -103,11 +125,16 @@ class FileReader(ABC):
         if len(set(names)) < len(names):
             name = Counter(names).most_common(1)[0][0]
             raise UnreadableFile(f"The file has several columns named {name!r:.200}. Rename them.")
-        if self._path_column_value is not None and PATH_COLUMN in names:
+        if self._path_column_value is not None and PATH_COLUMN in names and self._is_selected(PATH_COLUMN):
             raise UnreadableFile(PATH_CONFLICT)
 
     def _text_blocks(self) -> Iterator[bytes]:
-        return to_utf8(self._file.blocks(self._options.compression), self._options.encoding)
+        compression = self._options.compression
+        self._file.seek(0)
+        # Services such as Firehose compress their files without adding a suffix.
+        if compression is None and self._file.read(len(_GZIP_MARK)) == _GZIP_MARK:
+            compression = "gzip"
+        return to_utf8(self._file.blocks(compression), self._options.encoding)
 
 
 class TextReader(FileReader):
@@ -117,10 +144,11 @@ class TextReader(FileReader):
         return map(record_table, split_records(self._text_blocks(), LineSplitter()))
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
-        inference.add_field(pa.field("text", pa.string()))
+        if self._is_selected("text"):
+            inference.add_field(pa.field("text", pa.string()))
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
-        table = pa.Table.from_arrays([records_of(raw).view(pa.string())], ["text"])
+        table = self._selected(pa.Table.from_arrays([records_of(raw).view(pa.string())], ["text"]))
         check_values(table)
         return table
 
@@ -135,10 +163,11 @@ class BinaryReader(FileReader):
         yield record_table(binary_array([content]))
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
-        inference.add_field(pa.field("bytes", pa.binary()))
+        if self._is_selected("bytes"):
+            inference.add_field(pa.field("bytes", pa.binary()))
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
-        return raw.rename_columns(["bytes"])
+        return self._selected(raw.rename_columns(["bytes"]))
 
 
 def record_table(records: pa.Array) -> pa.Table:

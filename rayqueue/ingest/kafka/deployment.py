@@ -53,7 +53,12 @@ _STARTS_AT_END = {
 
 
 def prepare_source(
-    spec: StageSpec, topic: str, kafka_config: Mapping[str, Any], add_columns: bool, on_missing: OnMissing
+    spec: StageSpec,
+    topic: str,
+    kafka_config: Mapping[str, Any],
+    add_columns: bool,
+    on_missing: OnMissing,
+    columns: tuple[str, ...] | None = None,
 ) -> StageSpec:
     """Checks the other cluster, creates a missing target and the ledger, and returns the spec for the workers."""
     check_topic_name(topic)
@@ -63,7 +68,11 @@ def prepare_source(
     if reset not in _STARTS_AT_END:
         raise ConfigError(f"auto.offset.reset must be 'earliest' or 'latest', not {reset!r}.")
     spec, decoding = _split_decoding(spec)
-    options = KafkaOptions(origin, topic, dict(kafka_config), decoding, bool(add_columns), parse_on_missing(on_missing))
+    options = KafkaOptions(
+        origin, topic, dict(kafka_config), decoding, bool(add_columns), parse_on_missing(on_missing), columns=columns
+    )
+    if columns is not None and not decoding:
+        raise ConfigError("columns selects fields of decoded values. Pass value_format too, or omit columns.")
     target = find_target(spec, topic)
     with closing(KafkaTopic(topic, kafka_config)) as kafka_topic:
         try:
@@ -78,14 +87,16 @@ def prepare_source(
         if target is not None:
             _check_target(target, options, state)
         # An existing target needs no schema, but the proposal also shows that the registry responds.
-        with closing(RecordConverter(topic, spec.connection, decoding)) as converter:
-            schema = converter.propose_schema(samples) if decoding else None
+        with closing(RecordConverter(topic, spec.connection, decoding, columns)) as converter:
+            schema = converter.propose_schema(samples, options.add_columns) if decoding else None
         if target is None:
             _create_target(spec, options, kafka_topic, state, schema)
         else:
             _warn_about_retention(target, kafka_topic)
     options = replace(options, topic_id=state.topic_id, start_offsets=starts)
-    return prepare_ledger(spec, topic, vars(options), fixed=("topic_id", "start_offsets"))
+    # A worker of release 0.4 rejects `columns`.
+    given = {name: value for name, value in vars(options).items() if value is not None}
+    return prepare_ledger(spec, topic, given, fixed=("topic_id", "start_offsets"))
 
 
 def _parse_origin(topic: str, kafka_config: Any) -> str:

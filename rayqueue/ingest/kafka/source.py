@@ -69,7 +69,7 @@ class KafkaSource:
         self._target = target
         with ExitStack() as clients:
             self._kafka = clients.enter_context(closing(KafkaTopic(options.topic, options.kafka_config)))
-            self._converter = RecordConverter(options.topic, spec.connection, options.decoding)
+            self._converter = RecordConverter(options.topic, spec.connection, options.decoding, options.columns)
             clients.callback(self._converter.close)
             member = InternalConsumer(DEFAULT_OPTIONS, spec.connection)
             clients.callback(member.close)

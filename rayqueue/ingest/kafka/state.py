@@ -62,6 +62,7 @@ class KafkaOptions:
     topic_id: str = ""
     start_offsets: Sequence[int] = ()
     shards: int = 0
+    columns: Sequence[str] | None = None
 
     def place_of(self, partition: int) -> str:
         """Returns the name of a partition in messages."""

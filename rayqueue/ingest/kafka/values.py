@@ -6,7 +6,7 @@ values that a worker reads, so one bad value after a restart could make all late
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -28,6 +28,7 @@ from rayqueue.ingest.formats import (
     UnreadableFile,
     find_new_fields,
     parse_objects,
+    sample_objects,
 )
 from rayqueue.ingest.formats.columns import known_fields
 from rayqueue.ingest.target import Converted, Target
@@ -45,9 +46,17 @@ class RecordConverter:
         topic: The name of the Kafka topic, which determines its subject.
         connection: The settings with which a client reaches this cluster.
         decoding: `value_format` and the other settings of a decoder. It is empty for an untyped target.
+        columns: The fields of the values to keep, or None for all.
     """
 
-    def __init__(self, topic: str, connection: Mapping[str, Any], decoding: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        topic: str,
+        connection: Mapping[str, Any],
+        decoding: Mapping[str, Any],
+        columns: Sequence[str] | None = None,
+    ) -> None:
+        self._columns = columns
         self._topic = TopicInfo(topic, b"", UNTYPED, {}, [])
         self._layout = TopicLayout(self._topic)
         self._is_typed = bool(decoding)
@@ -60,20 +69,20 @@ class RecordConverter:
         if self._reader is not None:
             self._reader.close()
 
-    def propose_schema(self, samples: list[pa.Table]) -> pa.Schema | None:
+    def propose_schema(self, samples: list[pa.Table], add_columns: bool) -> pa.Schema | None:
         """Returns the schema for a new target, or None if neither the subject nor the samples have a field."""
-        inference = SchemaInference()
+        inference = SchemaInference(add_columns)
         if self._reader is None:
             for records in samples:
-                for text in records["value"].drop_null().to_pylist():
-                    inference.add_json(text)
+                sample_objects(records["value"].drop_null().to_pylist(), inference, self._columns)
         else:
             for records in samples:
                 for _ in self._decode(records):  # The columns grow with the schemas that the records use.
                     pass
             decoder = self._reader.sample_columns(self._topic, TopicRange(self._topic.name, {}))
             for kind in decoder.layout.types.values() if decoder.row.children else ():
-                inference.add_field(kind.field)
+                if self._columns is None or kind.field.name in self._columns:
+                    inference.add_field(kind.field)
         with suppress(UnreadableFile):
             return inference.choose_schema() if inference.has_columns else None
         return None
@@ -96,7 +105,8 @@ class RecordConverter:
         batches = records.select(DEFAULT_SCHEMA.names).to_batches()
         stored = PartitionRows(self._layout, 0, TIMESTAMP_CREATE_TIME, batches, range(records.num_rows))
         for rows in self._reader.decode(stored):
-            yield TableBuilder().build([rows], (*rows.layout.value_columns, rows.layout.metadata_columns.rescued_error))
+            names = [name for name in rows.layout.value_columns if self._columns is None or name in self._columns]
+            yield TableBuilder().build([rows], (*names, rows.layout.metadata_columns.rescued_error))
 
     def _parse(self, decoded: pa.Table | None, records: pa.Table, schema: LogSchema) -> pa.Table:
         if pc.any(records["is_damaged"]).as_py():
@@ -104,7 +114,7 @@ class RecordConverter:
         if not self._is_typed:
             return records.select(DEFAULT_SCHEMA.names)
         if decoded is None:
-            table = _parse_json(records["value"], schema)
+            table = _parse_json(records["value"], schema, self._columns)
         else:
             table = _select_fields(decoded.slice(records["row"][0].as_py(), records.num_rows), schema)
         table = table.append_column(schema.names.timestamp, records["timestamp"])
@@ -113,9 +123,9 @@ class RecordConverter:
         return table.append_column(schema.names.tombstone, records["value"].is_null())
 
 
-def _parse_json(values: pa.ChunkedArray, schema: LogSchema) -> pa.Table:
+def _parse_json(values: pa.ChunkedArray, schema: LogSchema, columns: Sequence[str] | None) -> pa.Table:
     """Returns the target's columns. All of them are null for a tombstone."""
-    table = parse_objects(values.drop_null().to_pylist(), schema)
+    table = parse_objects(values.drop_null().to_pylist(), schema, columns)
     if not values.null_count:
         return table
     has_value = values.is_valid().to_numpy()
@@ -134,5 +144,5 @@ def _select_fields(decoded: pa.Table, schema: LogSchema) -> pa.Table:
             used.append(name)
     table = decoded.select(used)
     if new_fields := find_new_fields(table.schema, schema):
-        raise UnknownFields(new_fields)
+        raise UnknownFields(new_fields, is_in_all_rows=False)
     return table

@@ -124,9 +124,10 @@ def kafka_source(
     has_letters: bool = True,
     config: Mapping[str, Any] | None = None,
     add_columns: bool = False,
+    columns: tuple[str, ...] | None = None,
     **settings: Any,
 ) -> LocalSource:
     """Deploys a source that reads a topic through the Kafka port of the same cluster, unless `config` names another."""
     spec = source_spec(env, kafka_api.open_source, target, has_letters, **settings)
     config = {"bootstrap.servers": env.servers, "fetch.wait.max.ms": 10, **(config or {})}
-    return LocalSource(env, prepare_source(spec, topic, config, add_columns, "error"))
+    return LocalSource(env, prepare_source(spec, topic, config, add_columns, "error", columns))

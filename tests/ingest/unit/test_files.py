@@ -350,12 +350,12 @@ def test_row_that_a_changed_target_rejects_is_a_dead_letter(env: Env, tmp_path: 
     assert (source.column(), len(source.letters())) == ([1, 2, 4], 1)
 
 
-def test_new_column_stops_the_source_unless_it_may_add_it(env: Env, tmp_path: Path) -> None:
+def test_new_column_stops_a_source_without_letters_unless_it_may_add_it(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.csv", csv([1]))
     write(tmp_path / "b.parquet", parquet(n=[2], offset=[5]))
     write(tmp_path / "c.jsonl", '{"n": 3, "user": {"id": 1}}\n')
     write(tmp_path / "d.jsonl", '{"n": 4, "user": {"id": 2, "name": "x"}}\n')
-    source = numbers_source(env, tmp_path)
+    source = numbers_source(env, tmp_path, has_letters=False)
     assert "'offset'" in source.run_until_failure()
     assert source.column() == [1]
     source.with_options(add_columns=True).run_once()

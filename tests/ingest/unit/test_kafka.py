@@ -343,10 +343,23 @@ def test_json_follows_the_schema_of_the_target_and_adds_columns_on_request(env):
     source = kafka_source(env, topic, target, value_format="json")
     source.run_once()
     write(env, topic, {"n": 2, "city": "Oslo"})
-    assert "'city'" in source.run_until_failure()
-    source.with_options(add_columns=True).run_once()
+    source.run_once()
+    assert "'city'" in source.letters()[-1].error
+    env.admin.resend_dead_letters(source.name)
+    source = source.with_options(add_columns=True)
+    with source.running():
+        source.wait_until(lambda: not source.describe().is_resending, "the resent letters")
     assert source.rows() == [{"n": 1, "city": None}, {"n": 2, "city": "Oslo"}]
     assert [letter.value for letter in source.letters()] == [b'{"n": "bad"}']
+
+
+@pytest.mark.parametrize("settings", [{}, {"value_schema": pa.schema({"n": pa.int64(), "city": pa.string()})}])
+def test_columns_selects_fields(env, settings):
+    topic = env.topic()
+    write(env, topic, {"n": 1, "city": "Oslo"})
+    source = kafka_source(env, topic, columns=("n",), add_columns=True, value_format="json", **settings)
+    source.run_once()
+    assert source.rows() == [{"n": 1}]
 
 
 def test_value_schema_selects_the_fields_of_an_empty_topic(env):

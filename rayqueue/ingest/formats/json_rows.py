@@ -1,10 +1,13 @@
-"""The reader of JSON Lines. The values have the form that `json_columns` defines."""
+"""The readers of JSON. The values have the form that `json_columns` defines."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import chain
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -15,43 +18,48 @@ from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.former_names import ConflictingNames
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.ingest.formats.columns import NewField, SchemaInference, UnknownFields, current_name, find_new_fields
+from rayqueue.format.schema.schemas import binary_array
+from rayqueue.ingest.formats.columns import (
+    NewField,
+    SchemaInference,
+    UnknownFields,
+    current_name,
+    find_new_fields,
+    without_null_fields,
+)
+from rayqueue.ingest.formats.json_documents import HEAD_BYTES, DocumentSplitter, is_document
 from rayqueue.ingest.formats.reader import PATH_COLUMN, PATH_CONFLICT, FileReader, record_table, records_of
 from rayqueue.ingest.formats.records import LineSplitter, split_records
 from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, UnreadableFile
 from rayqueue.ingest.formats.text_values import UnfitRows
 
+# A chunk of a document ends at this size, like one of lines.
+_CHUNK_BYTES = 1 << 20
+_FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
-class JsonLinesReader(FileReader):
-    """Reads one JSON object from each line that is not blank."""
+
+class JsonReader(FileReader):
+    """Reads the objects in a file. They can be on one line each, indented, concatenated or in an array."""
+
+    _expects_lines = False
 
     def chunks(self) -> Iterator[pa.Table]:
-        is_first = True
-        for lines in split_records(self._text_blocks(), LineSplitter()):
+        blocks = self._text_blocks()
+        first = next(blocks, b"")
+        blocks = chain([first], blocks)
+        if self._options.field is not None or is_document(first[:HEAD_BYTES], self._expects_lines):
+            yield from _in_chunks(DocumentSplitter(blocks, self._options.field).rows())
+            return
+        for lines in split_records(blocks, LineSplitter()):
             if pc.starts_with(lines, "{").false_count:  # Only then can a line be blank.
                 lines = lines.filter(pc.match_substring_regex(lines, r"[^ \t]"))
-            if is_first and len(lines):
-                self._check_first_line(lines[0].as_py().strip())
-                is_first = False
             yield record_table(lines)
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
-        for text in records_of(raw).to_pylist():
-            inference.add_json(text)
-
-    def _check_first_line(self, line: bytes) -> None:
-        is_document = line in (b"[", b"{")
-        # A file named *.json is often one document. In JSON Lines, such a line is only one bad row.
-        if "json" in self._path.rpartition("/")[2].lower().split("."):
-            is_document = line.startswith(b"[") or line.endswith((b"[", b"{"))
-        if is_document:
-            raise UnreadableFile(
-                "The file is a JSON array or has objects that span several lines. Write one object on each line, for "
-                "example with `jq -c '.[]'` for an array or `jq -c .` for objects."
-            )
+        sample_objects(records_of(raw).to_pylist(), inference, self._columns)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
-        table = parse_objects(records_of(raw).to_pylist(), schema)
+        table = parse_objects(records_of(raw).to_pylist(), schema, self._columns)
         path_name = current_name(PATH_COLUMN, schema)
         if self._path_column_value is not None and path_name in schema.declared:
             if table[path_name].null_count < len(table):
@@ -78,13 +86,55 @@ class JsonLinesReader(FileReader):
         return super()._with_directories(table, schema)
 
 
-def parse_objects(texts: list[bytes], schema: LogSchema) -> pa.Table:
-    """Returns all columns of a topic for some JSON objects, or raises `UnknownFields` or `UnfitRows`."""
+class JsonLinesReader(JsonReader):
+    """Reads each line that is not blank as one row, unless the first value shows that the file has another form."""
+
+    _expects_lines = True
+
+
+def _in_chunks(rows: Iterator[bytes]) -> Iterator[pa.Table]:
+    chunk: list[bytes] = []
+    size = 0
+    try:
+        for row in rows:
+            if size + len(row) > _CHUNK_BYTES:
+                yield record_table(binary_array(chunk))
+                chunk = []
+                size = 0
+            chunk.append(row)
+            size += len(row)
+    except UnreadableFile:  # The target gets the rows before the damage.
+        yield record_table(binary_array(chunk))
+        raise
+    yield record_table(binary_array(chunk))
+
+
+def _select(text: bytes, columns: Collection[str] | None) -> bytes:
+    """Returns an object with only some of its fields, whose text does not change. Raises `UnfitRows`."""
+    if columns is None:
+        return text
+    try:
+        return msgspec.json.encode({name: value for name, value in _FIELDS.decode(text).items() if name in columns})
+    except (ValueError, RecursionError) as error:
+        raise UnfitRows(f"The value is not a valid JSON object ({error}).") from error
+
+
+def sample_objects(texts: list[bytes], inference: SchemaInference, columns: Collection[str] | None) -> None:
+    """Adds the selected fields of the valid objects to the samples for a new topic."""
+    for text in texts:
+        with suppress(UnfitRows):
+            inference.add_json(_select(text, columns))
+
+
+def parse_objects(texts: list[bytes], schema: LogSchema, columns: Collection[str] | None = None) -> pa.Table:
+    """Returns all columns of a topic for the selected fields of JSON objects. Raises `UnknownFields` or `UnfitRows`."""
+    if columns is not None:
+        texts = [_select(text, columns) for text in texts]
     try:
         arrays = _read_objects(texts, schema)
     except InvalidJson as error:
         if error.reason.startswith(UNKNOWN_FIELD) and (new_fields := _find_new_fields(texts, schema)):
-            raise UnknownFields(new_fields) from None
+            raise UnknownFields(new_fields, is_in_all_rows=False) from None
         raise UnfitRows(str(error)) from error
     except ConflictingNames as error:
         raise UnfitRows(f"Field {error.path!r}: {error}.") from error
@@ -133,5 +183,9 @@ def _remove_unknown_nulls(value: Any, field: SchemaField) -> None:
 
 def _find_new_fields(texts: list[bytes], schema: LogSchema) -> list[NewField]:
     """Returns the unknown fields that have a value, each with a type that accepts all of its values."""
-    paths = {field.path for field in find_new_fields(pa.schema(observed_type(texts)), schema)}
-    return [NewField(field.path, field.type) for field in propose_fields(schema.root, texts) if field.path in paths]
+    observed = dict(find_new_fields(pa.schema(observed_type(texts)), schema, keeps_null_types=True))
+    return [
+        NewField(field.path, without_null_fields(field.type, observed[field.path]))
+        for field in propose_fields(schema.root, texts)
+        if field.path in observed
+    ]
