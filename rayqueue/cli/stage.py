@@ -422,6 +422,8 @@ def replay(
         output.info(printable(f"The replay repeats up to {records} of {stage.source}."))
         if stage.targets:
             output.info(printable(f"The results are appended to {stage.target}, and the earlier ones remain."))
+        if stage.waiting_dead_letters:
+            output.info("The dead letters of those records are retired, and can no longer be resent.")
         if not dry_run:
             if not yes:
                 confirm(f"Replay stage {name}?")

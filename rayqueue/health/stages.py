@@ -161,7 +161,10 @@ class StageStatus:
 
     @property
     def waiting_dead_letters(self) -> int:
-        """The number of its dead letters that wait for a resend, or for the stage after a resend."""
+        """The number of its dead letters that wait for a resend, or for the stage after a resend.
+
+        Letters that their topic has deleted count until the next resend, discard or replay.
+        """
         return max(0, self.dead_letters - self.resent - self.retired_dead_letters)
 
     def to_dict(self) -> dict[str, Any]:

@@ -37,6 +37,7 @@ from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, SOURCES_
 from rayqueue.config.topic import MAX_RECORD_BYTES, TopicConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import (
+    AuthorizationError,
     ConfigError,
     GroupAuthorizationFailed,
     GroupNotEmpty,
@@ -173,7 +174,11 @@ def _request_from_stage(
         retired += _count_deleted(backlog, resent + retired)
     if retired and backlog.account is not None:
         request.change = _retire(backlog, retired)
-    session.driver.run(stages.update_stage(session.admin, request))
+    try:
+        session.driver.run(stages.update_stage(session.admin, request))
+    except AuthorizationError:
+        # Only the correction of the count needs the permission to read the source.
+        session.driver.run(stages.update_stage(session.admin, UpdateStageRequest(backlog.group, letters=ranges)))
     if on_progress is not None:
         on_progress(resent)
     return ResendResult(resent, dict(skipped))

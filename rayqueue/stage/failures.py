@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from rayqueue._internal.backoff import doubled
+from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.timer import Timer
 
 # After the death of a worker, all workers announce their batches for this time.
@@ -25,6 +26,8 @@ PLAUSIBLE_BAD_RECORDS = 100
 MAX_FAILING_S = 900.0
 # If a new process has not helped, its slot gets the next one after this time. The time grows fourfold with each.
 REPLACEMENT_DELAY_S = 30.0
+# A process that a call seems to have broken is replaced at once, this often in a row, and then after the first delay.
+MAX_PROMPT_REPLACEMENTS = 5
 # Calls with single records are slow, so a longer range is isolated only when it has broken a second process.
 MAX_EAGER_ISOLATION = 64
 MAX_TRIGGERS = 1_000
@@ -138,11 +141,18 @@ class _Slot:
         successes: The number of successful calls in its current process.
         replacements: The number of processes that were replaced since a call has last succeeded in the slot.
         backoff: While it runs, a further process is unlikely to help.
+        replaced_s: The time of the last replacement.
     """
 
     successes: int = 0
     replacements: int = 0
     backoff: Timer = field(default_factory=Timer)
+    replaced_s: float = 0.0
+
+    def is_replacement_due(self, now_s: float, has_follow_up_error: bool) -> bool:
+        # During an outage, the first call breaks every process of a sink that does not roll back.
+        is_paced = self.replacements < MAX_PROMPT_REPLACEMENTS or now_s >= self.replaced_s + REPLACEMENT_DELAY_S
+        return (has_follow_up_error and is_paced) or not self.backoff.is_running(now_s)
 
 
 class FailurePolicy:
@@ -151,7 +161,7 @@ class FailurePolicy:
     It runs in the supervisor, so it outlives the processes, and its limits apply to the whole stage.
 
     Args:
-        max_consecutive_failures: See `map_topic`.
+        spec: The stage.
         has_worked: Whether to assume that a call of this version has succeeded before.
         can_replace: Whether the verdict may be `REPLACE`.
 
@@ -160,12 +170,12 @@ class FailurePolicy:
         triggers: The ids of the records after whose own call a process has failed all others.
     """
 
-    def __init__(
-        self, max_consecutive_failures: int | None, has_worked: bool = False, can_replace: bool = True
-    ) -> None:
+    def __init__(self, spec: StageSpec, has_worked: bool = False, can_replace: bool = True) -> None:
         self.isolated: LaneRanges = {}
         self.triggers: deque[int] = deque(maxlen=MAX_TRIGGERS)
-        self._max_failures = max_consecutive_failures or math.inf
+        self._max_failures = spec.max_consecutive_failures or math.inf
+        self._has_letter_topic = spec.dead_letter_topic is not None
+        self._accepts_all_letters = False  # Whether the deadline has passed in a stage without `_max_failures`.
         self._has_worked = has_worked
         self._can_replace = can_replace
         self._slots: dict[int, _Slot] = {}
@@ -184,23 +194,25 @@ class FailurePolicy:
         if successes > self._slots.setdefault(slot, _Slot()).successes:
             self._slots[slot] = _Slot(successes)
             self._has_worked = True
+            self._accepts_all_letters = False
             self._unproven.clear()
             self._deadline.cancel()
             # There is no outage, so a process that still fails is broken, and must hand over its partitions.
             for other in self._slots.values():
                 other.backoff.cancel()
 
-    def tolerates_failed_start(self, now_s: float, slot: int) -> bool:
-        """Returns whether to retry a constructor, which can need the same service or device as the failed calls."""
-        if not self._has_worked or not self._slots[slot].replacements:
-            return False
-        return not self._has_timed_out(now_s)
+    def tolerates_failed_start(self, now_s: float) -> bool:
+        """Returns whether to retry a constructor. If the version has worked, a service or a device is at fault."""
+        self._note_failure(now_s)
+        return self._has_worked and not self._deadline.has_fired(now_s)
 
     def judge(self, now_s: float, slot: int, report: FailureReport) -> Verdict:
         self.observe(slot, report.successes, report.survived)
-        failed = len(self._unproven) + len(set(report.suspects) - self._unproven)
-        limit = MAX_UNPROVEN_LETTERS if self._has_worked else self._max_failures - 1
-        may_give_up = not report.has_other_records and failed <= limit
+        return self._judge_by_error(report) or self._judge_process(now_s, self._slots[slot], report)
+
+    def _judge_by_error(self, report: FailureReport) -> Verdict | None:
+        """Returns a verdict if the process is unlikely to be at fault."""
+        may_give_up = self._may_give_up(report)
         # The stage waits for a service for as long as it takes, and a new process would not reach it either.
         if report.is_unreachable:
             return self._give_up(report) if may_give_up and self._has_worked else Verdict.CONTINUE
@@ -211,31 +223,53 @@ class FailurePolicy:
             return self._give_up(report)
         if is_familiar and report.has_other_records and report.strikes < PLAUSIBLE_BAD_RECORDS:
             return Verdict.CONTINUE
-        if report.suspects and self._has_timed_out(now_s):
+        return None
+
+    def _judge_process(self, now_s: float, slot: _Slot, report: FailureReport) -> Verdict:
+        """Tries a new process first. If that has not helped, the records, a service or the version are at fault."""
+        self._note_failure(now_s)
+        if report.suspects and self._deadline.has_fired(now_s):
             if self._max_failures < math.inf:
                 return Verdict.TIMED_OUT
-            self._has_worked = False  # The user accepts any number of letters, as for a version that has never worked.
-        if self._can_replace and (report.has_follow_up_error or not self._slots[slot].backoff.is_running(now_s)):
-            return self._replace(now_s, self._slots[slot], report)
-        if may_give_up:
+            self._accepts_all_letters = True
+        if self._can_replace and slot.is_replacement_due(now_s, report.has_follow_up_error):
+            return self._replace(now_s, slot, report)
+        if self._can_replace and self._has_worked and report.has_follow_up_error:  # It waits for its replacement.
+            return Verdict.BACK_OFF
+        if self._may_give_up(report):
             return self._give_up(report)
-        if not self._has_worked:
-            return Verdict.NEVER_WORKED if failed >= self._max_failures else Verdict.CONTINUE
+        if not self._expects_recovery:
+            return Verdict.NEVER_WORKED if self._count_failed(report) >= self._max_failures else Verdict.CONTINUE
         if report.has_other_records and len(report.suspects) < PLAUSIBLE_BAD_RECORDS:
             return Verdict.CONTINUE
         return Verdict.BACK_OFF
 
-    def _has_timed_out(self, now_s: float) -> bool:
+    @property
+    def _expects_recovery(self) -> bool:
+        return self._has_worked and not self._accepts_all_letters
+
+    def _count_failed(self, report: FailureReport) -> int:
+        return len(self._unproven.union(report.suspects))
+
+    def _may_give_up(self, report: FailureReport) -> bool:
+        """Returns whether the suspects may be given up without the proof of a success."""
+        if report.has_other_records:
+            return False
+        if not self._expects_recovery:
+            return self._count_failed(report) < self._max_failures
+        # Without a dead-letter topic, the record would end the stage, and a short outage would then need a person.
+        return self._count_failed(report) <= (MAX_UNPROVEN_LETTERS if self._has_letter_topic else 0)
+
+    def _note_failure(self, now_s: float) -> None:
         # The stage was paused or has waited for a service, so the earlier failures are another incident.
         if now_s - self._last_report_s > MAX_FAILING_S / 2:
             self._deadline.cancel()
         self._last_report_s = now_s
         self._deadline.fire_by(now_s + MAX_FAILING_S)
-        return self._deadline.has_fired(now_s)
 
     def _give_up(self, report: FailureReport) -> Verdict:
         # Without any limit, a broken version would fill the set with its whole input.
-        if self._has_worked or self._max_failures < math.inf:
+        if self._expects_recovery or self._max_failures < math.inf:
             self._unproven.update(report.suspects)
         self._deadline.cancel()
         return Verdict.GIVE_UP
@@ -244,6 +278,7 @@ class FailurePolicy:
         """Remembers the records that may have broken the process, so that the next one can narrow them down."""
         slot.backoff = Timer(now_s + doubled(REPLACEMENT_DELAY_S, 2 * slot.replacements, MAX_FAILING_S))
         slot.replacements += 1
+        slot.replaced_s = now_s
         if report.trigger_id is not None:
             self.triggers.append(report.trigger_id)
         is_small = sum(last + 1 - first for first, last in report.involved.values()) <= MAX_EAGER_ISOLATION

@@ -147,7 +147,7 @@ class WorkerPool:
         # Their failures.
         self._crashes = CrashTracker()
         self._failures = FailureStreak()
-        self._policy = FailurePolicy(spec.max_consecutive_failures, has_worked=is_restarted)
+        self._policy = FailurePolicy(spec, has_worked=is_restarted)
         self._recent_deaths: list[str] = []  # The reasons since a worker has last made progress.
         self._changed = asyncio.Event()
         self.supervising = start_task(self._supervise(), "The supervisor cannot continue", on_failure)
@@ -410,11 +410,11 @@ class WorkerPool:
     def _needs_replacement(self, worker: _Worker, failure: str, broken_by: str) -> bool:
         """Handles a worker that has ended in an orderly way. Its failure normally fails the stage."""
         if failure:
-            if worker.report.is_constructed or not self._policy.tolerates_failed_start(time.monotonic(), worker.slot):
+            if worker.report.is_constructed or not self._policy.tolerates_failed_start(time.monotonic()):
                 self._on_failure(failure)
                 return False
             self.error = failure
-            cause = "The replacement of a worker cannot start. " + failure.partition("\n")[0]
+            cause = "A new worker cannot start. " + failure.partition("\n")[0]
         elif broken_by:
             worker.is_broken = True
             cause = f"All calls of a worker have failed with {broken_by}."

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -45,6 +46,9 @@ MAX_DELAYED_BYTES = 64 << 20
 STRIKES_PER_REPORT = MAX_UNPROVEN_LETTERS
 # Suspects wait this long for a further record that could prove the process healthy. They are retried after half of it.
 PROOF_TIMEOUT_S = 2.0
+# If a record has succeeded after some failures, others need this many times more failures with that error to be blamed.
+TRANSIENT_ERROR_MARGIN = 10
+MAX_REQUIRED_ATTEMPTS = 100
 # Each time that a rate limit has rejected a batch this often, the worker checks whether it accepts other ones.
 REJECTIONS_PER_CHECK = 3
 # The status reports a rate limit that pauses the calls for this time without a success.
@@ -99,6 +103,7 @@ class CallSchedule:
         # Unknown errors.
         self.health = ProcessHealth()
         self._suspects: dict[Run, None] = {}  # The `WAITING` runs that need a success before they can be given up.
+        self._required_attempts: Counter[str] = Counter()  # By the signature of an error.
         self._report_timer = Timer()
         self._reported_strikes = 0
         self._is_backing_off = False
@@ -200,6 +205,8 @@ class CallSchedule:
                 if run.call is not None:
                     calls[run.call] = None
                     run.call = None
+        # The worker asks for no further verdict without suspects, so it would back off forever.
+        self._is_backing_off = self._is_backing_off and bool(self._suspects)
         for call in calls:
             self._repeat(run for run in call.runs if run.records.lane not in lanes)
 
@@ -503,6 +510,10 @@ class CallSchedule:
         call.outcome = outcome
         call.size = sum(result.size for result in outcome.results)
         for run in call.runs:
+            # The same call has failed before, so a service fails at random, and can do so around a success too.
+            if run.error is not None and run.error.cause is Cause.RECORD and run.attempts and call.local is not None:
+                attempts = min(TRANSIENT_ERROR_MARGIN * run.attempts, MAX_REQUIRED_ATTEMPTS)
+                self._required_attempts |= Counter({run.error.signature: attempts})
             if not outcome.results:  # Nothing ties the lanes together.
                 run.call = replace(call, runs=[run])
             self._set_state(run, RunState.SUCCEEDED)
@@ -574,7 +585,8 @@ class CallSchedule:
         # That success no longer counts if another record seems to have broken the process since, or many have failed.
         if self.health.streak.has_follow_up_error or self.health.streak.strikes >= MAX_UNPROVEN_LETTERS:
             return False
-        return run.error is not None and run.error.signature == error.signature
+        is_repeated = run.error is not None and run.error.signature == error.signature
+        return is_repeated and run.attempts >= self._required_attempts[error.signature]
 
     def _record_error(self, run: Run, error: CallFailed, call: Call, now_s: float) -> None:
         has_failed_alone = run.needs_own_process and run.attempts > 0 and run.failed_s is not None
@@ -640,6 +652,9 @@ class CallSchedule:
             self._retry(run, now_s)
         elif len(run.records) > 1:
             self._search(run, FailureLevel.DELAYED if self._is_probing else FailureLevel.FAILED)
+        elif is_confirmed and self.health.streak.strikes and run.attempts <= self._spec.max_retries:
+            # Several records have failed alone. Only their own retries can reveal a service that fails at random.
+            self._retry_at(run, now_s)
         elif call.local is not None:  # After a failure in a peer, the record is called in this process.
             self.health.streak.strikes += not run.is_waiting
             if is_confirmed:
@@ -806,7 +821,10 @@ class CallSchedule:
             if error is None or error.cause is not Cause.ENVIRONMENT or run.state is RunState.GIVEN_UP:
                 continue
             if error.retry_after_s is not None and self._rate_limiter.paused_s >= LONG_RATE_LIMIT_S:
-                return f"A service limits the rate of its calls: {error.reason}. The stage waits and continues."
+                return (
+                    f"A service limits the rate of its calls: {error.reason}. The stage waits and continues. If one "
+                    "batch already exceeds the limit, deploy the stage with a smaller batch_size."
+                )
             if is_outage:
                 return f"The calls of its function fail with {error.reason}."
             if run.is_waiting and (self._spec.retry_timeout or error.retry_after_s is not None):

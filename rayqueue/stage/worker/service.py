@@ -16,6 +16,7 @@ from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.stage.calls import CallRequest, Outcome
 from rayqueue.stage.failures import FailurePolicy, FailureReport, LaneRanges, Verdict
 from rayqueue.stage.messages import Fields, Message, fields_of, message, spec_from_fields
+from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.threads import ProcessBroken, StageWorker
 
 log = logging.getLogger("rayqueue.stage")
@@ -33,11 +34,11 @@ class RayLinks:
         peers: The actors of the other workers, by their ids. Any thread may replace the dict.
     """
 
-    def __init__(self, supervisor: Any, worker_id: str, max_consecutive_failures: int | None) -> None:
+    def __init__(self, supervisor: Any, worker_id: str, spec: StageSpec) -> None:
         self.peers: dict[str, Any] = {}
         self._supervisor = supervisor
         self._worker_id = worker_id
-        self._own_policy = FailurePolicy(max_consecutive_failures, can_replace=False)
+        self._own_policy = FailurePolicy(spec, can_replace=False)
 
     def announce(self, record_ids: Sequence[int]) -> int:
         return int(self._ask_supervisor("announce", record_ids=list(record_ids)))
@@ -88,7 +89,7 @@ class WorkerService:
 
     def __init__(self, spec: Fields, slot: int, worker_id: str, supervisor: Any) -> None:
         stage = spec_from_fields(spec)
-        self._links = RayLinks(supervisor, worker_id, stage.max_consecutive_failures)
+        self._links = RayLinks(supervisor, worker_id, stage)
         self._worker = StageWorker(stage, slot, self._links)
         self.handlers: dict[str, Callable[..., Any]] = {
             "run": self.run,

@@ -246,6 +246,38 @@ def test_outage_costs_at_most_ten_of_the_records_that_arrive_one_by_one(deploy: 
     assert len(stage.checker.letters) <= MAX_UNPROVEN_LETTERS
 
 
+def test_quiet_stage_without_a_letter_topic_outlasts_unknown_errors(deploy: Deploy) -> None:
+    stage = deploy(dead_letter_topic=None).after_success()
+    stage.reject_calls(SERVER_ERROR, 60)
+    stage.add(1)
+    stage.finish(90)
+
+
+def test_outage_that_breaks_every_process_replaces_few_of_them(deploy: Deploy) -> None:
+    stage = deploy().after_success()
+
+    def fail_without_rollback(_: Sequence[Record]) -> CallFailed:
+        stage.function.broken.add(stage.function.calls[-1][1])
+        return SERVER_ERROR
+
+    stage.function.service = fail_without_rollback
+    stage.add(200)
+    stage.run(120)
+    stage.function.service = lambda _: None
+    stage.finish(60)
+    assert stage.supervisor.replacements <= 10 * stage.spec.max_workers
+
+
+def test_service_that_fails_most_calls_at_random_costs_few_records(deploy: Deploy) -> None:
+    stage = deploy().after_success()
+    stage.function.service = lambda _: SERVER_ERROR if stage.world.random.random() < 0.9 else None
+    stage.checker.unproven.update(stage.add(300))
+    stage.run(20)
+    stage.function.service = lambda _: None
+    stage.finish(60, letters=None)
+    assert len(stage.checker.letters) <= 30
+
+
 def test_stage_fails_after_fifteen_minutes_of_unknown_errors(deploy: Deploy) -> None:
     stage = deploy().after_success()
     stage.reject_calls(SERVER_ERROR, 2 * MAX_FAILING_S)

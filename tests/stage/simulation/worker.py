@@ -54,7 +54,7 @@ class Supervisor:
         self.function = Function(world, self.checker)
         self.grants = Grants(world.scheduler, world.random)
         self.crashes = CrashTracker()
-        self.policy = FailurePolicy(world.spec.max_consecutive_failures)
+        self.policy = FailurePolicy(world.spec)
         self.replacements = 0
         self.failure: CallFailed | None = None
         self.workers: dict[str, Worker] = {}

@@ -39,7 +39,11 @@ class Links:
     deaths: Callable[[Sequence[int]], int] = lambda _: 0
     streak: int = 0
     peers: dict[str, StageWorker] = field(default_factory=dict)
-    policy: FailurePolicy = field(default_factory=lambda: FailurePolicy(100, can_replace=False))
+    policy: FailurePolicy = field(
+        default_factory=lambda: FailurePolicy(
+            StageSpec(print, "source", (), "group", dead_letter_topic="letters"), can_replace=False
+        )
+    )
 
     def judge(self, report: FailureReport) -> Verdict:
         return self.policy.judge(time.monotonic(), 0, report)
