@@ -149,6 +149,7 @@ class WorkerPool:
         self._failures = FailureStreak()
         self._policy = FailurePolicy(spec, has_worked=is_restarted)
         self._recent_deaths: list[str] = []  # The reasons since a worker has last made progress.
+        self._replacement_reason = ""  # It is set from the end of a broken worker until the stage makes progress.
         self._changed = asyncio.Event()
         self.supervising = start_task(self._supervise(), "The supervisor cannot continue", on_failure)
 
@@ -209,6 +210,7 @@ class WorkerPool:
             for other in self._workers.values():
                 self._send_isolation(other)
         elif verdict is Verdict.GIVE_UP:
+            self._replacement_reason = ""
             log.info("Worker %d gives up its failed records, because it has no others to try.", worker.slot)
         return verdict
 
@@ -260,6 +262,8 @@ class WorkerPool:
         for worker in workers:
             if worker.report.problem:
                 return "retrying", worker.report.problem
+        if self._replacement_reason and self._size:
+            return "retrying", self._replacement_reason
         if self.keeps_dying:
             return "retrying", self._recent_deaths[-1]
         for worker in workers:
@@ -417,13 +421,12 @@ class WorkerPool:
             cause = "A new worker cannot start. " + failure.partition("\n")[0]
         elif broken_by:
             worker.is_broken = True
-            cause = f"All calls of a worker have failed with {broken_by}."
+            cause = f"All calls of a worker have failed with {broken_by}. A new process tries again."
         else:
             return False
         log.warning("The stage %r replaces worker %d. %s", self._spec.label, worker.slot, cause)
         self.restarts += 1
-        if failure:
-            self._recent_deaths = [*self._recent_deaths[-1:], cause]
+        self._replacement_reason = cause
         return True
 
     def _create_worker(self, slot: int) -> _Worker:
@@ -488,6 +491,7 @@ class WorkerPool:
         # A worker that has made progress, or has survived without input, ends the series of deaths.
         if new.successes > old.successes or old.idle_s < STARTUP_S <= new.idle_s:
             self._recent_deaths = []
+            self._replacement_reason = ""
         if new.error != old.error:
             self.error = new.error
         self._failures.observe(worker.worker_id, new.successes)

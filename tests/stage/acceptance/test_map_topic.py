@@ -553,6 +553,7 @@ def test_record_that_breaks_its_process_is_the_only_letter_although_a_replacemen
 
     source, target = numbers_topic(env, 1, 40), env.topic(schema=NUMBERS)
     with start(env, Model, source, target, dead_letter_topic=unique_name("dlq"), batch_size=8, max_retries=1) as stage:
+        wait_until(lambda: stage.status().state == "retrying", TIMEOUT, "the report of the replacement")
         status = stage.wait(TIMEOUT, until_caught_up=True)
         (letter,) = env.admin.list_dead_letters(status.group_id)
     assert letter.error.startswith("IndexError")
