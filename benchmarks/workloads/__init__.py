@@ -79,6 +79,7 @@ WORKLOADS: list[Workload] = [
     sources.KAFKA,
     sources.CSV,
     sources.DONE,
+    sources.DISTANT_DOCUMENTS,
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,

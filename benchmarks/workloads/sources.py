@@ -25,6 +25,7 @@ import pyarrow.parquet as pq
 import ray.data
 
 import rayqueue
+from benchmarks.bucket import serve_bucket
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import RAYQUEUE, wait_until
@@ -39,6 +40,13 @@ CSV_RATE = Metric("source_csv", "A CSV file of 2 GB", "MB/s", higher_is_better=T
 CSV_MEMORY = Metric("source_csv_memory", "The worker's peak memory for that file", "MB", target_ratio=1)
 RESTART = Metric("source_restart", "Deployment until caught up, with 200,000 files that are done", "s")
 POLL = Metric("source_poll", "The worker's CPU time for a poll of those files", "s")
+DOCUMENTS = Metric(
+    "source_documents",
+    "Documents of 5 MB in a bucket that is 30 ms away",
+    "MB/s",
+    higher_is_better=True,
+    target_ratio=0.8,
+)
 
 LARGE_FILE_COUNT = 8
 LARGE_FILE_ROWS = 1_000_000
@@ -47,6 +55,8 @@ LOOP_FILE_COUNT = 500  # The loop would take minutes for all files.
 KAFKA_RECORDS = 2_000_000
 CSV_BYTES = 2_000_000_000
 DONE_FILE_COUNT = 200_000
+DOCUMENT_COUNT = 100
+DOCUMENT_BYTES = 5_000_000
 TIMEOUT_S = 900.0
 
 _SCHEMA = "id:int64,user:string,km:double,fare:double,note:string"
@@ -247,6 +257,38 @@ def run_done_files(session: Session) -> dict[Metric, Figure]:
     return {RESTART: figures[RESTART], POLL: Figure(figures[POLL].values, "the listing", listings_s)}
 
 
+def run_documents(session: Session) -> dict[Metric, Figure]:
+    system = session.rayqueue(brokers=1)
+    count = max(2, int(session.scaled(DOCUMENT_COUNT)))
+    documents = dict.fromkeys((f"{number}.pdf" for number in range(count)), os.urandom(DOCUMENT_BYTES))
+
+    def measure(delay_s: float) -> float:
+        config = {"schema": "bytes:binary", "max.message.bytes": 2 * DOCUMENT_BYTES}
+        with serve_bucket() as bucket, system.topic(4, config) as target:
+            options = {
+                "group_id": f"source{next(_source_numbers)}",
+                "poll_interval": "1h",
+                "num_cpus": 0,
+                **system.connection,
+            }
+            source = rayqueue.ingest_files(bucket.uri, target, runtime_env={"env_vars": bucket.environment}, **options)
+            try:
+                source.wait(TIMEOUT_S, until_caught_up=True)
+                session.prepare_page_cache(count * DOCUMENT_BYTES)
+                bucket.objects = documents
+                bucket.delay_s = delay_s
+                started_s = time.monotonic()
+                written = source.wait(TIMEOUT_S, until_caught_up=True).records_out
+                if written != count:
+                    raise AssertionError(f"The source has written {written} documents instead of {count}.")
+                return count * DOCUMENT_BYTES / 1e6 / (time.monotonic() - started_s)
+            finally:
+                source.delete()
+
+    rates = session.alternate({RAYQUEUE: lambda: measure(0.03), "near": lambda: measure(0.0)})
+    return {DOCUMENTS: Figure(rates[RAYQUEUE], "the same without the delay", rates["near"])}
+
+
 def run_kafka(session: Session) -> dict[Metric, Figure]:
     """Copies from Apache Kafka. Without that, rayqueue's own Kafka port takes its place."""
     import confluent_kafka
@@ -305,3 +347,4 @@ SMALL = Workload("source-small-files", [SMALL_FILES], _on_one_host(run_small_fil
 KAFKA = Workload("source-kafka", [KAFKA_TOPIC], run_kafka)
 CSV = Workload("source-csv", [CSV_RATE, CSV_MEMORY], _on_one_host(run_large_csv))
 DONE = Workload("source-done-files", [RESTART, POLL], _on_one_host(run_done_files))
+DISTANT_DOCUMENTS = Workload("source-documents", [DOCUMENTS], _on_one_host(run_documents))

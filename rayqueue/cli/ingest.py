@@ -129,6 +129,7 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
     help="Option for parsing, such as 'delimiter=;'. A number, a boolean or a list is JSON. You can repeat it.",
 )
 @click.option("--include-paths", is_flag=True, help="Add the full path of its file to each row, in the column 'path'.")
+@click.option("--follow-links", is_flag=True, help="Also follow the symbolic links that lead out of the directory.")
 @click.option("--poll-interval", type=DurationType(), default=5, show_default=True, help="Time between two listings.")
 @click.option(
     "--unfinished-timeout",

@@ -165,6 +165,7 @@ def _print_fields(stage: StageStatus) -> None:
         "Time to catch up": f"{stage.catch_up_seconds:,.0f} s" if stage.catch_up_seconds else "",
         "Missed records": f"{stage.missed_records:,}" if stage.missed_records else "",
         "Records": f"{stage.records_in:,} in, {stage.records_out:,} out",
+        "Ignored files": f"{stage.ignored_files:,}" if stage.ignored_files else "",
         "Failed files": f"{stage.failed_files:,}" if stage.kind == "files" else "",
         "Dead-letter topic": stage.dead_letter_topic,
         "Dead letters": letters if stage.dead_letter_topic or stage.dead_letters else "",

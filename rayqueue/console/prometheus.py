@@ -661,6 +661,11 @@ RAYQUEUE_FAMILIES = (
         lambda stage: stage.failed_files if stage.kind == "files" else None,
     ),
     _stage(
+        "rayqueue_stage_ignored_files",
+        "Number of files that look like data, but that a source ignores as hidden names or links.",
+        lambda stage: stage.ignored_files if stage.kind == "files" else None,
+    ),
+    _stage(
         "rayqueue_stage_kafka_lag_records",
         "Number of records in the other cluster that a running Kafka source has not copied.",
         lambda stage: stage.lag if stage.kind == "kafka" else None,

@@ -77,6 +77,9 @@ class StageStatus:
         mean_batch_size: The mean number of records in a call during that time. It is also `None` if there was no call.
         ledger: The topic in which a source stores its position. It is `""` for a stage of `map_topic`.
         failed_files: The number of a source's files that have failed, have changed or are missing.
+            A directory that cannot be read counts as one.
+        ignored_files: The number of files that look like data, but that a source ignores because they have hidden names
+            or are links that lead out of its directory.
         lag_seconds: The age of the oldest waiting record by its timestamp, or 0 without lag. It is `None` if it is
             unknown, as for a source that lags.
         catch_up_seconds: The time that the stage needs for its present lag at its recent rate, or `None` if that is
@@ -125,6 +128,7 @@ class StageStatus:
     waiting_for: str = ""
     wait_reason: str = ""
     retired_dead_letters: int = 0
+    ignored_files: int = 0
     deployments: tuple[dict[str, Any], ...] = field(default=(), hash=False, repr=False)
 
     @property
@@ -298,6 +302,11 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
             "retention.wait.for.stages, and a successful deployment by a user who may write or alter the topic."
         )
     if stage.kind == "files":
+        if stage.ignored_files and argument:
+            notes.append(
+                f"Stage {stage.label!r} ignores {stage.ignored_files:,} of its files, which have hidden names or are "
+                f"links that lead out of its directory. Run 'rayqueue stage logs {argument}' to see the first ones."
+            )
         if stage.failed_files and argument:
             notes.append(
                 f"Stage {stage.label!r} has files that have failed, have changed or are missing. Run 'rayqueue ingest "

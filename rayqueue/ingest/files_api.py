@@ -21,8 +21,9 @@ from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import files
 from rayqueue.ingest.deployment import find_target, new_spec, prepare_ledger
-from rayqueue.ingest.files.source import MAX_TRIED_SAMPLES, FileOptions, create_target, sample_schema
-from rayqueue.ingest.files.stores import StoreError, compile_pattern, open_file_store
+from rayqueue.ingest.files.selection import FileSelection, find_enclosing_table
+from rayqueue.ingest.files.source import MAX_LOGGED_FILES, MAX_TRIED_SAMPLES, FileOptions, create_target, sample_schema
+from rayqueue.ingest.files.stores import StoreError, open_file_store
 from rayqueue.ingest.formats import check_options
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.stage.api import Stage, worker_fields
@@ -50,6 +51,7 @@ def ingest_files(
     add_columns: bool = False,
     poll_interval: Duration = 5,
     unfinished_timeout: Duration = 60,
+    follow_links: bool = False,
     dead_letter_topic: str | None = None,
     concurrency: int | tuple[int, int] = 1,
     group_id: str | None = None,
@@ -63,8 +65,8 @@ def ingest_files(
     their order in each partition. The source stores its position in the compacted topic `<group_id>.ledger`, in the
     transaction of the rows (KIP-618). It never changes or deletes a file.
 
-    A file is identified by its path. The source ignores names that start with `.` or `_`, and names with an ending such
-    as `.tmp`. It reads a file in a directory after that has stopped changing for three seconds. A changed file
+    A file is identified by its path. The source ignores hidden and temporary names, such as `_SUCCESS` and
+    `a.tmp`. It reads a file in a directory after that has stopped changing for three seconds. A changed file
     continues if the written rows are still its beginning. See `AdminClient.list_files` and `AdminClient.retry_files`.
 
     A directory such as `day=2026-01-31` becomes a column. The target's schema decides how text is parsed.
@@ -90,6 +92,8 @@ def ingest_files(
         poll_interval: The time between two listings, in seconds, as a `timedelta` or as a text such as `"1m"`.
         unfinished_timeout: The time after its last write for which a file in a directory waits if it lacks its footer
             or its last line break. The source then reads it as it is. Pass 0 if all files are complete.
+        follow_links: Whether to follow symbolic links that lead out of the directory. Every writer of the directory can
+            then copy any file that the workers can read to the target.
         dead_letter_topic: The untyped topic that receives the rows that do not fit, and a letter for each file that
             cannot be read. It is created if necessary. Without it, the source fails at the first such row or file.
         concurrency: The number of workers, or the lowest and the highest number. One worker reads each file. The first
@@ -105,7 +109,7 @@ def ingest_files(
     Raises:
         ConfigError: An argument is invalid, the files cannot be listed, or the target is untyped. Or the source exists
             with another `uri`, or its ledger or its target has been deleted. Or the target was restored from an object
-            store, which does not restore the ledger.
+            store, which does not restore the ledger. Or the directory is a Delta, Iceberg or Hudi table.
         StageFailed: The workers cannot start.
     """
     if misplaced := sorted(settings.keys() & set(ReaderOptions.__struct_fields__)):
@@ -122,6 +126,7 @@ def ingest_files(
         columns=column_names(columns),
         add_columns=bool(add_columns),
         poll_interval=duration_ms(poll_interval, "poll_interval", INT32_MAX) / 1000,
+        follow_links=bool(follow_links),
         unfinished_timeout=duration_ms(unfinished_timeout, "unfinished_timeout", INT32_MAX) / 1000,
     )
     check_options(format, options.reader_options)
@@ -147,7 +152,9 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
         outcome = _inspect(options, target is None)
     if isinstance(outcome, ConfigError):
         raise outcome
-    has_files, schema = outcome
+    has_files, schema, skipped = outcome
+    for path, reason in islice(skipped.items(), MAX_LOGGED_FILES):
+        log.warning("The source %r ignores %r. %s", spec.label, path, reason)
     if schema is not None:
         with AdminClient(spec.connection) as admin:
             create_target(admin, spec.targets[0], schema)
@@ -160,14 +167,20 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
     return replace(options, creates_target=target is None and schema is None)
 
 
-def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema | None] | ConfigError:
-    """Returns whether a file matches the pattern, and the schema of the first ones. Ray would wrap a raised error."""
-    matches = compile_pattern(options.pattern).fullmatch
+def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema | None, dict[str, str]] | ConfigError:
+    """Returns whether a file is selected, the schema of the first ones, and why other paths are skipped.
+
+    It also returns its error, because Ray would wrap a raised one.
+    """
+    selection = FileSelection(options.pattern, options.format)
     try:
-        with closing(open_file_store(options.origin)) as store:
-            found = store.list_files(lambda path: matches(path) is not None)
-            first = heapq.nsmallest(MAX_TRIED_SAMPLES, islice(found, MAX_LISTED_SAMPLES if wants_schema else 1))
-            return bool(first), sample_schema(store, options, first) if wants_schema else None
+        with closing(open_file_store(options.origin, options.follow_links)) as store:
+            listing = selection.list_files(store, limit=MAX_LISTED_SAMPLES)
+            if refusal := find_enclosing_table(f"{options.origin}/{selection.prefix}"[:-1]):
+                return ConfigError(refusal)
+            first = heapq.nsmallest(MAX_TRIED_SAMPLES, listing.files)
+            schema = sample_schema(store, options, first) if wants_schema else None
+            return bool(first), schema, listing.tables | listing.unlisted | listing.ignored
     except StoreError as error:
         if "://" not in options.origin:
             return ConfigError(f"{error}. Pass a directory that exists, and that all workers can read.")

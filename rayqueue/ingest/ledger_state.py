@@ -173,6 +173,7 @@ class LedgerState:
             resent=resent,
             lag=backlog.lag,
             failed_files=backlog.failed_files,
+            ignored_files=backlog.ignored_files,
         )
 
 

@@ -36,11 +36,13 @@ class Backlog(NamedTuple):
         lag: The number of files or records that wait, or None if it is unknown.
         failed_files: The number of files that need a person.
         open_letters: The number of dead letters whose rows the target still lacks, or None if the source does not know.
+        ignored_files: The number of ignored files that look like data.
     """
 
     lag: int | None
     failed_files: int = 0
     open_letters: int | None = None
+    ignored_files: int = 0
 
 
 class _Rows(NamedTuple):

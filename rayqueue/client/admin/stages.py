@@ -77,6 +77,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         lag: The number of files or Kafka records that wait in the shard, or None if it is unknown.
         failed_files: The number of the shard's files that need a person.
         missed: The number of deleted offsets that the stage has skipped with `on_missing="earliest"`.
+        ignored_files: The number of the shard's ignored files that look like data.
     """
 
     target: str
@@ -91,6 +92,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
     lag: int | None = None
     failed_files: int = 0
     missed: int = 0
+    ignored_files: int = 0
 
     def encode(self) -> str:
         """Returns the metadata string."""
@@ -188,6 +190,7 @@ def _as_source(stage: StageStatus, offsets: list[GroupOffset]) -> StageStatus:
         lag_seconds=0.0 if lag == 0 else None,
         missed_records=0,
         is_blocked=False,
+        ignored_files=sum(progress.ignored_files for progress in commits),
         failed_files=sum(progress.failed_files for progress in commits),
     )
 

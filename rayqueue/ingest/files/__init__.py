@@ -12,5 +12,7 @@ from rayqueue.stage.worker.output import OutputProducer
 def open_source(spec: StageSpec, producer: OutputProducer, wait: ClusterWait) -> LedgerInput:
     """Implements `StageSpec.open_source`. Ray's pickles of a running source name this module, so it must stay here."""
     options = FileOptions(**spec.source_options)
-    source = FileSource(spec, options, open_file_store(options.origin), Target(spec, producer, wait))
+    source = FileSource(
+        spec, options, open_file_store(options.origin, options.follow_links), Target(spec, producer, wait)
+    )
     return LedgerInput(spec, source, options.poll_interval)

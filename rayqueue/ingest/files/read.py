@@ -124,7 +124,9 @@ def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) ->
     format = format or format_of(file.path)
     if format is None:
         return format_of(file.path.rpartition(".")[0]) is not None
-    head, tail = _read_ends(content, file.size)
+    head = content.read(8)
+    content.seek(max(0, file.size - _TAIL_BYTES))
+    tail = content.read()
     if head.startswith(_COMPRESSED):  # The decompressor raises `TruncatedFile`.
         return False
     if format == "parquet":
@@ -136,13 +138,6 @@ def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) ->
         # Most writers of JSON add no line break. The brace may close only a nested object, though.
         return last_line.count(b"{") > last_line.count(b"}")
     return last_line not in (b"", b"\0", b"\0\0\0")  # The zeros belong to a line break in UTF-16 or UTF-32.
-
-
-def _read_ends(content: BinaryIO, size: int) -> tuple[bytes, bytes]:
-    content.seek(0)
-    head = content.read(8)
-    content.seek(max(0, size - _TAIL_BYTES))
-    return head, content.read()
 
 
 def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) -> Iterator[Progress]:

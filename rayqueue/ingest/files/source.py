@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
@@ -16,7 +17,14 @@ import pyarrow as pa
 from rayqueue._internal.error_text import printable
 from rayqueue.admin import AdminClient
 from rayqueue.errors import SchemaMismatch, TopicAlreadyExists
-from rayqueue.ingest.files.read import FailedRow, Progress, RowsChanged, looks_unfinished, read_file
+from rayqueue.ingest.files.read import (
+    FailedRow,
+    Progress,
+    RowsChanged,
+    looks_unfinished,
+    read_file,
+)
+from rayqueue.ingest.files.selection import FileSelection, Listing
 from rayqueue.ingest.files.state import FileSourceState, WaitingFile, shard_of
 from rayqueue.ingest.files.stores import (
     PREFETCHED_FILES,
@@ -24,7 +32,6 @@ from rayqueue.ingest.files.stores import (
     FileStore,
     ListedFile,
     StoreError,
-    compile_pattern,
 )
 from rayqueue.ingest.formats import MAX_ROW_BYTES, FileReader, UnreadableFile, open_reader, propose_schema
 from rayqueue.ingest.formats.streams import TruncatedFile
@@ -45,6 +52,8 @@ HANG_S = 300.0
 # The schema of a new target comes from this many files that have rows, among this many files.
 SAMPLED_FILES = 10
 MAX_TRIED_SAMPLES = 100
+# The log names this many of the ignored files that are new in a listing.
+MAX_LOGGED_FILES = 10
 
 
 @dataclass(frozen=True)
@@ -68,6 +77,7 @@ class FileOptions:
     creates_target: bool = False
     columns: Sequence[str] | None = None
     unfinished_timeout: float = 60.0
+    follow_links: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the options that differ from their defaults. A worker of release 0.4 rejects the newer ones."""
@@ -100,26 +110,32 @@ def create_target(admin: AdminClient, name: str, schema: pa.Schema) -> None:
 def sample_schema(store: FileStore, options: FileOptions, files: list[ListedFile]) -> pa.Schema | None:
     """Returns the schema for a new target, or None if none of the first files has rows. Raises `StoreError`."""
     samples: list[tuple[FileReader, pa.Table]] = []
+    errors: list[StoreError] = []
     for file in files[:MAX_TRIED_SAMPLES]:
         # The source reports such a file when it reads it.
-        with suppress(UnreadableFile, FileChanged), closing(store.open(file)) as content:
-            reader = options.open_reader(content, file)
-            for raw in reader.chunks() if file.size else ():
-                if raw.num_rows:
-                    samples.append((reader, raw))
-                    break
-        if len(samples) == SAMPLED_FILES:
+        try:
+            with suppress(UnreadableFile, FileChanged), closing(store.open(file)) as content:
+                reader = options.open_reader(content, file)
+                for raw in reader.chunks() if file.size else ():
+                    if raw.num_rows:
+                        samples.append((reader, raw))
+                        break
+        except StoreError as error:  # The store may deny only this file.
+            errors.append(error)
+        if SAMPLED_FILES in (len(samples), len(errors)):
             break
+    if errors and not samples:
+        raise errors[0]
     with suppress(UnreadableFile):
         return propose_schema(samples, options.add_columns) if samples else None
     return None
 
 
 class _Listing(NamedTuple):
-    """A listing that runs on its own thread. The result has the files of each shard."""
+    """A listing that runs on its own thread. The result begins with the files of each shard."""
 
     started_s: float
-    result: Future[dict[Shard, list[ListedFile]]]
+    result: Future[tuple[dict[Shard, list[ListedFile]], Listing]]
 
 
 class _PendingChunk(NamedTuple):
@@ -138,8 +154,9 @@ class FileSource:
         self._store = store
         self._target = target
         self._must_create_target = options.creates_target
-        self._matches = compile_pattern(options.pattern).fullmatch
-        self.state = FileSourceState(self._matches, options.unfinished_timeout)
+        self._selection = FileSelection(options.pattern, options.format)
+        self._ignored: dict[str, str] = {}
+        self.state = FileSourceState(self._selection.matches, options.unfinished_timeout)
         self._listing: _Listing | None = None
         self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
         self._is_reading_recent_file = False
@@ -186,16 +203,19 @@ class FileSource:
     def begin_poll(self, number: int) -> None:
         self._listing = _Listing(time.monotonic(), start_thread(self._list_files, self.state.begin_listing(number)))
 
-    def _list_files(self, shards: list[Shard]) -> dict[Shard, list[ListedFile]]:
+    def _list_files(self, shards: list[Shard]) -> tuple[dict[Shard, list[ListedFile]], Listing]:
         """Runs on the thread of a listing."""
         found: dict[Shard, list[ListedFile]] = {shard: [] for shard in shards}
+        listing = self._selection.list_files(self._store, lambda path: self._shard_of(path) in found)
+        for file in listing.files:
+            found[self._shard_of(file.path)].append(file)
+        for directory, error in (listing.unlisted | listing.tables).items():
+            if (shard := self._shard_of(directory or "./")) in found:
+                found[shard].append(ListedFile(directory or "./", "unlisted", 0, error=error_text(printable(error))))
+        return found, listing
 
-        def is_wanted(path: str) -> bool:
-            return shard_of(path, self._options.shards) in found and self._matches(path) is not None
-
-        for file in self._store.list_files(is_wanted):
-            found[shard_of(file.path, self._options.shards)].append(file)
-        return found
+    def _shard_of(self, path: str) -> Shard:
+        return shard_of(path, self._options.shards)
 
     def _check_listing(self, step: Step) -> None:
         now_s = time.monotonic()
@@ -208,13 +228,17 @@ class FileSource:
             return
         self._listing = None
         try:
-            found = listing.result.result()
+            found, result = listing.result.result()
         except StoreError as error:
             if not self.state.listing_error:
                 log.warning("The source %r tries again. %s.", self._spec.label, error)
             self.state.on_listing_failed(printable(str(error)), now_s)
         else:
-            for missing in self.state.on_listed(found, now_s):
+            for path in sorted(result.ignored.keys() - self._ignored.keys())[:MAX_LOGGED_FILES]:
+                log.warning("The source %r ignores %r. %s", self._spec.label, path, result.ignored[path])
+            self._ignored = result.ignored
+            self.state.ignored_files = Counter(map(self._shard_of, result.ignored))
+            for missing in self.state.on_listed(found, now_s, tuple(result.unlisted)):
                 self._add_letter(step, missing, missing.entry.error)
 
     # Reading

@@ -8,7 +8,8 @@ A file is identified by its path alone, so neither names nor times need to be in
 | missing | It becomes waiting, also with the same version. | Nothing changes. |
 | done, failed, changed | It becomes waiting, and keeps its position. | Nothing changes. |
 
-A file becomes changed if a read finds that the rows in the target are no longer its beginning.
+A file becomes changed if a read finds that the rows in the target are no longer its beginning. A directory that
+cannot be read has a failed entry for as long as the listings report it.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ class _FileShard:
         entries: The entries after the steps so far and the changes in `unsaved`, by path.
         waiting: The waiting files, in the order of `first_poll`.
         unsaved: The paths whose entries no step contains yet.
+        directories: The paths of the entries that stand for a directory that cannot be read.
         next_read_s: The earliest time for another read of each file that has recently been continued.
         listed_in: The number of the last poll whose listing has been applied, or 0.
         failed_files: The number of entries that need a person.
@@ -101,6 +103,7 @@ class _FileShard:
     entries: dict[str, FileEntry] = field(default_factory=dict)
     waiting: dict[str, WaitingFile] = field(default_factory=dict)
     unsaved: set[str] = field(default_factory=set)
+    directories: set[str] = field(default_factory=set)
     next_read_s: dict[str, float] = field(default_factory=dict)
     listed_in: int = 0
     failed_files: int = 0
@@ -169,6 +172,7 @@ class FileSourceState:
     Attributes:
         poll: The number of the last poll that has begun.
         listing_error: Why the last listing has failed, or "".
+        ignored_files: The number of ignored files that look like data, by shard. The caller sets it.
         queue: The waiting files whose versions are known, except for the one that is being read.
         reading: The file that is being read, or None. A new version, a request or a release cancels the read.
         read_errors: Why the store has failed the last read of each file.
@@ -183,6 +187,7 @@ class FileSourceState:
         self.read_errors: dict[WaitingFile, str] = {}
         self.changing_since_s: dict[WaitingFile, float] = {}
         self._matches = matches
+        self.ignored_files: Mapping[Shard, int] = {}
         self._unfinished_timeout_s = unfinished_timeout_s
         self._shards: dict[Shard, _FileShard] = {}
         self._listed_shards: list[_FileShard] = []  # The shards at the start of the last listing.
@@ -212,7 +217,9 @@ class FileSourceState:
             self.on_request(shard, key, value)
         for path in unfinished:
             entry = files.entries[path]
-            if not entry.committed_rows and not self._matches(path):
+            if path.endswith("/"):
+                files.directories.add(path)
+            elif not entry.committed_rows and not self._matches(path):
                 # The user has excluded the file. Without a version, it is read if a later pattern includes it.
                 self._set_entry(files, path, entry.forgotten())
             elif entry.read_version:  # Release 0.4 has reported a change without comparing the rows.
@@ -270,7 +277,8 @@ class FileSourceState:
 
     def backlog(self, shard: Shard) -> Backlog:
         files = self._shards[shard]
-        return Backlog(len(files.waiting) if files.listed_in else None, files.failed_files, files.open_letters)
+        lag = len(files.waiting) if files.listed_in else None
+        return Backlog(lag, files.failed_files, files.open_letters, self.ignored_files.get(shard, 0))
 
     def save(self, step: Step) -> None:
         """Adds the changed entries to the step that has their rows and their dead letters."""
@@ -297,8 +305,13 @@ class FileSourceState:
         self._list_again_s = now_s + retry_delay_s(RETRY_DELAY_S, self._listing_failures)
         self._listing_failures += 1
 
-    def on_listed(self, found: Mapping[Shard, list[ListedFile]], now_s: float) -> list[WaitingFile]:
-        """Changes the entries and the queue. Returns the files that have become missing, which need dead letters."""
+    def on_listed(
+        self, found: Mapping[Shard, list[ListedFile]], now_s: float, unlisted: tuple[str, ...] = ()
+    ) -> list[WaitingFile]:
+        """Changes the entries and the queue. Returns the files that have become missing, which need dead letters.
+
+        The listing has no information on the files in the directories `unlisted`.
+        """
         self.listing_error = ""
         self._listing_failures = 0
         listed_waiting: dict[WaitingFile, ListedFile] = {}
@@ -311,7 +324,7 @@ class FileSourceState:
                 files.next_read_s = {path: due_s for path, due_s in files.next_read_s.items() if due_s > now_s}
                 for file in files.waiting.values():
                     # A read in progress ends with its own error, unless it has the file open and can finish it.
-                    if file not in listed_waiting and file is not self.reading:
+                    if file not in listed_waiting and file is not self.reading and not file.path.startswith(unlisted):
                         missing.append(file)
         for file in missing:
             self._on_vanished(file, now_s)
@@ -329,13 +342,24 @@ class FileSourceState:
     def _apply_listing(self, files: _FileShard, found: list[ListedFile]) -> dict[WaitingFile, ListedFile]:
         """Changes the entries of the listed files, and returns those that are waiting."""
         waiting = {}
+        directories = set()
         for listed in found:
             path = listed.path
             entry = files.entries.get(path)
-            if entry is None or entry.version != listed.version:
+            if listed.error:
+                directories.add(path)
+                if entry is None or entry.version != listed.version or entry.state == "waiting":
+                    retries = entry.retries if entry else 0
+                    self._set_entry(
+                        files, path, FileEntry("failed", listed.version, error=listed.error, retries=retries)
+                    )
+            elif entry is None or entry.version != listed.version:
                 self._set_entry(files, path, _with_new_version(entry, listed))
             if path in files.waiting:
                 waiting[files.waiting[path]] = listed
+        for path in files.directories - directories:
+            self._set_entry(files, path, files.entries[path].forgotten())
+        files.directories = directories
         return waiting
 
     def _enqueue(self, file: WaitingFile, listed: ListedFile, now_s: float) -> None:

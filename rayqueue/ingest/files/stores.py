@@ -6,11 +6,10 @@ import errno
 import io
 import math
 import os
-import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayqueue.format.tiered.store import open_cloud_store, reason_of
@@ -21,28 +20,22 @@ SETTLE_S = 3.0
 OLD_FILE_S = 60.0
 # A smaller file is read at once.
 SMALL_FILE_BYTES = 1 << 20
-# This many small objects are downloaded at the same time.
+# The next bytes of the waiting objects are downloaded in blocks, for up to this many files and this many bytes.
 PREFETCHED_FILES = 16
+PREFETCHED_BYTES = 48 << 20
+BLOCK_BYTES = 4 << 20
 REQUEST_TIMEOUT_S = 60.0
 
-# Writers use these endings for a file that they rename when it is complete.
-_TEMPORARY_SUFFIXES = (
-    ".tmp",
-    ".temp",
-    ".part",
-    ".partial",
-    ".filepart",
-    ".crdownload",
-    ".inprogress",
-    "._copying_",
-    "~",
-)
-_GLOB_PARTS = re.compile(r"\*\*/|\*\*|\*|\?|\[!?[^\]]+\]|[^*?\[]+|\[")
-_WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
+# A name has been deleted or replaced during the listing, or is a link that leads nowhere.
+_ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 class StoreError(Exception):
     """The store has failed to list the files or to read one. The message is a sentence without a full stop."""
+
+
+class _InvalidKey(StoreError):
+    """A page of a listing has a key that obstore rejects, such as `a//b`."""
 
 
 class FileChanged(Exception):
@@ -58,6 +51,8 @@ class ListedFile(NamedTuple):
         size: Its size, in bytes.
         settle_s: The time for which it must keep this version before it is read.
         age_s: The time since its last write. It is infinite for an object, which appears only when it is complete.
+        is_outside: Whether it is a link that leads out of the root, and must not be followed.
+        error: Why a directory cannot be listed. The path of a directory ends with a slash.
     """
 
     path: str
@@ -65,48 +60,38 @@ class ListedFile(NamedTuple):
     size: int
     settle_s: float = 0.0
     age_s: float = math.inf
+    is_outside: bool = False
+    error: str = ""
 
 
 class FileStore(Protocol):
     """The files below one root. One thread may list them while another one reads."""
 
-    def list_files(self, is_wanted: Callable[[str], bool]) -> Iterator[ListedFile]:
-        """Yields the files whose paths are wanted, except the hidden and the temporary ones. Raises `StoreError`."""
+    def list_files(self, is_wanted: Callable[[str], bool], prefix: str = "") -> Iterator[ListedFile]:
+        """Yields the wanted files and the directories that cannot be listed. Raises `StoreError` for the root.
 
-    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] = ()) -> BinaryIO:
+        A file can appear twice if the store has to repeat a part of the listing.
+
+        Args:
+            is_wanted: Receives the path of each file. It may also receive that of a directory, with a final slash.
+            prefix: The only directory to search, with a final slash. It need not exist.
+        """
+
+    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] | None = None) -> BinaryIO:
         """Opens a file. This call and each read raise `FileChanged` or `StoreError`.
 
         Args:
             file: The version to read. No read returns bytes of another one.
-            upcoming: The files that the caller will probably open next.
+            upcoming: The files that the caller will probably open next, or None to download nothing in advance.
         """
 
     def close(self) -> None:
         """Ends the downloads."""
 
 
-def open_file_store(uri: str) -> FileStore:
+def open_file_store(uri: str, follow_links: bool = False) -> FileStore:
     """Returns the store for an absolute path or a URI, without accessing it. Raises `StoreError`."""
-    return BucketFiles(uri) if "://" in uri else DirectoryFiles(uri)
-
-
-def compile_pattern(pattern: str) -> re.Pattern[str]:
-    """Returns the expression for a glob. `*` and `?` stay within a name, and `**` also crosses directories."""
-    expression = ""
-    for part in _GLOB_PARTS.findall(pattern):
-        if part in _WILDCARDS:
-            expression += _WILDCARDS[part]
-        elif part.startswith("[") and part.endswith("]"):
-            members = re.escape(part[1:-1].removeprefix("!")).replace("\\-", "-")
-            expression += f"[^/{members}]" if part.startswith("[!") else f"[{members}]"
-        else:
-            expression += re.escape(part)
-    return re.compile(expression, re.DOTALL)
-
-
-def _is_hidden(name: str) -> bool:
-    """Follows Hadoop and Spark, in which a Hive directory such as `_day=1` is not hidden."""
-    return name[:1] == "." or (name[:1] == "_" and "=" not in name) or name.lower().endswith(_TEMPORARY_SUFFIXES)
+    return BucketFiles(uri) if "://" in uri else DirectoryFiles(uri, follow_links)
 
 
 class DirectoryFiles:
@@ -115,53 +100,74 @@ class DirectoryFiles:
     It does not use obstore, which enters hidden directories and fails on a name that is not valid UTF-8.
     """
 
-    def __init__(self, root: str) -> None:
+    def __init__(self, root: str, follow_links: bool = False) -> None:
         self._root = root
+        self._follow_links = follow_links
 
     def close(self) -> None:
         """Does nothing."""
 
-    def list_files(self, is_wanted: Callable[[str], bool]) -> Iterator[ListedFile]:
-        try:
-            yield from self._list("", is_wanted, time.time() - OLD_FILE_S, ())
-        except OSError as error:
-            raise StoreError(f"Failed to list {error.filename or self._root}: {error.strerror}") from error
+    def list_files(self, is_wanted: Callable[[str], bool], prefix: str = "") -> Iterator[ListedFile]:
+        # Each directory has the identities of its parents, which reveal a link that leads back up.
+        pending: list[tuple[str, tuple[tuple[int, int], ...]]] = [(prefix, ())]
+        while pending:
+            directory, parents = pending.pop()
+            path = os.path.join(self._root, directory)
+            try:
+                status = os.stat(path)
+                identity = status.st_dev, status.st_ino
+                if (not parents or os.path.islink(path.rstrip("/"))) and self._is_outside(path):
+                    yield ListedFile(directory, "", 0, is_outside=True)
+                elif identity not in parents:
+                    children = yield from self._scan(directory, is_wanted)
+                    pending += [(child, (*parents, identity)) for child in children]
+            except OSError as error:
+                message = f"Failed to list {path.rstrip('/')}: {error.strerror}"
+                if not directory or not os.path.isdir(self._root):
+                    raise StoreError(message) from error
+                if error.errno not in _ABSENT:
+                    yield ListedFile(
+                        directory, "", 0, error=f"{message}. Give the workers access, or exclude it with a pattern."
+                    )
 
-    def _list(
-        self, prefix: str, is_wanted: Callable[[str], bool], old_before_s: float, parents: tuple[tuple[int, int], ...]
-    ) -> Iterator[ListedFile]:
-        directory = os.path.join(self._root, prefix)
-        status = os.stat(directory)
-        identity = status.st_dev, status.st_ino
-        if identity in parents:  # A symbolic link leads back up.
-            return
-        with os.scandir(directory) as entries:
+    def _scan(self, directory: str, is_wanted: Callable[[str], bool]) -> Generator[ListedFile, None, list[str]]:
+        """Yields the wanted files of one directory, and returns its wanted subdirectories."""
+        children = []
+        with os.scandir(os.path.join(self._root, directory)) as entries:
             for entry in entries:
-                if _is_hidden(entry.name) or entry.name == "lost+found":
-                    continue
-                path = prefix + entry.name
-                try:
-                    if entry.is_dir():
-                        yield from self._list(f"{path}/", is_wanted, old_before_s, (*parents, identity))
-                    elif is_wanted(path) and entry.is_file():
-                        status = entry.stat()
-                        is_old = max(status.st_mtime, status.st_ctime) < old_before_s
-                        yield ListedFile(
-                            path,
-                            _version_of(status),
-                            status.st_size,
-                            0.0 if is_old else SETTLE_S,
-                            max(0.0, time.time() - status.st_mtime),
-                        )
-                except OSError as error:
-                    # The file has been deleted during the listing, or is a link that leads to itself.
-                    if error.errno not in (errno.ENOENT, errno.ELOOP):
-                        raise
+                path = directory + entry.name
+                # Unlike the entry's method, isdir raises no error for a link whose destination is inaccessible.
+                if os.path.isdir(entry) if entry.is_symlink() else entry.is_dir():
+                    children.append(f"{path}/")
+                elif is_wanted(path) and (file := self._describe(path, entry)):
+                    yield file
+        return list(filter(is_wanted, children))
 
-    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] = ()) -> BinaryIO:
+    def _describe(self, path: str, entry: os.DirEntry[str]) -> ListedFile | None:
+        if entry.is_symlink() and self._is_outside(entry.path):
+            return ListedFile(path, "", 0, is_outside=True)
+        try:
+            status = entry.stat()
+        except OSError as error:  # The read of the file reports the error, so the other files continue.
+            return None if error.errno in _ABSENT else ListedFile(path, "unknown", 0)
+        now_s = time.time()
+        settle_s = 0.0 if max(status.st_mtime, status.st_ctime) < now_s - OLD_FILE_S else SETTLE_S
+        file = ListedFile(path, _version_of(status), status.st_size, settle_s, max(0.0, now_s - status.st_mtime))
+        return file if entry.is_file() else None
+
+    def _is_outside(self, path: str) -> bool:
+        root = os.path.join(os.path.realpath(self._root), "")
+        return not self._follow_links and not f"{os.path.realpath(path)}/".startswith(root)
+
+    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] | None = None) -> BinaryIO:
         path = os.path.join(self._root, file.path)
+        # A pipe or a link may have taken the file's place since the listing.
         with _file_errors(path):
-            descriptor = os.open(path, os.O_RDONLY)
+            descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+        opened = f"/proc/self/fd/{descriptor}"  # Linux shows the open file there, whatever happens to its path.
+        if self._is_outside(opened if os.path.islink(opened) else path):
+            os.close(descriptor)
+            raise FileChanged
 
         def read_range(start: int, end: int) -> bytes:
             with _file_errors(path):
@@ -196,29 +202,59 @@ class BucketFiles:
         with self._errors("open", ""):
             self._store = open_cloud_store(uri, REQUEST_TIMEOUT_S)
         self._threads = ThreadPoolExecutor(PREFETCHED_FILES, "rayqueue-source-download")
-        self._downloads: dict[ListedFile, Future[bytes]] = {}
+        self._downloads: dict[tuple[ListedFile, int], Future[bytes]] = {}  # By the start of each block.
 
     def close(self) -> None:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
-    def list_files(self, is_wanted: Callable[[str], bool]) -> Iterator[ListedFile]:
-        with self._errors("list", ""):
-            for page in self._store.list(chunk_size=1000):
-                for found in page:
-                    path = found["path"]
-                    if is_wanted(path) and not any(map(_is_hidden, path.split("/"))):
-                        yield ListedFile(path, found["e_tag"] or "", found["size"])
+    def list_files(self, is_wanted: Callable[[str], bool], prefix: str = "") -> Iterator[ListedFile]:
+        """Lists each subdirectory separately if a key is invalid, so that only the key's own directory fails."""
+        with suppress(_InvalidKey), self._errors("list", prefix):
+            for page in self._store.list(prefix or None, chunk_size=1000):
+                yield from _wanted_objects(page, is_wanted)
+            return
+        with self._errors("list", prefix):
+            level = self._store.list_with_delimiter(prefix or None)
+        yield from _wanted_objects(level["objects"], is_wanted)
+        for directory in filter(is_wanted, (f"{name}/" for name in level["common_prefixes"])):
+            try:
+                yield from self.list_files(is_wanted, directory)
+            except _InvalidKey as error:
+                yield ListedFile(directory, "", 0, error=f"{error}.")
 
-    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] = ()) -> BinaryIO:
-        download = self._downloads.pop(file, None)
+    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] | None = None) -> BinaryIO:
+        files = [] if upcoming is None else [file, *upcoming]
+        self._read_ahead(files, 0)
+        first = 0  # The start of the first block that is kept.
+
+        def read_range(start: int, end: int) -> bytes:
+            nonlocal first
+            block = start - start % BLOCK_BYTES
+            # Only a read in order moves the window. A jump, such as to Parquet's footer, downloads no block twice.
+            if block == first + BLOCK_BYTES and file.size > PREFETCHED_BYTES:
+                first = block
+                self._read_ahead(files, first)
+            download = self._downloads.get((file, block))
+            if download is None or download.exception():  # The error may be from an outage that has ended.
+                return self._get(file, start, end)
+            return download.result()[start - block : end - block]
+
+        return _open_ranges(file.size, read_range, lambda: None)
+
+    def _read_ahead(self, files: list[ListedFile], first: int) -> None:
+        """Downloads the blocks that follow a position in the first file, and discards all others."""
         earlier = self._downloads
         self._downloads = {}
-        for other in upcoming:
-            if 0 < other.size <= SMALL_FILE_BYTES:
-                self._downloads[other] = earlier.get(other) or self._threads.submit(self._get, other, 0, other.size)
-        if download is not None:
-            return io.BytesIO(download.result())
-        return _open_ranges(file.size, lambda start, end: self._get(file, start, end), lambda: None)
+        room = PREFETCHED_BYTES
+        for file in files:
+            for start in range(first if file is files[0] else 0, file.size, BLOCK_BYTES):
+                end = min(start + BLOCK_BYTES, file.size)
+                room -= end - start
+                if room < 0:
+                    return
+                self._downloads[file, start] = earlier.get((file, start)) or self._threads.submit(
+                    self._get, file, start, end
+                )
 
     def _get(self, file: ListedFile, start: int, end: int) -> bytes:
         if start == end:
@@ -238,7 +274,14 @@ class BucketFiles:
         except (BaseError, OSError, ValueError) as error:
             if action == "read" and isinstance(error, FileNotFoundError | PreconditionError):
                 raise FileChanged from None
-            raise StoreError(f"Failed to {action} {self._uri}/{path}: {reason_of(error)}") from None
+            message = f"Failed to {action} {self._uri}/{path}: {reason_of(error)}"
+            if action == "list" and "invalid path" in message.lower():
+                raise _InvalidKey(f"{message}. Rename or delete the objects whose keys begin with that path") from None
+            raise StoreError(message) from None
+
+
+def _wanted_objects(objects: Iterable[Any], is_wanted: Callable[[str], bool]) -> list[ListedFile]:
+    return [ListedFile(one["path"], one["e_tag"] or "", one["size"]) for one in objects if is_wanted(one["path"])]
 
 
 def _open_ranges(size: int, read_range: Callable[[int, int], bytes], close: Callable[[], None]) -> Any:

@@ -52,11 +52,8 @@ class SourceOperator(Operator):
     """Operates a source of `ingest_files`."""
 
     def finish(self) -> None:
-        """Lets the source catch up without help. One retry then adds the rest of the files that it has read early."""
+        """Lets the source catch up without help."""
         source = rayqueue.get_stage(STAGE_GROUP)
-        source.wait(self._args.end_timeout, until_caught_up=True)
-        changed = self._admin.list_files(STAGE_GROUP, "changed")
-        self._admin.retry_files(STAGE_GROUP, [file.path for file in changed if file.path.startswith("growing-")])
         source.wait(self._args.end_timeout, until_caught_up=True)
         stage = self._admin.stop_stage(STAGE_GROUP).to_dict()
         figures = ("records_in", "records_out", "dead_letters", "failed_files")

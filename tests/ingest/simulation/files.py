@@ -103,7 +103,7 @@ class Files:
 
     # The store
 
-    def list_files(self, is_wanted: Callable[[str], bool]) -> Iterator[ListedFile]:
+    def list_files(self, is_wanted: Callable[[str], bool], prefix: str = "") -> Iterator[ListedFile]:
         if self._world.strikes("failed polls"):
             raise StoreError("The listing has failed")
         for file in self._files.values():

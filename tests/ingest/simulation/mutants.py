@@ -35,9 +35,9 @@ def load_up_to_the_group_offset(state: LedgerState, shard: int, offset: int, met
     _begin_loading(state, shard, offset, metadata, offset)
 
 
-def apply_listing_to_returned_shards(state: FileSourceState, found: Mapping[int, Any], now_s: float) -> Any:
+def apply_listing_to_returned_shards(state: FileSourceState, found: Mapping[int, Any], *args: Any) -> Any:
     state._listed_shards = [files for shard, files in state._shards.items() if shard in found]
-    return _on_listed(state, found, now_s)
+    return _on_listed(state, found, *args)
 
 
 def resend_without_waiting(state: KafkaSourceState, *args: Any) -> None:

@@ -21,7 +21,8 @@ from rayqueue.health.stages import stage_notes
 from rayqueue.ingest.deployment import find_target
 from rayqueue.ingest.files import read as file_read
 from rayqueue.ingest.files import stores
-from rayqueue.ingest.files.stores import DirectoryFiles, FileChanged, StoreError, compile_pattern
+from rayqueue.ingest.files.selection import compile_pattern
+from rayqueue.ingest.files.stores import DirectoryFiles, FileChanged, StoreError
 from rayqueue.stage.worker.output import OutputProducer
 from tests.ingest.unit.support import LocalSource, file_source
 from tests.stage.unit.support import NUMBERS
@@ -92,6 +93,7 @@ def test_files_of_all_formats_become_rows_of_a_new_topic(env: Env, tmp_path: Pat
     assert rows[0]["path"] == f"{tmp_path}/day=2026-01-02/a.csv"
     assert (stage.kind, stage.source, stage.ledger) == ("files", str(tmp_path), f"{source.name}.ledger")
     assert (stage.lag, stage.records_in, stage.records_out, stage.failed_files) == (0, 3, 3, 0)
+    assert stage.ignored_files == 1 and "stage logs" in stage_notes(stage, source.name)[-1]
     assert len(env.admin.list_files(source.name, "done")) == 4
 
 
@@ -158,7 +160,7 @@ def test_listing_follows_links_but_no_cycle(tmp_path: Path) -> None:
     (tmp_path / "root").mkdir()
     for name, destination in {"link": "other", "back": "root", "broken": "nothing", "loop": "root/loop"}.items():
         (tmp_path / "root" / name).symlink_to(tmp_path / destination)
-    assert [file.path for file in DirectoryFiles(str(tmp_path / "root")).list_files(bool)] == ["link/a.csv"]
+    assert [file.path for file in DirectoryFiles(str(tmp_path / "root"), True).list_files(bool)] == ["link/a.csv"]
 
 
 def test_read_is_bound_to_the_listed_version(tmp_path: Path) -> None:

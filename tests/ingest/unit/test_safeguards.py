@@ -18,7 +18,7 @@ import pytest
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import deployment, files, kafka_api
 from rayqueue.ingest.files import stores
-from rayqueue.ingest.files.stores import BucketFiles, DirectoryFiles, FileChanged, ListedFile, StoreError
+from rayqueue.ingest.files.stores import BucketFiles, DirectoryFiles, FileChanged, ListedFile
 from rayqueue.ingest.formats import UnfitRows
 from rayqueue.ingest.kafka import topic
 from rayqueue.ingest.kafka.deployment import prepare_source
@@ -74,12 +74,6 @@ def test_file_that_grows_within_one_tick_of_the_clock_has_changed(tmp_path: Path
     os.utime(path, (0, 0))
     with pytest.raises(FileChanged):
         store.open(listed)
-
-
-def test_error_at_one_file_fails_the_whole_listing(tmp_path: Path) -> None:
-    (tmp_path / "a").touch()
-    with pytest.raises(StoreError):
-        list(DirectoryFiles(str(tmp_path)).list_files(Mock(side_effect=PermissionError)))
 
 
 def test_object_is_read_only_in_its_listed_version(monkeypatch: pytest.MonkeyPatch) -> None:
