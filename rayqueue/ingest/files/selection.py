@@ -93,7 +93,8 @@ class FileSelection:
         directories: set[str] = set()  # Those with matching files, including the files of other workers.
 
         def is_wanted(path: str) -> bool:
-            if log := _TABLE_LOG.search(path):
+            # The tests for substrings avoid the slower search for most files.
+            if ("_log/" in path or ".hoodie/" in path or "metadata/" in path) and (log := _TABLE_LOG.search(path)):
                 logs[path[: log.start()]] = log.lastgroup
             if path.endswith("/"):
                 return path.endswith("metadata/") or self._may_have_files(path)

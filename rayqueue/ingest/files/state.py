@@ -349,9 +349,10 @@ class FileSourceState:
             if listed.error:
                 directories.add(path)
                 if entry is None or entry.version != listed.version or entry.state == "waiting":
-                    retries = entry.retries if entry else 0
                     self._set_entry(
-                        files, path, FileEntry("failed", listed.version, error=listed.error, retries=retries)
+                        files,
+                        path,
+                        FileEntry("failed", listed.version, error=listed.error, retries=entry.retries if entry else 0),
                     )
             elif entry is None or entry.version != listed.version:
                 self._set_entry(files, path, _with_new_version(entry, listed))

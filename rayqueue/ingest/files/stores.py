@@ -102,12 +102,14 @@ class DirectoryFiles:
 
     def __init__(self, root: str, follow_links: bool = False) -> None:
         self._root = root
+        self._real_root = root
         self._follow_links = follow_links
 
     def close(self) -> None:
         """Does nothing."""
 
     def list_files(self, is_wanted: Callable[[str], bool], prefix: str = "") -> Iterator[ListedFile]:
+        self._real_root = os.path.realpath(self._root)  # The root itself may be a link, which can change.
         # Each directory has the identities of its parents, which reveal a link that leads back up.
         pending: list[tuple[str, tuple[tuple[int, int], ...]]] = [(prefix, ())]
         while pending:
@@ -116,7 +118,7 @@ class DirectoryFiles:
             try:
                 status = os.stat(path)
                 identity = status.st_dev, status.st_ino
-                if (not parents or os.path.islink(path.rstrip("/"))) and self._is_outside(path):
+                if (not parents or os.path.islink(path.rstrip("/"))) and self._is_outside(os.path.realpath(path)):
                     yield ListedFile(directory, "", 0, is_outside=True)
                 elif identity not in parents:
                     children = yield from self._scan(directory, is_wanted)
@@ -144,7 +146,7 @@ class DirectoryFiles:
         return list(filter(is_wanted, children))
 
     def _describe(self, path: str, entry: os.DirEntry[str]) -> ListedFile | None:
-        if entry.is_symlink() and self._is_outside(entry.path):
+        if entry.is_symlink() and self._is_outside(os.path.realpath(entry)):
             return ListedFile(path, "", 0, is_outside=True)
         try:
             status = entry.stat()
@@ -155,9 +157,8 @@ class DirectoryFiles:
         file = ListedFile(path, _version_of(status), status.st_size, settle_s, max(0.0, now_s - status.st_mtime))
         return file if entry.is_file() else None
 
-    def _is_outside(self, path: str) -> bool:
-        root = os.path.join(os.path.realpath(self._root), "")
-        return not self._follow_links and not f"{os.path.realpath(path)}/".startswith(root)
+    def _is_outside(self, real_path: str) -> bool:
+        return not self._follow_links and not f"{real_path}/".startswith(os.path.join(self._real_root, ""))
 
     def open(self, file: ListedFile, upcoming: Iterable[ListedFile] | None = None) -> BinaryIO:
         path = os.path.join(self._root, file.path)
@@ -165,7 +166,7 @@ class DirectoryFiles:
         with _file_errors(path):
             descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         opened = f"/proc/self/fd/{descriptor}"  # Linux shows the open file there, whatever happens to its path.
-        if self._is_outside(opened if os.path.islink(opened) else path):
+        if self._is_outside(os.readlink(opened) if os.path.islink(opened) else os.path.realpath(path)):
             os.close(descriptor)
             raise FileChanged
 
