@@ -46,7 +46,7 @@ from rayqueue.errors import (
 from rayqueue.format.backup import BackupStore
 from rayqueue.format.schema.log_schema import LogSchema, evolve
 from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
-from rayqueue.format.schema.schemas import parse_columns, serialize_schema
+from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, parse_columns, serialize_schema
 from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord
 from rayqueue.metadata.responses import describe_cluster
 from rayqueue.metadata.state import ClusterState, MetadataImage
@@ -974,7 +974,7 @@ class ArrowSchemas:
         Raises:
             SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
         """
-        return serialize_schema(parse_columns(user_schema))
+        return serialize_schema(parse_columns(user_schema), has_inferred_types(deserialize_schema(user_schema)))
 
     def check_table_types(self, schema: SchemaDefinition) -> None:
         """Raises `IncompatibleSchema` if a field has a type that Iceberg lacks."""

@@ -23,7 +23,7 @@ from rayqueue.errors import (
     UnknownSchemaVersion,
 )
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import MAX_COLUMNS
+from rayqueue.format.schema.schemas import INFERRED, MAX_COLUMNS
 from rayqueue.ingest.formats import NewField, UnfitRows, UnknownFields, UnreadableFile
 from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.stage.calls import CallFailed
@@ -174,9 +174,10 @@ class Target:
                 f"column of the type json. Otherwise select fields with columns, or run {command}."
             )
         version = self.topic.schema.version
+        added = {path: pa.field("", kind, metadata=INFERRED) for path, kind in fields}
         rejection = None
         try:
-            self.administer(lambda admin: admin.alter_topic_schema(self.name, add=dict(fields)))
+            self.administer(lambda admin: admin.alter_topic_schema(self.name, add=added))
         except SchemaMismatch as error:  # Another worker may have added one of them first.
             rejection = error
         self._wait.retry(partial(self._wait_for_version, version, rejection is None))

@@ -30,7 +30,7 @@ from rayqueue.format.schema.schema_changes import (
     SchemaUpdate,
     WidenField,
 )
-from rayqueue.format.schema.schemas import leaf_types, opaque_columns, serialize_schema
+from rayqueue.format.schema.schemas import has_inferred_types, leaf_types, opaque_columns, serialize_schema
 from rayqueue.protocol.controller import ALTER_SCHEMA, AlterSchemaRequest, TopicInfo
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
@@ -228,7 +228,7 @@ class _Planner:
                 self._changes.append(MakeOptional(target.id))
         for path, kind in edit.add:
             parent, name = self._locate(path)
-            self._add(parent, _declared_field(parent.child_path(name), name, kind))
+            self._add(parent, _declared_field(parent.child_path(name), name, kind), has_inferred_types(kind))
         # A drop comes last, because the other changes need their fields to exist.
         for target in drops:
             if any(getattr(change, "field_id", None) == target.id for change in self._changes):
@@ -277,8 +277,8 @@ class _Planner:
 
     # Comparing types
 
-    def _add(self, parent: SchemaField, new: pa.Field) -> None:
-        self._changes.append(AddField(parent.id, serialize_schema(pa.schema([new]))))
+    def _add(self, parent: SchemaField, new: pa.Field, is_inferred: bool = False) -> None:
+        self._changes.append(AddField(parent.id, serialize_schema(pa.schema([new]), is_inferred)))
 
     def _match(self, old: SchemaField, new: pa.Field, widens_only: bool) -> None:
         """Adds the changes that turn `old` into `new`. With `widens_only`, the nullability of `new` is ignored."""

@@ -44,7 +44,7 @@ from rayqueue.errors import (
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.log_schema import LogSchema, field_tree
 from rayqueue.format.schema.schema_changes import MAX_SCHEMA_BYTES
-from rayqueue.format.schema.schemas import deserialize_schema, serialize_schema
+from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, serialize_schema
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST
 from rayqueue.protocol.controller import (
     CREATE_PARTITIONS,
@@ -175,7 +175,7 @@ def topic_spec(topic: NewTopic) -> TopicSpec:
     TopicConfig.parse(configs)
     if configs.get("partition.by"):
         check_column(configs["partition.by"], columns, "partition.by", ConfigError)
-    schema = b"" if columns is None else serialize_schema(columns)
+    schema = b"" if columns is None else serialize_schema(columns, has_inferred_types(topic.schema))
     return TopicSpec(topic.name, partitions, replicas, configs, schema, topic.key_column or "", uuid.uuid4().bytes)
 
 

@@ -27,7 +27,7 @@ from rayqueue.format.schema.schema_changes import (
     ReorderFields,
     WidenField,
 )
-from rayqueue.format.schema.schemas import deserialize_schema
+from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types
 
 # A description of a change shortens each name to this many characters.
 _MAX_DESCRIBED_LENGTH = 200
@@ -45,9 +45,10 @@ class SchemaField:
         children: The fields of a struct, the item of a list, or the key and the value of a map.
         former_names: For a struct, each name that is no longer in use, with the field that had it last.
         dropped: Whether the field was removed from its parent.
+        is_inferred: Whether a source has chosen the type from its input. Otherwise a user has declared it.
     """
 
-    def __init__(self, field_id: int, parent: SchemaField | None, field: pa.Field) -> None:
+    def __init__(self, field_id: int, parent: SchemaField | None, field: pa.Field, is_inferred: bool = False) -> None:
         self.id = field_id
         self.parent = parent
         self.depth: int = -1 if parent is None else parent.depth + 1
@@ -58,6 +59,7 @@ class SchemaField:
         self.children: list[SchemaField] = []
         self.former_names: dict[str, SchemaField] = {}
         self.dropped = False
+        self.is_inferred = is_inferred
 
     @property
     def is_struct(self) -> bool:
@@ -125,15 +127,17 @@ class FieldTree:
 
     def __init__(self, columns: pa.Schema) -> None:
         self.fields: list[SchemaField] = []
-        self.root = self._create(None, pa.field("", pa.struct(list(columns)), nullable=False))
+        self.root = self._create(
+            None, pa.field("", pa.struct(list(columns)), nullable=False), has_inferred_types(columns)
+        )
         assert self.root.id == ROOT_ID
 
-    def _create(self, parent: SchemaField | None, field: pa.Field) -> SchemaField:
-        created = SchemaField(len(self.fields), parent, field)
+    def _create(self, parent: SchemaField | None, field: pa.Field, is_inferred: bool) -> SchemaField:
+        created = SchemaField(len(self.fields), parent, field, is_inferred)
         if created.depth > MAX_DEPTH:
             raise incompatible(created.path, f"it would be nested more than {MAX_DEPTH} levels deep")
         self.fields.append(created)
-        created.children = [self._create(created, child) for child in child_fields(field)]
+        created.children = [self._create(created, child, is_inferred) for child in child_fields(field)]
         return created
 
     def columns(self) -> pa.Schema:
@@ -184,7 +188,8 @@ class FieldTree:
         """Returns the changed field."""
         match change:
             case AddField():
-                field = self._add(self._struct(change.parent_id), parse_field(change.field))
+                is_inferred = has_inferred_types(deserialize_schema(change.field))
+                field = self._add(self._struct(change.parent_id), parse_field(change.field), is_inferred)
             case RenameField():
                 field, parent = self._struct_member(change.field_id)
                 parent.former_names[field.name] = field
@@ -208,12 +213,12 @@ class FieldTree:
                 _reorder(field, change.names)
         return field
 
-    def _add(self, parent: SchemaField, field: pa.Field) -> SchemaField:
+    def _add(self, parent: SchemaField, field: pa.Field, is_inferred: bool) -> SchemaField:
         if not field.nullable:
             raise incompatible(
                 parent.child_path(field.name), "a new field must be optional, because existing records lack it"
             )
-        parent.children.append(self._create(parent, field))
+        parent.children.append(self._create(parent, field, is_inferred))
         return parent.children[-1]
 
     def _existing(self, field_id: int) -> SchemaField:

@@ -35,6 +35,8 @@ DEFAULT_SCHEMA = pa.schema(
 MIN_TIMESTAMP_MS = -9_000_000_000_000
 MAX_TIMESTAMP_MS = 9_000_000_000_000
 MAX_COLUMNS = 1000
+# The metadata of new columns or of a new field whose types a source has inferred. Release 0.4 ignores it.
+INFERRED = {b"rayqueue:inferred": b"true"}
 _DECLARED_KEY = b"rayqueue:declared"
 _JOINED_VALUES = 512
 
@@ -146,9 +148,14 @@ def parse_columns(data: bytes) -> pa.Schema:
     return check_columns(deserialize_schema(data))
 
 
-def serialize_schema(schema: pa.Schema) -> bytes:
-    """Returns the schema as an IPC message, without its metadata."""
-    return bytes(schema.remove_metadata().serialize())
+def serialize_schema(schema: pa.Schema, is_inferred: bool = False) -> bytes:
+    """Returns the schema as an IPC message, without any metadata other than `INFERRED`."""
+    return bytes((schema.with_metadata(INFERRED) if is_inferred else schema.remove_metadata()).serialize())
+
+
+def has_inferred_types(declaration: object) -> bool:
+    """Returns whether an object is a schema or a field with the metadata `INFERRED`."""
+    return isinstance(declaration, (pa.Schema, pa.Field)) and declaration.metadata == INFERRED
 
 
 def deserialize_schema(data: bytes) -> pa.Schema:

@@ -8,7 +8,8 @@ The checksum omits the failed rows, so the user can repair them. Each read tries
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
+from itertools import chain
 from typing import BinaryIO, NamedTuple
 
 import pyarrow as pa
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from rayqueue._internal.error_text import summary
 from rayqueue.ingest.files.stores import ListedFile
-from rayqueue.ingest.formats import FileReader, RowChecksum, UnreadableFile
+from rayqueue.ingest.formats import AmbiguousRows, FileReader, RowChecksum, UnreadableFile
 from rayqueue.ingest.formats.options import format_of
 from rayqueue.ingest.target import Converted, Target
 from rayqueue.protocol.ledger import FileEntry
@@ -148,14 +149,13 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
         UnreadableFile: The rest of the file cannot be read.
         Exception: The errors of the file's store and of `Target.convert`.
     """
-    replay = _Replay(entry, lambda raw: target.convert(raw, reader.parse, uri))
-    chunks = reader.chunks()
-    rest = None  # The new rows in the chunk that has the last counted one.
-    while replay.remaining and (raw := next(chunks, None)) is not None:
-        rest = raw.slice(min(replay.remaining, raw.num_rows))
-        replay.add(raw.slice(0, replay.remaining))
-        yield Progress(entry)
-    replay.check()
+    try:
+        replay, chunks = yield from _pass_counted_rows(entry, reader, target, uri)
+    except (RowsChanged, UnreadableFile):
+        # Release 0.4 has numbered the rows of some files differently. The checksum shows which division the entry has.
+        if not entry.committed_rows or not reader.use_former_division():
+            raise
+        replay, chunks = yield from _pass_counted_rows(entry, reader, target, uri)
     checksum = replay.checksum
     failed_rows = tuple(replay.failed_rows)
     entry = replace(
@@ -168,8 +168,7 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
     )
     yield Progress(entry, tuple(replay.repaired))
     del replay  # The repaired rows must not stay in memory for the rest of the file.
-    raw = next(chunks, None) if rest is None else rest
-    while raw is not None:
+    for raw in chunks:
         if not raw.num_rows:  # A long run of blank lines must not keep the worker from a rebalance.
             yield Progress(entry)
         for converted in target.convert(raw, reader.parse, uri) if raw.num_rows else ():
@@ -180,13 +179,29 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
                 continue
             number = entry.rows
             error = _describe_failure(number, converted)
+            if isinstance(converted.error, AmbiguousRows):
+                raise UnreadableFile(error)
             if len(entry.failed_rows) >= MAX_FAILED_ROWS:
                 raise UnreadableFile(f"More than {MAX_FAILED_ROWS:,} of its rows do not fit the target. {error}")
             entry = replace(
                 entry, rows=number + 1, failed_rows=(*entry.failed_rows, number), error=error, omits_failed_rows=False
             )
             yield Progress(entry, failed=FailedRow(number, reader.describe_row(converted.raw)))
-        raw = next(chunks, None)
+
+
+def _pass_counted_rows(
+    entry: FileEntry, reader: FileReader, target: Target, uri: str
+) -> Generator[Progress, None, tuple[_Replay, Iterator[pa.Table]]]:
+    """Returns the checked replay of the rows that an entry has counted, and the chunks after them."""
+    replay = _Replay(entry, lambda raw: target.convert(raw, reader.parse, uri))
+    chunks = reader.chunks()
+    rest = []  # The new rows in the chunk that has the last counted one.
+    while replay.remaining and (raw := next(chunks, None)) is not None:
+        rest = [raw.slice(min(replay.remaining, raw.num_rows))]
+        replay.add(raw.slice(0, replay.remaining))
+        yield Progress(entry)
+    replay.check()
+    return replay, chain(rest, chunks)
 
 
 def _describe_failure(number: int, converted: Converted) -> str:

@@ -16,11 +16,12 @@ from rayqueue.ingest.formats.options import FORMATS, check_options, options_for_
 from rayqueue.ingest.formats.parquet import ParquetReader
 from rayqueue.ingest.formats.reader import BinaryReader, FileReader, TextReader
 from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, InputFile, UnreadableFile
-from rayqueue.ingest.formats.text_values import UnfitRows
+from rayqueue.ingest.formats.text_values import AmbiguousRows, UnfitRows
 
 __all__ = [
     "FORMATS",
     "MAX_ROW_BYTES",
+    "AmbiguousRows",
     "FileReader",
     "NewField",
     "RowChecksum",

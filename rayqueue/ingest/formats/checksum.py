@@ -31,6 +31,9 @@ from rayqueue.format.schema.column_types import (
     value_offsets,
 )
 
+# The checksum omits the columns with this prefix, which are a second reading of other columns.
+AUXILIARY_PREFIX = "\0auxiliary:"
+
 _FIELD_SUMMARY = struct.Struct("<QIII")
 _NO_NULLS = np.zeros(0, np.int64)
 
@@ -54,7 +57,7 @@ class RowChecksum:
     def update(self, raw: pa.Table) -> None:
         """Adds the next rows."""
         for position, (name, column) in enumerate(zip(raw.schema.names, raw.columns, strict=True)):
-            for array in column.chunks:
+            for array in () if name.startswith(AUXILIARY_PREFIX) else column.chunks:
                 self._add(f"{position}:{name}", array)
 
     @property

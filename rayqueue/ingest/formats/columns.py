@@ -1,21 +1,34 @@
-"""The comparison of a file's columns with those of a topic, and the choice of the columns of a new topic."""
+"""The comparison of a file's columns with those of a topic, and the choice of the columns of a new topic.
+
+A user who declares a type asks for its conversions, such as that of "007" to an integer, of an integer to a time, or
+of a double to the nearest float32. A type that a source has chosen is no such request, so `check_objects` and
+`check_array` reject those values. `text_values` has the same rule for CSV.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+import msgspec
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue.client.conversion.schema_inference import infer_schema, observed_type
 from rayqueue.format.json.json_columns import InvalidJson, parse_object
-from rayqueue.format.schema.column_types import ColumnType, is_list, with_fields
+from rayqueue.format.schema.column_types import ColumnType, flatten, is_list, with_fields
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.schemas import INFERRED, binary_array
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.streams import UnreadableFile
-from rayqueue.ingest.formats.text_values import infer_type
+from rayqueue.ingest.formats.text_values import DECLARE_ADVICE, UnfitRows, could_infer, infer_type
+
+# Matches a number in a string, and a number that a double may not hold.
+_UNUSUAL_NUMBER = r'"([-+.\deE]|\\u00..)+"|"NaN"|Infinity"|[^\d.][0.]*[1-9](\.?\d){17}|\d{10}\.|[eE]-\d{3}'
+# A number with a fraction or an exponent becomes its text as bytes.
+_parse_keeping_digits = msgspec.json.Decoder(float_hook=str.encode).decode
 
 
 class NewField(NamedTuple):
@@ -156,7 +169,7 @@ class SchemaInference:
         for name in with_values if self._add_columns and with_values else self._names:
             field = fields[name].with_type(_open_type(fields[name].type)).with_nullable(True)
             columns.append(ColumnType(field).to_field() if field.metadata else field)
-        return pa.schema(columns)
+        return pa.schema(columns, INFERRED)
 
     def _json_fields(self) -> Iterator[pa.Field]:
         observed = observed_type(self._objects)
@@ -180,3 +193,63 @@ def _merge(first: pa.Field | None, second: pa.Field) -> pa.Field:
         return pa.unify_schemas([pa.schema([first]), pa.schema([second])], promote_options="permissive").field(0)
     except (pa.ArrowTypeError, pa.ArrowInvalid):
         return first
+
+
+def check_objects(texts: list[bytes], schema: LogSchema) -> None:
+    """Raises `UnfitRows` if an inferred type changes a value. The objects must otherwise fit the schema."""
+    kinds = {field.type for field in schema.root.walk() if field.is_inferred and not field.children}
+    if not kinds:
+        return
+    # The types that JSON itself leads to can change only a few rows, so the others are not parsed again.
+    if kinds <= {pa.string(), pa.bool_(), pa.int64(), pa.float64()}:
+        rows = binary_array(texts)
+        texts = rows.filter(pc.match_substring_regex(rows, _UNUSUAL_NUMBER)).to_pylist()
+    _check_json(list(map(_parse_keeping_digits, texts)), schema.root)
+
+
+def _check_json(values: list[Any], field: SchemaField) -> None:
+    kind = field.type
+    values = [value for value in values if value is not None]
+    if not values or field.dropped:
+        return
+    if field.is_struct:
+        for name, child in known_fields(field).items():
+            _check_json([value.get(name) for value in values], child)
+    elif field.is_list:
+        _check_json([item for value in values for item in value], field.children[0])
+    elif field.is_inferred and pa.types.is_temporal(kind):
+        if set(map(type, values)) != {str} or not could_infer(kind, pa.array(values)):
+            raise _changed(field, values)
+    elif field.is_inferred and (pa.types.is_integer(kind) or pa.types.is_floating(kind)):
+        fractions = pa.array([value for value in values if type(value) is bytes], pa.string())
+        keeps_digits = pa.types.is_integer(kind) or could_infer(kind, fractions, fractions.cast(pa.float64()))
+        if str in map(type, values) or not keeps_digits:
+            raise _changed(field, [value.decode() if type(value) is bytes else value for value in values])
+
+
+def check_array(values: pa.Array, field: SchemaField) -> None:
+    """Raises `UnfitRows` if an inferred type changes one of the values of a field."""
+    given = values.type
+    kind = field.type
+    if given == kind or field.dropped or values.null_count == len(values):
+        return
+    if field.is_struct and pa.types.is_struct(given):
+        known = known_fields(field)
+        for name, nested in zip(given.names, values.flatten(), strict=True):
+            if name in known:
+                check_array(nested, known[name])
+    elif field.is_list and is_list(given):
+        check_array(flatten(values.drop_null())[0], field.children[0])
+    elif field.is_inferred and pa.types.is_temporal(kind):
+        if not pa.types.is_temporal(given) or bool(getattr(given, "tz", None)) != bool(getattr(kind, "tz", None)):
+            raise _changed(field, given)
+    elif field.is_inferred and pa.types.is_float64(given) and pa.types.is_floating(kind):
+        numbers = values.filter(pc.is_finite(values))
+        if not numbers.cast(kind).cast(given).equals(numbers):
+            raise _changed(field, given)
+
+
+def _changed(field: SchemaField, values: object) -> UnfitRows:
+    return UnfitRows(
+        f"Field {field.short_path!r} has values ({values!s:.100}) that would change as {field.type}. {DECLARE_ADVICE}"
+    )

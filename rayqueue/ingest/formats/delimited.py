@@ -26,7 +26,7 @@ from rayqueue.ingest.formats.reader import (
 )
 from rayqueue.ingest.formats.records import CsvSplitter, skip_lines, split_records
 from rayqueue.ingest.formats.streams import UnreadableFile
-from rayqueue.ingest.formats.text_values import UnfitRows
+from rayqueue.ingest.formats.text_values import AmbiguousRows, UnfitRows
 
 # pyarrow needs several kilobytes for each column, so a header of nothing but delimiters must not reach it.
 _MAX_HEADER_BYTES = 256 * MAX_COLUMNS
@@ -34,6 +34,10 @@ _MAX_HEADER_DELIMITERS = 10 * MAX_COLUMNS
 _EMPTY_LINE = binary_array([b""])
 _LINE_BREAK = binary_array([b"\n"])[0]
 _LINES_TYPE = pa.list_(pa.binary())
+_QUOTE_ADVICE = (
+    "If the quotes are a part of the values, set the reader option quote_char to False. If a backslash escapes them, "
+    "set escape_char to a backslash."
+)
 
 
 class CsvReader(FileReader):
@@ -41,18 +45,30 @@ class CsvReader(FileReader):
 
     # The names of the columns. They are empty until `chunks` has read the header.
     _names: tuple[str, ...] = ()
+    # In a file with one column, an empty line is a null.
+    _keeps_null_rows = True
+    # Whether an earlier row has failed for its quotes. A later read of the file tries that row again first.
+    _has_stray_quotes = False
 
     def chunks(self) -> Iterator[pa.Table]:
         options = self._options
         self._names = options.column_names or ()
         self._check_names(self._names)
         for records in split_records(skip_lines(self._text_blocks(), options.skip_rows), _splitter(options)):
-            if not self._names and len(records):
-                self._names = _parse_header(records[0].as_py(), options)
+            has_text = np.diff(stored_offsets(records)) > 0
+            if not self._names and has_text.any():
+                header = int(has_text.argmax())
+                self._names = _parse_header(records[header].as_py(), options)
                 self._check_names(self._names)
-                records = records.slice(1)
+                records, has_text = records[header + 1 :], has_text[header + 1 :]
+            if not has_text.all() and not (len(self._names) == 1 and self._keeps_null_rows):
+                records = records.filter(has_text)
             # The checksum covers the name of the column, so it shows a header that gives the rows another meaning.
             yield pa.Table.from_arrays([records], [json.dumps(self._names)])
+
+    def use_former_division(self) -> bool:
+        self._keeps_null_rows = False
+        return len(self._names) == 1
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         if not self._names:
@@ -70,31 +86,56 @@ class CsvReader(FileReader):
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         if not self._names:
             return pa.table({})
-        self._check_quotes(records_of(raw))
+        records = records_of(raw)
+        offsets = stored_offsets(records)
+        text = records.buffers()[2][offsets[0] : offsets[-1]].to_pybytes()
+        if (quote := str(self._options.quote_char or "").encode()) and quote in text:
+            self._check_quotes(records, quote)
+            if b"\n" in text or b"\r" in text:
+                self._check_line_breaks(records)
         try:
-            fields = self._read_fields(records_of(raw), _parse_options(self._options))
+            fields = self._read_fields(records, _parse_options(self._options))
         except pa.ArrowInvalid as error:
             reason = re.sub(r"^CSV parse error: (Row #\d+: )?", "", str(error))
-            raise UnfitRows(f"A row does not have one field for each column. {reason}") from error
+            raise UnfitRows(
+                "A row does not have one field for each column. Check the reader options delimiter, quote_char, "
+                f"escape_char and skip_rows. {reason}"
+            ) from error
         if len(fields) != len(raw):
             raise UnfitRows(f"The parser found {len(fields)} rows in {len(raw)} records. Check their quotes.")
-        check_values(fields)
+        if not text.isascii():
+            check_values(fields)
         columns = []
         for name, texts in zip(fields.column_names, fields.columns, strict=True):
             columns.append(parse_column(name, single_array(texts), schema, self._options))
         return pa.Table.from_arrays(columns, fields.column_names)
 
-    def _check_quotes(self, records: pa.Array) -> None:
-        """Rejects the rows that a stray quote has joined. pyarrow would take them for one value."""
-        offsets = stored_offsets(records)
-        text = records.buffers()[2][offsets[0] : offsets[-1]].to_pybytes()
-        if b"\n" not in text and b"\r" not in text:
+    def _check_quotes(self, records: pa.Array, quote: bytes) -> None:
+        """Rejects text after a closing quote. pyarrow would remove the quotes from the value."""
+        if not pc.match_substring_regex(records, _splitter(self._options).regular_record).false_count:
+            return
+        reason = f"Text follows the quote that closes a field. {_QUOTE_ADVICE}"
+        if len(records) == 1:
+            self._has_stray_quotes = True
+            record = records[0].as_py()
+            # An unpaired quote can open a value that continues on the next line.
+            if len(record.splitlines()) > 1 or re.sub(rb"\\.", b"", record).count(quote) % 2:
+                raise AmbiguousRows(reason)
+        raise UnfitRows(reason)
+
+    def _check_line_breaks(self, records: pa.Array) -> None:
+        """Rejects the rows that two stray quotes may have joined."""
+        options = self._options
+        # Files with tabs or bars often have no quoting. Commas and semicolons are common in values with several lines.
+        trusts_quotes = options.delimiter in ",;" and not self._has_stray_quotes
+        if options.newlines_in_values or (options.newlines_in_values is None and trusts_quotes):
             return
         for record in records.filter(pc.match_substring_regex(records, r"[\r\n]")).to_pylist():
-            if not _splitter(self._options).regular_record.fullmatch(record):
-                raise UnfitRows(
-                    "A quote opens a field that spans several lines, and text follows the quote that closes it. If the "
-                    "quotes are a part of the values, set the reader option quote_char to False."
+            widths = {line.count(options.delimiter.encode()) + 1 for line in record.splitlines() if line}
+            if options.newlines_in_values is False or widths == {len(self._names)}:
+                raise AmbiguousRows(
+                    "Quotes enclose several lines that could be separate rows. If they are one value, set the reader "
+                    f"option newlines_in_values to True. {_QUOTE_ADVICE}"
                 )
 
     def _read_fields(self, records: pa.Array, parse_options: pyarrow.csv.ParseOptions) -> pa.Table:
@@ -106,7 +147,7 @@ class CsvReader(FileReader):
         one_list = pa.Array.from_buffers(_LINES_TYPE, 1, [None, offsets], children=[lines])
         text = pc.binary_join(one_list, _LINE_BREAK)[0].as_buffer()
         convert_options = _convert_options(self._names, self._options.null_values)
-        return self._selected(_read_csv(text, self._names, parse_options, convert_options))
+        return self._selected(_read_csv(text, self._names, parse_options, convert_options).slice(1))
 
 
 def _read_csv(
@@ -133,6 +174,7 @@ def _parse_options(options: ReaderOptions) -> pyarrow.csv.ParseOptions:
         double_quote=options.double_quote,
         escape_char=options.escape_char or False,
         newlines_in_values=True,
+        ignore_empty_lines=False,
     )
 
 
@@ -154,7 +196,8 @@ def _parse_header(record: bytes, options: ReaderOptions) -> tuple[str, ...]:
         raise UnreadableFile(f"The header is too long for a topic, which has at most {MAX_COLUMNS} columns. {advice}")
     if not _is_utf8(record):
         raise UnreadableFile(f"The header {record[:100]!r} is not valid text. {advice}")
-    header = _read_csv(pa.py_buffer(b"\n%b\n" % record), (), _parse_options(options), None)
+    # pyarrow removes one byte order mark, which must not be a part of the first name.
+    header = _read_csv(pa.py_buffer(b"\xef\xbb\xbf%b\n" % record), (), _parse_options(options), None)
     if header.num_columns == 1 and options.delimiter == "," and (other := re.search(rb"[;\t|]", record)):
         raise UnreadableFile(
             f"The header {record[:100].decode(errors='ignore')!r} has no comma. Set the reader option delimiter to "

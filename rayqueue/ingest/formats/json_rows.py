@@ -23,6 +23,7 @@ from rayqueue.ingest.formats.columns import (
     NewField,
     SchemaInference,
     UnknownFields,
+    check_objects,
     current_name,
     find_new_fields,
     without_null_fields,
@@ -42,18 +43,25 @@ class JsonReader(FileReader):
     """Reads the objects in a file. They can be on one line each, indented, concatenated or in an array."""
 
     _expects_lines = False
+    _detects_documents = True
 
     def chunks(self) -> Iterator[pa.Table]:
         blocks = self._text_blocks()
         first = next(blocks, b"")
         blocks = chain([first], blocks)
-        if self._options.field is not None or is_document(first[:HEAD_BYTES], self._expects_lines):
+        if self._options.field is not None or (
+            self._detects_documents and is_document(first[:HEAD_BYTES], self._expects_lines)
+        ):
             yield from _in_chunks(DocumentSplitter(blocks, self._options.field).rows())
             return
         for lines in split_records(blocks, LineSplitter()):
             if pc.starts_with(lines, "{").false_count:  # Only then can a line be blank.
                 lines = lines.filter(pc.match_substring_regex(lines, r"[^ \t]"))
             yield record_table(lines)
+
+    def use_former_division(self) -> bool:
+        self._detects_documents = False
+        return self._options.field is None
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         sample_objects(records_of(raw).to_pylist(), inference, self._columns)
@@ -140,6 +148,7 @@ def parse_objects(texts: list[bytes], schema: LogSchema, columns: Collection[str
         raise UnfitRows(f"Field {error.path!r}: {error}.") from error
     except RecordTooLarge as error:
         raise UnfitRows("The null and missing fields of the row take too much memory.") from error
+    check_objects(texts, schema)
     fields = [column.field.with_type(column.storage).with_nullable(True) for column in schema.declared.values()]
     return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
 

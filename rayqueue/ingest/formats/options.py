@@ -38,6 +38,8 @@ class ReaderOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         compression: The codec of the whole file. None means that the suffix decides, or the mark of gzip in a text.
         field: The field of a top-level JSON object that has the array of rows.
+        newlines_in_values: Whether a quoted field can contain line breaks. None means that it can, unless the quotes
+            seem to be a part of the values.
         null_values: The unquoted texts that are null in every column. None means the usual texts, such as "NA", in
             the columns that do not store text. An unquoted empty field is always null.
         timestamp_parsers: Formats of `datetime.strptime`. ISO 8601 is always accepted.
@@ -50,6 +52,7 @@ class ReaderOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     quote_char: _Character | bool | None = '"'
     double_quote: bool = True
     escape_char: _Character | bool | None = False
+    newlines_in_values: bool | None = None
     column_names: tuple[str, ...] | None = None
     skip_rows: Annotated[int, msgspec.Meta(ge=0)] = 0
     null_values: tuple[str, ...] | None = None

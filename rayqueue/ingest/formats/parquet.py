@@ -2,6 +2,9 @@
 
 The raw rows have storage types. Extension types are opaque, as in `column_types`, so no code of an extension type ever
 receives the metadata in a file.
+
+No type of Arrow holds every INT96 time. Nanoseconds overflow outside the years 1677 to 2262, and microseconds lose
+digits. The raw rows therefore have such a column in both units, and `parse` takes the one that is exact.
 """
 
 from __future__ import annotations
@@ -23,9 +26,11 @@ from rayqueue.format.json.json_columns import encode_json, json_values
 from rayqueue.format.schema.column_types import ColumnType, value_offsets, with_fields, with_opaque_extensions
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.row_sizes import row_sizes
-from rayqueue.ingest.formats.columns import SchemaInference
+from rayqueue.ingest.formats.checksum import AUXILIARY_PREFIX
+from rayqueue.ingest.formats.columns import SchemaInference, check_array, known_fields
 from rayqueue.ingest.formats.reader import FileReader, check_values, single_array
 from rayqueue.ingest.formats.streams import BLOCK_BYTES, MAX_ROW_BYTES, UnreadableFile, row_too_large
+from rayqueue.ingest.formats.text_values import UnfitRows
 
 _MAGIC = b"PAR1"
 # A file ends with the size of its footer and the magic number.
@@ -95,6 +100,7 @@ class ParquetReader(FileReader):
 
     def describe_row(self, raw: pa.Table) -> bytes:
         row = {}
+        raw = _with_exact_times(raw, may_round=True)
         for name, column in zip(raw.schema.names, raw.columns, strict=True):
             try:
                 column.validate(full=True)
@@ -106,12 +112,15 @@ class ParquetReader(FileReader):
         return encode_json(row)
 
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
-        for field in self._selected(raw).schema:
+        for field in self._selected(_with_exact_times(raw, may_round=True)).schema:
             inference.add_field(field)
 
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
-        raw = self._selected(raw)
+        raw = self._selected(_with_exact_times(raw, may_round=False))
         check_values(raw)
+        for name, field in known_fields(schema.root).items():
+            if raw.schema.get_field_index(name) >= 0:
+                check_array(single_array(raw[name]), field)
         return raw.replace_schema_metadata(None)  # `TableConverter` would look for the index of pandas in it.
 
     def _open_source(self) -> tuple[pa.NativeFile, pq.FileMetaData | None]:
@@ -144,7 +153,7 @@ class ParquetReader(FileReader):
             self._prepare_requests(columns)
         limits = _batch_limits(parquet.metadata, source, number, columns)
         rows = 0
-        for batch in parquet.iter_batches(limits.first_rows, [number], use_threads=False):
+        for batch in self._read_batches(parquet, source, number, limits.first_rows):
             table = self._to_storage(pa.Table.from_batches([batch]))
             size = max(1, table.get_total_buffer_size())
             fitting_rows = max(1, len(table) * _BATCH_BYTES // size)
@@ -153,6 +162,26 @@ class ParquetReader(FileReader):
             yield from _divide(table) if size > BLOCK_BYTES else [table]
         if rows != group.num_rows:
             raise ValueError(f"a row group has {rows} rows instead of {group.num_rows}")
+
+    def _read_batches(
+        self, parquet: pq.ParquetReader, source: pa.NativeFile, number: int, first_rows: int
+    ) -> Iterator[pa.RecordBatch]:
+        """Yields the batches of a row group, with an auxiliary column in microseconds for each one with INT96."""
+        names = [path[0] for path in parquet.column_paths]
+        with_int96 = {
+            name for name, leaf in zip(names, parquet.metadata.schema, strict=True) if leaf.physical_type == "INT96"
+        }
+        leaves = [index for index, name in enumerate(names) if name in with_int96 and self._is_selected(name)]
+        if leaves:
+            coarse = _open(source, parquet.metadata, int96_unit="us")
+            coarse_batches = coarse.iter_batches(first_rows, [number], leaves, use_threads=False)
+        for batch in parquet.iter_batches(first_rows, [number], use_threads=False):
+            if leaves:
+                coarse.set_batch_size(len(batch))
+                times = next(coarse_batches)
+                for field, column in zip(times.schema, times.columns, strict=True):
+                    batch = batch.append_column(field.with_name(AUXILIARY_PREFIX + field.name), column)
+            yield batch
 
     def _prepare_requests(self, columns: list[Any]) -> None:
         """Requests a small row group at once. pyarrow reads the columns of a large one through its own buffers."""
@@ -182,6 +211,29 @@ class ParquetReader(FileReader):
         return table
 
 
+def _with_exact_times(raw: pa.Table, may_round: bool) -> pa.Table:
+    """Keeps one unit of each column with INT96. It prefers microseconds, in which later rows can have any year."""
+    for name in raw.schema.names:
+        position, index = map(raw.schema.get_field_index, (name, AUXILIARY_PREFIX + name))
+        if not 0 <= position < index:
+            continue
+        field, micros, nanos = raw.field(index), raw.column(index), raw.column(position)
+        raw = raw.remove_column(index)
+        try:
+            # The unchecked cast overflows in the same way as the reader, so only digits of nanoseconds differ.
+            if not micros.cast(nanos.type, safe=False).equals(nanos):
+                micros.cast(nanos.type)
+                continue
+        except pa.ArrowException as error:
+            if not may_round:
+                raise UnfitRows(
+                    f"Column {name!r} has a time with nanoseconds outside the years 1677 to 2262. Write the file again "
+                    "with microseconds, or select the other columns with the option columns."
+                ) from error
+        raw = raw.set_column(position, field.with_name(name), micros)
+    return raw
+
+
 def _named_ranges(metadata: pq.FileMetaData) -> dict[str, range]:
     """Returns the values of an index such as `set_index("id")` that pandas has not stored as a column."""
     try:
@@ -207,7 +259,12 @@ def _storage_field(column: ColumnType) -> pa.Field:
     return field if column.extension else field.remove_metadata()
 
 
-def _open(source: pa.NativeFile, metadata: pq.FileMetaData | None, dictionaries: list[int] | None = None) -> Any:
+def _open(
+    source: pa.NativeFile,
+    metadata: pq.FileMetaData | None,
+    dictionaries: list[int] | None = None,
+    int96_unit: str = "ns",
+) -> Any:
     buffer_size = 0
     if metadata is not None and isinstance(source, pa.PythonFile):
         share = _BUFFER_BYTES // max(1, metadata.num_columns)
@@ -219,6 +276,7 @@ def _open(source: pa.NativeFile, metadata: pq.FileMetaData | None, dictionaries:
         read_dictionary=dictionaries,
         buffer_size=buffer_size,
         pre_buffer=False,
+        coerce_int96_timestamp_unit=int96_unit,
         page_checksum_verification=True,
         arrow_extensions_enabled=False,
     )

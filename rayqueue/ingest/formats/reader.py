@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import binary_array
-from rayqueue.ingest.formats.columns import SchemaInference, UnknownFields, current_name, find_new_fields
+from rayqueue.ingest.formats.columns import SchemaInference, UnknownFields, current_name, find_new_fields, known_fields
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.records import LineSplitter, split_records
 from rayqueue.ingest.formats.streams import InputFile, UnreadableFile, row_too_large, to_utf8
@@ -55,6 +55,10 @@ class FileReader(ABC):
         Raises:
             UnreadableFile: The file is damaged after the rows that were yielded.
         """
+
+    def use_former_division(self) -> bool:
+        """Lets the next call of `chunks` find the rows as release 0.4 did. Returns whether they can differ."""
+        return False
 
     def parse(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         """Returns one row for each of any rows of a chunk, for `TableConverter`.
@@ -118,7 +122,9 @@ class FileReader(ABC):
 
     def _directory_value(self, name: str, schema: LogSchema) -> pa.Scalar:
         texts = pa.array([self._directories[name]], pa.string())
-        return parse_column(name, texts, schema, _DIRECTORY_OPTIONS)[0]
+        # A source that has started in month=12 must continue in month=01.
+        is_padded = len(text := self._directories[name] or "") == 2 and text.isdigit()
+        return parse_column(name, texts, schema, _DIRECTORY_OPTIONS, as_declared=is_padded)[0]
 
     def _check_names(self, names: Sequence[str]) -> None:
         """Raises `UnreadableFile` if one column of the file would hide another."""
@@ -185,14 +191,22 @@ def single_array(column: pa.ChunkedArray) -> pa.Array:
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
 
-def parse_column(name: str, texts: pa.Array, schema: LogSchema, options: ReaderOptions) -> pa.Array:
+def parse_column(
+    name: str, texts: pa.Array, schema: LogSchema, options: ReaderOptions, as_declared: bool = False
+) -> pa.Array:
     """Converts texts for the topic's column. If the topic lacks that column, they become nulls of an inferred type."""
     declared_name = current_name(name, schema)
     if declared_name is None:
         return texts
     if declared_name not in schema.declared:
         return pa.nulls(len(texts), infer_type(texts, options))
-    return parse_texts(texts, schema.declared[declared_name], options)
+    is_inferred = name in schema.conversion(inferred_columns) and not as_declared
+    return parse_texts(texts, schema.declared[declared_name], options, is_inferred)
+
+
+def inferred_columns(schema: LogSchema) -> set[str]:
+    """Returns the current and former names of the columns whose types a source has chosen."""
+    return {name for name, field in known_fields(schema.root).items() if field.is_inferred}
 
 
 def check_values(table: pa.Table) -> None:
@@ -204,8 +218,8 @@ def check_values(table: pa.Table) -> None:
             if len(column) == 1 and column.type in (pa.string(), pa.large_string()):
                 value = column.cast(pa.large_binary())[0].as_py()
                 raise UnfitRows(
-                    f"Column {name!r} has the value {value[:100]!r}, which is not valid text. Check the file's "
-                    "encoding."
+                    f"Column {name!r} has the value {value[:100]!r}, which is not valid text. Set the reader option "
+                    "encoding, or write a Parquet file again with a binary column."
                 ) from error
             raise UnfitRows(f"Column {name!r} has an invalid value ({error}).") from error
 

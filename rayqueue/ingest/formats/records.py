@@ -17,6 +17,8 @@ from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, TruncatedFile, Unread
 
 # The text that is divided at a time. The positions of very short records take 30 times as much memory.
 _WINDOW_BYTES = 1 << 20
+# Each column of a chunk has a fixed cost, so the window grows for records of CSV that have more than this mean size.
+_WIDE_RECORD_BYTES = 200
 _LF = ord("\n")
 _CR = ord("\r")
 _LINE_BREAK = re.compile(rb"\r\n?|\n")
@@ -55,10 +57,11 @@ class LineSplitter:
 
 
 class CsvSplitter(LineSplitter):
-    """Finds the records of CSV, and omits empty lines. `quote` and `escape` are empty if the dialect has none.
+    """Finds the records of CSV, including empty lines. `quote` and `escape` are empty if the dialect has none.
 
     Attributes:
         regular_record: Matches a record without its line break if no text follows a closing quote within a field.
+            It is a pattern for Arrow.
     """
 
     def __init__(self, delimiter: bytes, quote: bytes, escape: bytes, double_quote: bool) -> None:
@@ -71,45 +74,40 @@ class CsvSplitter(LineSplitter):
         escaped = b"|%b." % re.escape(escape) if escape else b""
         unquoted = rb"(?:[^\r\n%b]++%b)*+" % (re.escape(delimiter + escape), escaped)
         field = unquoted
-        regular_field = unquoted
+        regular_field = b".*"
         if quote:
             mark = re.escape(quote)
             doubled = b"|" + mark * 2 if double_quote else b""
             quoted = b"%b(?:[^%b]++%b%b)*+%b" % (mark, re.escape(quote + escape), escaped, doubled, mark)
             field = b"(?:%b|(?!%b))%b" % (quoted, mark, unquoted)
-            regular_field = b"(?:%b|(?!%b)%b)" % (quoted, mark, unquoted)
-        self.regular_record = re.compile(
-            b"%b(?:%b%b)*+" % (regular_field, re.escape(delimiter), regular_field), re.DOTALL
-        )
-        self.record = re.compile(rb"(%b(?:%b%b)*+)[\r\n]" % (field, re.escape(delimiter), field), re.DOTALL)
+            first = b"(?:[^%b]%b)" % (re.escape(delimiter + quote + escape), escaped)
+            # Arrow has no possessive quantifiers, and does not need them.
+            regular_field = (b"(?:%b|%b%b|)" % (quoted, first, unquoted)).replace(b"]++", b"]").replace(b")*+", b")*")
+        self.regular_record = b"(?s)^%b(?:%b%b)*$" % (regular_field, re.escape(delimiter), regular_field)
+        fields = b"%b(?:%b%b)*+" % (field, re.escape(delimiter), field)
+        self.record = re.compile(rb"(%b)(?:\r?\n|\r(?=[^\n]))" % fields, re.DOTALL)
 
     def split(self, text: bytes) -> tuple[Bounds, int]:
         if self._escape and self._escape in text:
             return self._split_slowly(text)
+        lines, used = super().split(text)
+        if not self._quote or self._quote not in text:
+            return lines, used
+        # If every other quote opens a field, a line break is in quotes exactly if an odd number of them precede it.
         codes = np.frombuffer(text, np.uint8)
-        is_break = codes == _LF
-        if b"\r" in text:
-            is_break |= codes == _CR
-        breaks = np.flatnonzero(is_break)
-        if self._quote and self._quote in text:
-            # If every other quote opens a field, a line break is in quotes exactly if an odd number of them precede it.
-            quotes = np.flatnonzero(codes == ord(self._quote))
-            opening = quotes[::2]
-            if not self._can_precede_quote[codes[opening[opening > 0] - 1]].all():
-                return self._split_slowly(text)
-            breaks = breaks[np.searchsorted(quotes, breaks) % 2 == 0]
-        bounds = np.zeros(2 * len(breaks) + 1, np.int32)
-        bounds[1::2] = breaks
-        bounds[2::2] = breaks + 1
-        pairs = bounds[:-1].reshape(-1, 2)
-        return pairs.compress(pairs[:, 0] < pairs[:, 1], axis=0).ravel(), int(bounds[-1])
+        quotes = np.flatnonzero(codes == ord(self._quote))
+        opening = quotes[::2]
+        if not self._can_precede_quote[codes[opening[opening > 0] - 1]].all():
+            return self._split_slowly(text)
+        breaks = np.append(lines, used)[1:].reshape(-1, 2)  # The start and the end of each line break.
+        bounds = np.append(0, breaks.compress(np.searchsorted(quotes, breaks[:, 0]) % 2 == 0, axis=0))
+        return bounds[:-1].astype(np.int32), int(bounds[-1])
 
     def _split_slowly(self, text: bytes) -> tuple[Bounds, int]:
         bounds: list[int] = []
         used = 0
         while match := self.record.match(text, used):
-            if match.end(1) > used:
-                bounds += match.span(1)
+            bounds += match.span(1)
             used = match.end()
         return np.array(bounds, np.int32), used
 
@@ -121,7 +119,7 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
         UnreadableFile: The text is damaged after the records that were yielded.
     """
     pending = bytearray()
-    window = _WINDOW_BYTES
+    window = usual_window = _WINDOW_BYTES
     has_more = True
     damage = None
     while has_more or pending:
@@ -138,8 +136,8 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
                 if pending.endswith(b"\r"):  # The damage follows a complete record.
                     pending.append(_LF)
 
-        if window == _WINDOW_BYTES:
-            text = bytes(pending[:window])
+        if window == usual_window:
+            text = bytes(memoryview(pending)[:window])
             bounds, used = splitter.split(text)
         else:  # The first record is long, so the next array contains only that record.
             match = splitter.record.match(pending, 0, window)
@@ -151,7 +149,8 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
             raise row_too_large("Check the file for a missing line break or a missing closing quote.")
         if used:
             del pending[:used]
-            window = _WINDOW_BYTES
+            is_wide = isinstance(splitter, CsvSplitter) and used > _WIDE_RECORD_BYTES * len(bounds) // 2
+            window = usual_window = _WINDOW_BYTES * (4 if is_wide else 1)
             yield _binary_array(text, bounds)
         elif has_more or len(pending) > window:  # The record continues after the window.
             window = min(2 * window, MAX_ROW_BYTES + len(b"\r\n"))
@@ -162,7 +161,7 @@ def split_records(blocks: Iterator[bytes], splitter: LineSplitter) -> Iterator[p
     if pending:
         raise TruncatedFile(
             f"The file ends inside quotes or after an escape character, in the row that starts with "
-            f"{bytes(pending[:60])!r}. Repair the row, or set the reader option quote_char to False."
+            f"{bytes(pending[:60])!r}. Repair the row, or check the reader options quote_char and escape_char."
         )
 
 
@@ -181,11 +180,11 @@ def skip_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
     """Omits the first lines of a text. As in `pyarrow.csv`, empty lines count, and quotes have no meaning."""
     follows_cr = False
     for block in blocks:
-        if count and block:
+        if block and (count or follows_cr):
             start = 1 if follows_cr and block[0] == _LF else 0
-            follows_cr = block[-1] == _CR
             while count and (match := _LINE_BREAK.search(block, start)):
                 start = match.end()
                 count -= 1
+            follows_cr = block[-1] == _CR and start == len(block)
             block = b"" if count else block[start:]
         yield block

@@ -3,6 +3,9 @@
 Arrow's casts convert the usual spellings. They are guarded where they would change a value: they wrap hexadecimal
 integers, turn a large number into infinity, and can overflow a decimal or a timestamp. Any other text is converted as
 a JSON string would be, or as JSON itself for a nested column.
+
+A type that a user has declared is an instruction to parse. An inferred type accepts only the texts from which it could
+have been inferred, so the postal code 02134 never becomes a number.
 """
 
 from __future__ import annotations
@@ -30,8 +33,22 @@ _MAX_EXACT_FLOAT = 2.0**53
 _FIRST_NANOSECOND_YEAR = "1678"
 _LAST_NANOSECOND_YEAR = "2261"
 
-_INTEGER = r"-?(0|[1-9]\d*)"
-_FLOAT = rf"{_INTEGER}(\.\d+)?([eE][-+]?\d+)?|-?\.\d+|(?i:nan|-?inf|-?infinity)"
+# Below this size, the rounding of a number with up to 17 digits changes none of its first six decimal places.
+_LARGE_FLOAT = 1e9
+# The reader options that accept further spellings of a type.
+_OPTIONS = (
+    (pa.types.is_temporal, "timestamp_parsers or null_values"),
+    (pa.types.is_floating, "decimal_point or null_values"),
+    (pa.types.is_decimal, "decimal_point or null_values"),
+    (pa.types.is_boolean, "true_values, false_values or null_values"),
+)
+DECLARE_ADVICE = (
+    "The source has inferred that type from earlier rows. Declare a type with 'rayqueue topic alter-schema TOPIC "
+    "--rename FIELD=OLD_FIELD --add FIELD:TYPE'."
+)
+
+_INTEGER = r"0|-?[1-9]\d*"
+_FLOAT = r"-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?|-?\.\d+|(?i:nan|-?inf|-?infinity)"
 _DATE = r"\d{4}-\d\d-\d\d"
 _LOCAL_TIME = rf"{_DATE}[T ]\d\d:\d\d(:\d\d(\.\d+)?)?"
 _ZONED_TIME = rf"{_LOCAL_TIME}(Z|[-+]\d\d(:?\d\d)?)"
@@ -52,7 +69,11 @@ class UnfitRows(ValueError):
     """At least one of the rows does not fit the topic's schema."""
 
 
-def parse_texts(texts: pa.Array, column: ColumnType, options: ReaderOptions) -> pa.Array:
+class AmbiguousRows(UnfitRows):
+    """The end of one of the rows is uncertain, so the rows after it cannot be read either."""
+
+
+def parse_texts(texts: pa.Array, column: ColumnType, options: ReaderOptions, is_inferred: bool) -> pa.Array:
     """Converts a string array to the storage type of a column, or to a type that `TableConverter` converts to it.
 
     Raises:
@@ -64,17 +85,57 @@ def parse_texts(texts: pa.Array, column: ColumnType, options: ReaderOptions) -> 
     if options.null_values:
         texts = _without_nulls(texts, options)
     try:
-        values = _cast(_respell(texts, kind, options), kind, options)
-        if values is not None:
-            return values
-        cleaned = _respell(_without_nulls(pc.utf8_trim(texts, " \t"), options), kind, options)
-        if pa.types.is_integer(kind):  # pandas writes the integers of a column with nulls as floats.
-            cleaned = pc.replace_substring_regex(cleaned, r"^(?:\+|(-))?(\d+)(?:\.0*)?$", r"\1\2")
-        values = _cast(cleaned, kind, options)
-        return _parse_as_json(cleaned, column) if values is None else values
-    except (ValueError, InvalidJson, RecordTooLarge) as error:
+        spelled = _respell(texts, kind, options)
+        values = _cast(spelled, kind, options)
+        if values is None:
+            trimmed = texts if is_inferred else pc.utf8_trim(texts, " \t")
+            spelled = _respell(_without_nulls(trimmed, options), kind, options)
+            # pandas writes the integers of a column with nulls as floats.
+            if pa.types.is_integer(kind) and not is_inferred:
+                spelled = pc.replace_substring_regex(spelled, r"^(?:\+|(-))?(\d+)(?:\.0*)?$", r"\1\2")
+            values = _cast(spelled, kind, options)
+        if is_inferred and not could_infer(kind, spelled, values):
+            raise ValueError("the type would change the text")
+        return _parse_as_json(spelled, column) if values is None else values
+    except (ValueError, ArithmeticError, InvalidJson, RecordTooLarge) as error:
         value = f"the value {texts[0].as_py()!r:.100}" if len(texts) == 1 else "a value"
-        raise UnfitRows(f"Column {column.field.name!r} has {value}, which is not a valid {column}.") from error
+        option = next((name for applies, name in _OPTIONS if applies(kind)), "null_values")
+        reason = (
+            f"Column {column.field.name!r} has {value}, which is not a valid {column}. "
+            f"Check the reader option {option}."
+        )
+        raise UnfitRows(f"{reason} {DECLARE_ADVICE}" if is_inferred else reason) from error
+
+
+def could_infer(kind: pa.DataType, texts: pa.Array, values: pa.Array | None = None) -> bool:
+    """Returns whether texts have the form that inference requires for a type. Their cast `values` save time."""
+    if values is not None and (pa.types.is_integer(kind) or pa.types.is_float64(kind)):
+        if not (is_unusual := _is_unusual_number(texts, values)).any():
+            return True
+        texts = texts.filter(is_unusual)
+    if pa.types.is_floating(kind):
+        return _all_match(texts, _FLOAT) and _keeps_digits(texts, kind)
+    if pa.types.is_integer(kind) or pa.types.is_decimal(kind):
+        return _all_match(texts, _INTEGER if pa.types.is_integer(kind) else _FLOAT)
+    # The conversion rejects the other texts that would change.
+    return not (pa.types.is_timestamp(kind) and kind.tz) or _all_match(texts, _ZONED_TIME)
+
+
+def _is_unusual_number(texts: pa.Array, values: pa.Array) -> np.ndarray:
+    """Returns which numbers need a regular expression. Matching all of them would take longer than parsing them."""
+    offsets = stored_offsets(texts)
+    codes = np.frombuffer(texts.buffers()[2] or b"0", np.uint8)  # An array of nulls has no characters.
+    is_negative = codes.take(offsets[:-1], mode="clip") == ord("-")
+    starts = offsets[:-1] + is_negative
+    lengths = offsets[1:] - starts
+    first = codes.take(starts, mode="clip")
+    is_plain_zero = np.where(lengths == 1, ~is_negative, codes.take(starts + 1, mode="clip") == ord("."))
+    is_unusual = (first < ord("0")) | (first > ord("9")) | ((first == ord("0")) & ~is_plain_zero)
+    if pa.types.is_floating(values.type):
+        sizes = abs(fixed_width_values(values, np.dtype(np.float64)))
+        digits = lengths - 1 - (sizes < 1) - (sizes < 0.1) - (sizes < 0.01) - (sizes < 0.001)
+        is_unusual |= (digits > 17) | ((sizes >= _LARGE_FLOAT) & (digits > 14)) | ((sizes < 1e-300) & (lengths > 5))
+    return is_unusual
 
 
 def infer_type(texts: pa.Array, options: ReaderOptions) -> pa.DataType:
@@ -89,20 +150,25 @@ def infer_type(texts: pa.Array, options: ReaderOptions) -> pa.DataType:
             spelled = _respell(present, kind, options)
             if not _all_match(spelled, form):
                 continue
-            if _cast(spelled, kind, options) is not None and (kind != pa.float64() or _keeps_digits(spelled)):
+            if _cast(spelled, kind, options) is not None and (kind != pa.float64() or _keeps_digits(spelled, kind)):
                 return kind
         if kind == pa.int64() and _all_match(present, form):
             break  # The integers are too large, and are probably identifiers.
     return pa.string()
 
 
-def _keeps_digits(texts: pa.Array) -> bool:
-    """Returns whether each number is what a program prints for a float64, with some number of digits."""
-    could_lose_digits = pc.match_substring_regex(texts, r"[\d.]{16}|[eE]-\d{3}")
-    for text in texts.filter(could_lose_digits).to_pylist():
+def _keeps_digits(texts: pa.Array, kind: pa.DataType) -> bool:
+    """Returns whether each number is what a program prints for a float of a type, with some number of digits."""
+    could_lose_digits = r"[\d.]{16}|[eE]-\d{3}" if kind == pa.float64() else r"\d"
+    texts = texts.filter(pc.match_substring_regex(texts, could_lose_digits))
+    values = texts.cast(pa.float64()).cast(kind)
+    is_respelled = pc.not_equal(texts, values.cast(pa.string()))
+    for text, value in zip(
+        texts.filter(is_respelled).to_pylist(), values.filter(is_respelled).to_pylist(), strict=True
+    ):
         number = Decimal(text)
         digits = len(number.as_tuple().digits)
-        if number not in (Decimal(repr(float(text))), Decimal(f"{float(text):.{digits}g}")):
+        if number != Decimal(f"{value:.{digits}g}") and number != Decimal(repr(value)):
             return False
     return True
 

@@ -241,13 +241,13 @@ def test_csv_is_split_as_pyarrow_splits_it(text: str, quote: Any, escape: Any, d
     # No row has this many fields, so pyarrow passes the text of each one to the handler.
     read_options = pyarrow.csv.ReadOptions(use_threads=False, column_names=[str(n) for n in range(40)])
     parse_options = pyarrow.csv.ParseOptions(newlines_in_values=True, invalid_row_handler=collect, **options)
-    pyarrow.csv.read_csv(io.BytesIO(f"{text}\nend\n".encode()), read_options, parse_options)
+    pyarrow.csv.read_csv(io.BytesIO(text.encode().removesuffix(b"\n") + b"\nend\n"), read_options, parse_options)
 
     found = []
     is_complete = True
     with mock.patch.object(records, "_WINDOW_BYTES", window), mock.patch.object(streams, "BLOCK_BYTES", 5):
         try:
-            for chunk in reader_for("a.csv", text.encode(), column_names=["a"], **options).chunks():
+            for chunk in reader_for("a.csv", text.encode(), column_names=["a", "b"], **options).chunks():
                 found += chunk.column(0).to_pylist()
         except UnreadableFile:
             is_complete = False
@@ -263,7 +263,7 @@ def test_lines_do_not_depend_on_blocks(text: str, window: int, block: int) -> No
     with mock.patch.object(records, "_WINDOW_BYTES", window), mock.patch.object(streams, "BLOCK_BYTES", block):
         assert raw_records(reader_for("a.txt", data)) == data.splitlines()
         skipping = reader_for("a.csv", data, skip_rows=2, column_names=["a"])
-        assert raw_records(skipping) == [line for line in data.splitlines()[2:] if line]
+        assert raw_records(skipping) == data.splitlines()[2:]
 
 
 def test_malformed_csv_rows_are_unfit() -> None:
@@ -644,7 +644,7 @@ def test_checksum_ignores_how_rows_are_stored() -> None:
     for data in (parquet_bytes(encoded, row_group_size=2), parquet_bytes(ALL_TYPES, use_dictionary=False)):
         assert checksum(reader_for("a.parquet", data).chunks()) == expected
     plain = reader_for("a.csv", b"a\n1\n2\n")
-    assert checksum(plain.chunks()) == checksum(reader_for("a.csv.gz", gzip.compress(b"a\r\n1\r\n\r\n2")).chunks())
+    assert checksum(plain.chunks()) == checksum(reader_for("a.csv.gz", gzip.compress(b"\r\na\r\n1\r\n2")).chunks())
 
 
 def test_checksum_ignores_what_nulls_hide() -> None:
