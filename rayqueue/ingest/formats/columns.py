@@ -208,7 +208,6 @@ def check_objects(texts: list[bytes], schema: LogSchema) -> None:
 
 
 def _check_json(values: list[Any], field: SchemaField) -> None:
-    kind = field.type
     values = [value for value in values if value is not None]
     if not values or field.dropped:
         return
@@ -217,12 +216,14 @@ def _check_json(values: list[Any], field: SchemaField) -> None:
             _check_json([value.get(name) for value in values], child)
     elif field.is_list:
         _check_json([item for value in values for item in value], field.children[0])
-    elif field.is_inferred and pa.types.is_temporal(kind):
-        if set(map(type, values)) != {str} or not could_infer(kind, pa.array(values)):
+    elif field.is_inferred and pa.types.is_temporal(field.type):
+        if set(map(type, values)) != {str} or not could_infer(field.type, pa.array(values)):
             raise _changed(field, values)
-    elif field.is_inferred and (pa.types.is_integer(kind) or pa.types.is_floating(kind)):
+    elif field.is_inferred and (pa.types.is_integer(field.type) or pa.types.is_floating(field.type)):
         fractions = pa.array([value for value in values if type(value) is bytes], pa.string())
-        keeps_digits = pa.types.is_integer(kind) or could_infer(kind, fractions, fractions.cast(pa.float64()))
+        keeps_digits = pa.types.is_integer(field.type) or could_infer(
+            field.type, fractions, fractions.cast(pa.float64())
+        )
         if str in map(type, values) or not keeps_digits:
             raise _changed(field, [value.decode() if type(value) is bytes else value for value in values])
 

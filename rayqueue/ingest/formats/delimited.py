@@ -105,10 +105,18 @@ class CsvReader(FileReader):
             raise UnfitRows(f"The parser found {len(fields)} rows in {len(raw)} records. Check their quotes.")
         if not text.isascii():
             check_values(fields)
-        columns = []
-        for name, texts in zip(fields.column_names, fields.columns, strict=True):
-            columns.append(parse_column(name, single_array(texts), schema, self._options))
-        return pa.Table.from_arrays(columns, fields.column_names)
+        # A chunk of a wide file has few rows, so its numbers are converted together. The error for a single row must
+        # name its column, though.
+        number_types = schema.conversion(_number_types) if len(raw) > 1 else {}
+        groups: dict[object, list[str]] = {}
+        for name in fields.column_names:
+            groups.setdefault(number_types.get(name, name), []).append(name)
+        columns = {}
+        for names in groups.values():
+            texts = single_array(pa.chunked_array([single_array(fields[name]) for name in names]))
+            values = parse_column(names[0], texts, schema, self._options)
+            columns.update({name: values.slice(index * len(raw), len(raw)) for index, name in enumerate(names)})
+        return pa.Table.from_arrays([columns[name] for name in fields.column_names], fields.column_names)
 
     def _check_quotes(self, records: pa.Array, quote: bytes) -> None:
         """Rejects text after a closing quote. pyarrow would remove the quotes from the value."""
@@ -148,6 +156,15 @@ class CsvReader(FileReader):
         text = pc.binary_join(one_list, _LINE_BREAK)[0].as_buffer()
         convert_options = _convert_options(self._names, self._options.null_values)
         return self._selected(_read_csv(text, self._names, parse_options, convert_options).slice(1))
+
+
+def _number_types(schema: LogSchema) -> dict[str, tuple[pa.DataType, bool]]:
+    """Returns the type of each column of plain numbers, and whether that type is inferred."""
+    return {
+        field.name: (field.type, field.is_inferred)
+        for field in schema.root.children
+        if not field.metadata and (pa.types.is_integer(field.type) or pa.types.is_floating(field.type))
+    }
 
 
 def _read_csv(

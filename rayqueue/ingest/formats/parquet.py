@@ -161,7 +161,7 @@ class ParquetReader(FileReader):
             rows += len(table)
             yield from _divide(table) if size > BLOCK_BYTES else [table]
         if rows != group.num_rows:
-            raise ValueError(f"a row group has {rows} rows instead of {group.num_rows}")
+            raise ValueError(f"row group {number} has {rows} rows instead of {group.num_rows}")
 
     def _read_batches(
         self, parquet: pq.ParquetReader, source: pa.NativeFile, number: int, first_rows: int

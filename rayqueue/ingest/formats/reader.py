@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import binary_array
-from rayqueue.ingest.formats.columns import SchemaInference, UnknownFields, current_name, find_new_fields, known_fields
+from rayqueue.ingest.formats.columns import SchemaInference, UnknownFields, current_name, find_new_fields
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.records import LineSplitter, split_records
 from rayqueue.ingest.formats.streams import InputFile, UnreadableFile, row_too_large, to_utf8
@@ -200,13 +200,12 @@ def parse_column(
         return texts
     if declared_name not in schema.declared:
         return pa.nulls(len(texts), infer_type(texts, options))
-    is_inferred = name in schema.conversion(inferred_columns) and not as_declared
+    is_inferred = declared_name in schema.conversion(_inferred_columns) and not as_declared
     return parse_texts(texts, schema.declared[declared_name], options, is_inferred)
 
 
-def inferred_columns(schema: LogSchema) -> set[str]:
-    """Returns the current and former names of the columns whose types a source has chosen."""
-    return {name for name, field in known_fields(schema.root).items() if field.is_inferred}
+def _inferred_columns(schema: LogSchema) -> set[str]:
+    return {field.name for field in schema.root.children if field.is_inferred}
 
 
 def check_values(table: pa.Table) -> None:

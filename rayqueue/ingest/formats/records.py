@@ -84,8 +84,9 @@ class CsvSplitter(LineSplitter):
             # Arrow has no possessive quantifiers, and does not need them.
             regular_field = (b"(?:%b|%b%b|)" % (quoted, first, unquoted)).replace(b"]++", b"]").replace(b")*+", b")*")
         self.regular_record = b"(?s)^%b(?:%b%b)*$" % (regular_field, re.escape(delimiter), regular_field)
-        fields = b"%b(?:%b%b)*+" % (field, re.escape(delimiter), field)
-        self.record = re.compile(rb"(%b)(?:\r?\n|\r(?=[^\n]))" % fields, re.DOTALL)
+        self.record = re.compile(
+            rb"(%b(?:%b%b)*+)(?:\r?\n|\r(?=[^\n]))" % (field, re.escape(delimiter), field), re.DOTALL
+        )
 
     def split(self, text: bytes) -> tuple[Bounds, int]:
         if self._escape and self._escape in text:

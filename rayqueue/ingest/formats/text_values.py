@@ -110,9 +110,7 @@ def parse_texts(texts: pa.Array, column: ColumnType, options: ReaderOptions, is_
 def could_infer(kind: pa.DataType, texts: pa.Array, values: pa.Array | None = None) -> bool:
     """Returns whether texts have the form that inference requires for a type. Their cast `values` save time."""
     if values is not None and (pa.types.is_integer(kind) or pa.types.is_float64(kind)):
-        if not (is_unusual := _is_unusual_number(texts, values)).any():
-            return True
-        texts = texts.filter(is_unusual)
+        texts = texts.filter(_is_unusual_number(texts, values))
     if pa.types.is_floating(kind):
         return _all_match(texts, _FLOAT) and _keeps_digits(texts, kind)
     if pa.types.is_integer(kind) or pa.types.is_decimal(kind):

@@ -184,6 +184,15 @@ def test_any_text_is_read_as_the_strict_csv_module_reads_it(text: str, width: in
         assert not list(found)
 
 
+def test_numbers_of_one_type_stay_in_their_columns() -> None:
+    reader = reader_for("a.csv", b"a,b,c,d\n1,.5,2,\n3,1.5,04,2.5\n,3.5,5,4.5\n")
+    schema = inferred({"a": pa.int64(), "b": pa.float64(), "c": pa.int64(), "d": pa.float64()})
+    rows = [{"a": 1, "b": 0.5, "c": 2, "d": None}, UNFIT, {"a": None, "b": 3.5, "c": 5, "d": 4.5}]
+    assert read_rows(reader, schema) == rows
+    with pytest.raises(UnfitRows, match="'c'"):
+        reader.parse(next(reader.chunks()).slice(1, 1), schema)
+
+
 def test_wide_rows_are_read_in_larger_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "_WINDOW_BYTES", 1000)
     lines = [b"x" * length for length in [299] * 30 + [9000, 1, 299]]
