@@ -44,6 +44,13 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    def do_HEAD(self) -> None:
+        time.sleep(self.server.delay_s)
+        content = self.server.objects.get(unquote(self.path).removeprefix("/bucket/"))
+        self.send_response(404 if content is None else 200)
+        self.send_header("Content-Length", str(len(content or b"")))
+        self.end_headers()
+
     def _list(self, query: dict[str, str]) -> bytes:
         prefix = query.get("prefix", "")
         self.server.requests.append(prefix)

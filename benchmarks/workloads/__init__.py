@@ -80,6 +80,7 @@ WORKLOADS: list[Workload] = [
     sources.CSV,
     sources.DONE,
     sources.DISTANT_DOCUMENTS,
+    sources.DISTANT_CSV,
     asyncio_client.WORKLOAD,
     connections.WORKLOAD,
     overload.WORKLOAD,

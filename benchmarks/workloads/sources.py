@@ -21,6 +21,7 @@ import numpy as np
 import psutil
 import pyarrow as pa
 import pyarrow.csv
+import pyarrow.fs
 import pyarrow.parquet as pq
 import ray.data
 
@@ -47,6 +48,13 @@ DOCUMENTS = Metric(
     higher_is_better=True,
     target_ratio=0.8,
 )
+WIDE_CSV = Metric(
+    "source_wide_csv",
+    "CSV with 60 columns of floats in a bucket that is 30 ms away",
+    "MB/s",
+    higher_is_better=True,
+    target_ratio=0.8,
+)
 
 LARGE_FILE_COUNT = 8
 LARGE_FILE_ROWS = 1_000_000
@@ -57,6 +65,7 @@ CSV_BYTES = 2_000_000_000
 DONE_FILE_COUNT = 200_000
 DOCUMENT_COUNT = 100
 DOCUMENT_BYTES = 5_000_000
+WIDE_CSV_ROWS = 100_000
 TIMEOUT_S = 900.0
 
 _SCHEMA = "id:int64,user:string,km:double,fare:double,note:string"
@@ -257,6 +266,57 @@ def run_done_files(session: Session) -> dict[Metric, Figure]:
     return {RESTART: figures[RESTART], POLL: Figure(figures[POLL].values, "the listing", listings_s)}
 
 
+def _bucket_rate(
+    session: Session, system: RayqueueSystem, target: str, objects: dict[str, bytes], rows: int, delay_s: float
+) -> float:
+    """Returns the MB/s at which a running source reads new objects."""
+    size = sum(map(len, objects.values()))
+    options = {"group_id": f"source{next(_source_numbers)}", "poll_interval": "1h", "num_cpus": 0, **system.connection}
+    with serve_bucket() as bucket:
+        source = rayqueue.ingest_files(bucket.uri, target, runtime_env={"env_vars": bucket.environment}, **options)
+        try:
+            source.wait(TIMEOUT_S, until_caught_up=True)
+            session.prepare_page_cache(size)
+            bucket.objects = objects
+            bucket.delay_s = delay_s
+            started_s = time.monotonic()
+            written = source.wait(TIMEOUT_S, until_caught_up=True).records_out
+            if written != rows:
+                raise AssertionError(f"The source has written {written} rows instead of {rows}.")
+            return size / 1e6 / (time.monotonic() - started_s)
+        finally:
+            source.delete()
+
+
+def run_wide_csv(session: Session) -> dict[Metric, Figure]:
+    system = session.rayqueue(brokers=1)
+    ray.data.DataContext.get_current().enable_progress_bars = False
+    logging.getLogger("ray.data").setLevel(logging.ERROR)
+    random = np.random.default_rng(0)
+    table = pa.table({f"c{number}": random.random(int(session.scaled(WIDE_CSV_ROWS))) for number in range(60)})
+    text = pa.BufferOutputStream()
+    pyarrow.csv.write_csv(table, text)
+    objects = dict.fromkeys(("0.csv", "1.csv"), text.getvalue().to_pybytes())
+
+    def with_source() -> float:
+        with system.topic(4, {"schema": ",".join(f"{name}:double" for name in table.column_names)}) as target:
+            return _bucket_rate(session, system, target, objects, len(objects) * table.num_rows, 0.03)
+
+    def with_ray_data() -> float:
+        with serve_bucket() as bucket:
+            bucket.objects = objects
+            bucket.delay_s = 0.03
+            endpoint = bucket.environment["AWS_ENDPOINT_URL"]
+            store = pyarrow.fs.S3FileSystem(anonymous=True, region="us-east-1", endpoint_override=endpoint)
+            started_s = time.monotonic()
+            ray.data.read_csv([f"bucket/{key}" for key in objects], filesystem=store).materialize()
+            return sum(map(len, objects.values())) / 1e6 / (time.monotonic() - started_s)
+
+    with_ray_data()  # The rate of the source also excludes the start of its worker.
+    rates = session.alternate({RAYQUEUE: with_source, "read_csv": with_ray_data})
+    return {WIDE_CSV: Figure(rates[RAYQUEUE], "Ray Data's read", rates["read_csv"])}
+
+
 def run_documents(session: Session) -> dict[Metric, Figure]:
     system = session.rayqueue(brokers=1)
     count = max(2, int(session.scaled(DOCUMENT_COUNT)))
@@ -264,26 +324,8 @@ def run_documents(session: Session) -> dict[Metric, Figure]:
 
     def measure(delay_s: float) -> float:
         config = {"schema": "bytes:binary", "max.message.bytes": 2 * DOCUMENT_BYTES}
-        with serve_bucket() as bucket, system.topic(4, config) as target:
-            options = {
-                "group_id": f"source{next(_source_numbers)}",
-                "poll_interval": "1h",
-                "num_cpus": 0,
-                **system.connection,
-            }
-            source = rayqueue.ingest_files(bucket.uri, target, runtime_env={"env_vars": bucket.environment}, **options)
-            try:
-                source.wait(TIMEOUT_S, until_caught_up=True)
-                session.prepare_page_cache(count * DOCUMENT_BYTES)
-                bucket.objects = documents
-                bucket.delay_s = delay_s
-                started_s = time.monotonic()
-                written = source.wait(TIMEOUT_S, until_caught_up=True).records_out
-                if written != count:
-                    raise AssertionError(f"The source has written {written} documents instead of {count}.")
-                return count * DOCUMENT_BYTES / 1e6 / (time.monotonic() - started_s)
-            finally:
-                source.delete()
+        with system.topic(4, config) as target:
+            return _bucket_rate(session, system, target, documents, count, delay_s)
 
     rates = session.alternate({RAYQUEUE: lambda: measure(0.03), "near": lambda: measure(0.0)})
     return {DOCUMENTS: Figure(rates[RAYQUEUE], "the same without the delay", rates["near"])}
@@ -348,3 +390,4 @@ KAFKA = Workload("source-kafka", [KAFKA_TOPIC], run_kafka)
 CSV = Workload("source-csv", [CSV_RATE, CSV_MEMORY], _on_one_host(run_large_csv))
 DONE = Workload("source-done-files", [RESTART, POLL], _on_one_host(run_done_files))
 DISTANT_DOCUMENTS = Workload("source-documents", [DOCUMENTS], _on_one_host(run_documents))
+DISTANT_CSV = Workload("source-wide-csv", [WIDE_CSV], _on_one_host(run_wide_csv))
