@@ -174,10 +174,10 @@ class Target:
                 f"column of the type json. Otherwise select fields with columns, or run {command}."
             )
         version = self.topic.schema.version
-        added = {path: pa.field("", kind, metadata=INFERRED) for path, kind in fields}
+        added = [(path, pa.field("", kind, metadata=INFERRED)) for path, kind in fields]
         rejection = None
         try:
-            self.administer(lambda admin: admin.alter_topic_schema(self.name, add=added))
+            self.administer(lambda admin: admin.alter_topic_schema(self.name, add=dict(added)))
         except SchemaMismatch as error:  # Another worker may have added one of them first.
             rejection = error
         self._wait.retry(partial(self._wait_for_version, version, rejection is None))
