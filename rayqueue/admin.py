@@ -973,6 +973,7 @@ class AdminClient:
                   The file fails again unless the rows that the target has are unchanged and in the same positions.
                 * `"all"`: All rows, including those that the target already has.
                 * `"none"`: No further rows. The file is no longer reported.
+                * `"delete"`: A tombstone. It confirms the deletion of a missing file of a source with `track_changes`.
 
         Raises:
             StageNotFound: There is no such stage.

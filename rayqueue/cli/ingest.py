@@ -116,7 +116,7 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
 @click.option(
     "--format",
     "file_format",
-    type=click.Choice(["parquet", "csv", "json", "jsonl", "text", "binary"]),
+    type=click.Choice(["parquet", "csv", "json", "jsonl", "text", "binary", "paths"]),
     help="Format of the files. By default, the suffix of each file decides.",
 )
 @click.option("--pattern", default="**", show_default=True, help="Glob that the path of a file must match, below URI.")
@@ -129,6 +129,12 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
     help="Option for parsing, such as 'delimiter=;'. A number, a boolean or a list is JSON. You can repeat it.",
 )
 @click.option("--include-paths", is_flag=True, help="Add the full path of its file to each row, in the column 'path'.")
+@click.option(
+    "--track-changes",
+    is_flag=True,
+    help="Write a record for each version of a file, and a tombstone for a deleted one. It needs the format 'binary' "
+    "or 'paths'.",
+)
 @click.option("--follow-links", is_flag=True, help="Also follow the symbolic links that lead out of the directory.")
 @click.option("--poll-interval", type=DurationType(), default=5, show_default=True, help="Time between two listings.")
 @click.option(
@@ -354,11 +360,12 @@ def list_files(name: str, shows_all: bool, as_json: bool, connection: Connection
 @click.argument("paths", metavar="[PATH]...", nargs=-1)
 @click.option(
     "--rows",
-    type=click.Choice(["missing", "all", "none"]),
+    type=click.Choice(["missing", "all", "none", "delete"]),
     default="missing",
     show_default=True,
     help="Rows of each file that go to the topic. 'missing' repeats no row, and fails if the rows that the topic has "
-    "are no longer in their positions. 'all' also repeats those. 'none' leaves the topic as it is.",
+    "are no longer in their positions. 'all' also repeats those. 'none' leaves the topic as it is. 'delete' confirms "
+    "the deletion of the missing files of a source with --track-changes.",
 )
 @yes_option
 @json_option
@@ -380,6 +387,8 @@ def retry(
     subject = output.count_text(len(paths), "file") if paths else "all files that have failed, changed or are missing"
     if rows == "all" and not yes:
         confirm(f"Write all rows of {subject}, including those that the topic already has?")
+    if rows == "delete" and not yes:
+        confirm(f"Delete the records of {subject if paths else 'all missing files'} from the topic?")
     if rows == "none" and not paths and not yes:
         confirm(f"Omit the remaining rows of {subject}?")
     with connection.admin() as admin:
@@ -389,6 +398,8 @@ def retry(
         output.info(f"The source's state is {stage.state!r}. The request is stored, and waits until the source runs.")
     if as_json:
         output.write_json({"retried": retried})
+    elif rows == "delete":
+        output.write(f"The source deletes the records of {output.count_text(len(retried), 'file')}.")
     elif rows == "none":
         output.write(f"The source omits the remaining rows of {output.count_text(len(retried), 'file')}.")
     else:

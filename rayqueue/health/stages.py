@@ -196,7 +196,8 @@ class SourceFile:
             * `"done"`: The target has all of its rows, or a user has chosen to omit the others.
             * `"failed"`: Some of its rows do not fit the target, or the rest of the file cannot be read.
             * `"changed"`: The file no longer begins with the rows that the target has of it.
-            * `"missing"`: The file has vanished before the source had finished it.
+            * `"missing"`: The file has vanished before the source had finished it. With `track_changes`, the source
+              cannot confirm that the file was deleted, so the target keeps its record.
         size: Its size, in bytes.
         rows: The number of its rows that are in the target.
         failed_rows: The number of its rows that are dead letters.

@@ -77,12 +77,13 @@ def new_spec(
     return spec
 
 
-def find_target(spec: StageSpec, identity: str) -> TopicInfo | None:
+def find_target(spec: StageSpec, identity: str, tracks_changes: bool = False) -> TopicInfo | None:
     """Checks that a source can be deployed, without any change. Returns its target, or None if that must be created.
 
     Args:
         spec: The source.
         identity: See `LedgerHeader`.
+        tracks_changes: The option `track_changes`, which must be that of the first deployment.
 
     Raises:
         ConfigError: The group belongs to another stage, the source has lost its ledger or its target, or the target
@@ -96,6 +97,11 @@ def find_target(spec: StageSpec, identity: str) -> TopicInfo | None:
         raise _other_input(spec, previous.source, identity)
     if header is not None and header.identity != identity:
         raise _other_input(spec, header.identity, identity)
+    if header is not None and header.fixed_options.get("track_changes", False) != tracks_changes:
+        raise ConfigError(
+            f"The source {spec.label!r} was first deployed with track_changes={not tracks_changes}, and its ledger "
+            f"depends on that. Pass the same value, or run {deletion} to let the source read all of its files again."
+        )
     if previous is not None and header is None:
         raise ConfigError(
             f"The ledger {spec.source!r} of the source {spec.label!r} has been deleted, so the source cannot continue. "
@@ -120,7 +126,8 @@ def prepare_ledger(spec: StageSpec, identity: str, options: Mapping[str, Any], f
 
     The options whose names are in `fixed` keep the values of the source's first deployment.
     """
-    header = _read_header(spec) or _create_ledger(spec, identity, {name: options[name] for name in fixed})
+    fixed_options = {name: options[name] for name in fixed if name in options}
+    header = _read_header(spec) or _create_ledger(spec, identity, fixed_options)
     if header.identity != identity:  # Another process has created it meanwhile.
         raise _other_input(spec, header.identity, identity)
     spec = replace(spec, source_options={**options, **header.fixed_options, "shards": header.shards})

@@ -21,11 +21,13 @@ from rayqueue.config.settings import INT32_MAX
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import files
 from rayqueue.ingest.deployment import find_target, new_spec, prepare_ledger
+from rayqueue.ingest.files.documents import DOCUMENT_SCHEMAS
 from rayqueue.ingest.files.selection import FileSelection, find_enclosing_table
 from rayqueue.ingest.files.source import MAX_LOGGED_FILES, MAX_TRIED_SAMPLES, FileOptions, create_target, sample_schema
 from rayqueue.ingest.files.stores import StoreError, open_file_store
-from rayqueue.ingest.formats import check_options
+from rayqueue.ingest.formats import PATH_COLUMN, check_options
 from rayqueue.ingest.formats.options import ReaderOptions
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.stage.api import Stage, worker_fields
 from rayqueue.stage.deployment import connect_to_ray, deploy
 from rayqueue.stage.spec import StageSpec
@@ -47,6 +49,7 @@ def ingest_files(
     pattern: str = "**",
     reader_options: Mapping[str, Any] | None = None,
     include_paths: bool = False,
+    track_changes: bool = False,
     columns: Sequence[str] | None = None,
     add_columns: bool = False,
     poll_interval: Duration = 5,
@@ -79,13 +82,17 @@ def ingest_files(
         target: The topic to write. If it does not exist, the source creates it with one partition and the schema of the
             first files.
         name: Makes the source outlive this process. Any process can then find it with `get_stage`.
-        format: `"parquet"`, `"csv"`, `"json"`, `"jsonl"`, `"text"` or `"binary"`. By default, the suffix of each file
-            decides. A text file has a row for each line, in the column `text`. A binary file is one row, in the column
-            `bytes`.
+        format: `"parquet"`, `"csv"`, `"json"`, `"jsonl"`, `"text"`, `"binary"` or `"paths"`. By default, the suffix of
+            each file decides. A text file has a row for each line, in the column `text`. A binary file is one row, in
+            the column `bytes`. `"paths"` reads no content, and writes the columns `path`, `size` and `modified`.
         pattern: The glob that the path of a file must match, relative to `uri`. `*` matches within a name, and `**`
             also matches directories. For example, `"**/*.csv"` selects the CSV files at every depth.
         reader_options: Options for parsing, such as `{"delimiter": ";", "encoding": "latin-1"}`. The guide lists them.
         include_paths: Whether each row gets the full path of its file, in the column `path`.
+        track_changes: Whether each new version of a file is a new record, and a deleted or emptied file is a tombstone.
+            It needs the format `"binary"` or `"paths"`, and a compacted target with the key column `path`. If a whole
+            directory is empty or gone, its files are `missing` until you confirm their deletion with
+            `AdminClient.retry_files`. Later deployments must pass the same value.
         columns: The top-level columns of the files and of their directories to read. The source ignores all others.
         add_columns: Whether to add a column or a nested field that the target lacks, until the topic has had 500
             changes. Otherwise such a field of JSON fails its row, and such a column fails its file.
@@ -123,6 +130,7 @@ def ingest_files(
         pattern=check_text(pattern, "pattern"),
         reader_options=dict(reader_options or {}),
         include_paths=bool(include_paths),
+        track_changes=bool(track_changes),
         columns=column_names(columns),
         add_columns=bool(add_columns),
         poll_interval=duration_ms(poll_interval, "poll_interval", INT32_MAX) / 1000,
@@ -132,19 +140,27 @@ def ingest_files(
     check_options(format, options.reader_options)
     if options.poll_interval == 0:
         raise ConfigError("poll_interval must be positive.")
-    spec = prepare_ledger(spec, options.origin, prepare_target(spec, options).to_dict())
-    return Stage(deploy(spec), spec.connection)
+    if track_changes and format not in DOCUMENT_SCHEMAS:
+        raise ConfigError("track_changes needs one row for each file. Pass format='binary' or format='paths'.")
+    return Stage(deploy(prepare_source(spec, options)), spec.connection)
+
+
+def prepare_source(spec: StageSpec, options: FileOptions) -> StageSpec:
+    """Prepares the target and the ledger, and returns the spec with its `source_options`."""
+    return prepare_ledger(spec, options.origin, prepare_target(spec, options).to_dict(), fixed=["track_changes"])
 
 
 def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
     """Checks the store, and creates a missing target if a file has rows. Returns the options with `creates_target`."""
-    target = find_target(spec, options.origin)
+    target = find_target(spec, options.origin, options.track_changes)
     if target is not None and not target.typed:
         raise ConfigError(
             f"The target {target.name!r} is untyped, but the rows of files have columns. Pass a typed topic, or a new "
             "name to let the source create one."
         )
-    if "://" in options.origin:  # The workers can have other credentials than this process.
+    if target is not None and options.track_changes:
+        _check_keeps_documents(target)
+    if options.is_bucket:  # The workers can have other credentials than this process.
         connect_to_ray()
         inspect = ray.remote(_inspect).options(num_cpus=0, runtime_env=spec.actor_options.get("runtime_env"))
         outcome = ray.get(inspect.remote(options, target is None))
@@ -155,9 +171,11 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
     has_files, schema, skipped = outcome
     for path, reason in islice(skipped.items(), MAX_LOGGED_FILES):
         log.warning("The source %r ignores %r. %s", spec.label, path, reason)
+    if options.track_changes and target is None and schema is None:
+        schema = DOCUMENT_SCHEMAS[str(options.format)]
     if schema is not None:
         with AdminClient(spec.connection) as admin:
-            create_target(admin, spec.targets[0], schema)
+            create_target(admin, spec.targets[0], schema, options.track_changes)
     elif target is None:
         message = "%s has no readable file with rows yet. The source %r creates the topic %r when it finds one."
         log.warning(message, options.origin, spec.label, spec.targets[0])
@@ -165,6 +183,16 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
         message = "No file in %s matches the pattern %r yet. A pattern such as '**/*.csv' also searches directories."
         log.warning(message, options.origin, options.pattern)
     return replace(options, creates_target=target is None and schema is None)
+
+
+def _check_keeps_documents(target: TopicInfo) -> None:
+    """Raises `ConfigError` unless a topic keeps the last record of each path, and a tombstone can reach that record."""
+    is_keyed = target.key_column == PATH_COLUMN and (target.configs.get("partition.by") or PATH_COLUMN) == PATH_COLUMN
+    if not is_keyed or target.configs.get("cleanup.policy") != "compact":
+        raise ConfigError(
+            f"With track_changes, the target {target.name!r} needs key_column={PATH_COLUMN!r}, cleanup.policy=compact "
+            "and no other partition column. Pass such a topic, or a new name to let the source create one."
+        )
 
 
 def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema | None, dict[str, str]] | ConfigError:
@@ -182,7 +210,7 @@ def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema 
             schema = sample_schema(store, options, first) if wants_schema else None
             return bool(first), schema, listing.tables | listing.unlisted | listing.ignored
     except StoreError as error:
-        if "://" not in options.origin:
+        if not options.is_bucket:
             return ConfigError(f"{error}. Pass a directory that exists, and that all workers can read.")
         return ConfigError(
             f"{error}. Check the URI, and the credentials in the environment of Ray's workers. You can pass them as "

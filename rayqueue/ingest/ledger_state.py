@@ -114,7 +114,8 @@ class LedgerState:
                 self._is_poll_requested = True
         for shard, owned in self.shards.items():
             if owned.is_loading and positions.get(shard, -1) >= owned.end:
-                self._source.acquire(shard, owned.records)
+                # A tombstone removes the entry of a deleted file.
+                self._source.acquire(shard, {key: value for key, value in owned.records.items() if value is not None})
                 owned.is_loading = False
                 owned.records = {}
                 self._is_poll_requested = True

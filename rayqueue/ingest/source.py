@@ -95,13 +95,13 @@ class Step:
         self.counts[shard].dead_letters += 1
         self._work.size += len(letter.value or b"") + sum(len(value or b"") for _, value in letter.headers)
 
-    def set_entry(self, shard: Shard, key: bytes, value: bytes) -> None:
-        """Adds a record to the ledger."""
+    def set_entry(self, shard: Shard, key: bytes, value: bytes | None) -> None:
+        """Adds a record or a tombstone to the ledger."""
         self._work.ledger_entries[shard, key] = value
 
     def to_checkpoint(self, target: str, round_robin: int) -> Checkpoint:
         """Ends the step, and returns its work without offsets. `round_robin` places the rows without keys."""
-        self._work.size += sum(map(len, self._work.ledger_entries.values()))
+        self._work.size += sum(len(value or b"") for value in self._work.ledger_entries.values())
         for batch, partition in _join(self._rows):
             sources = np.full(batch.num_rows, round_robin, np.int64) if partition is None else _NO_SOURCE_PARTITIONS
             self._work.results.append(Result(target, batch, sources, partition))

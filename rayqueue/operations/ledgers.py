@@ -60,9 +60,11 @@ def retry_files(session: Session, name: str, paths: Iterable[str] | None, rows: 
     """Implements `AdminClient.retry_files`."""
     stage = session.driver.run(describe_stage(session.admin, name))
     if rows not in get_args(RetryRows):
-        raise ConfigError(f"rows must be 'missing', 'all' or 'none', not {rows!r}.")
+        raise ConfigError(f"rows must be 'missing', 'all', 'none' or 'delete', not {rows!r}.")
     files = _read_files(session, stage)
-    if paths is None:
+    if paths is None and rows == "delete":
+        chosen = [path for path, file in sorted(files.items()) if file.entry.awaits_confirmation]
+    elif paths is None:
         chosen = [path for path, file in sorted(files.items()) if file.entry.reported_state in FAILED_STATES]
     else:
         chosen = [path.removeprefix(f"{stage.source}/") for path in _as_list(paths)]
@@ -72,11 +74,16 @@ def retry_files(session: Session, name: str, paths: Iterable[str] | None, rows: 
                 f"The source {stage.label!r} knows no file {path!r}. Pass a path relative to {stage.source}, as "
                 "'rayqueue ingest list' shows it."
             )
+        if rows == "delete" and not files[path].entry.awaits_confirmation:
+            raise ConfigError(
+                f"The source {stage.label!r} cannot delete the record of {path!r}. Pass a file that a source with "
+                "track_changes reports as missing."
+            )
     with Producer(session.settings) as producer:
         for path in chosen:
             shard, entry = files[path]
-            request = msgspec.json.encode(RetryRequest(entry.retries + 1, rows))
-            producer.produce(stage.ledger, request, path_key(RETRY_PREFIX, path), partition=shard)
+            request = RetryRequest(entry.retries + 1, "missing" if rows == "delete" else rows, rows == "delete")
+            producer.produce(stage.ledger, msgspec.json.encode(request), path_key(RETRY_PREFIX, path), partition=shard)
     return chosen
 
 
@@ -104,7 +111,7 @@ def _read_files(session: Session, stage: StageStatus) -> dict[str, _StoredFile]:
         latest[key] = shard, value
     files = {}
     for key, (shard, value) in latest.items():
-        if key.startswith(FILE_PREFIX):
+        if key.startswith(FILE_PREFIX) and value:  # The entry of a deleted document is a tombstone.
             path = path_in(FILE_PREFIX, key)
             entry = decode_file_entry(value)
             if (request := latest.get(path_key(RETRY_PREFIX, path))) is not None:

@@ -13,7 +13,11 @@ import msgspec
 from msgspec.structs import replace
 
 FileState = Literal["waiting", "done", "failed", "changed", "missing"]
-RetryRows = Literal["missing", "all", "none"]
+RetryRows = Literal["missing", "all", "none", "delete"]
+
+# With `track_changes`, these versions stand for a file that a listing lacks, and for a deletion that a user confirmed.
+ABSENT_VERSION = "absent"
+DELETED_VERSION = "deleted"
 
 LEDGER_SUFFIX = ".ledger"
 # The description of a Kafka source starts with this text.
@@ -61,6 +65,8 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         omits_failed_rows: Whether a user has chosen to leave the failed rows out.
         retries: The `number` of the last `RetryRequest` that has been applied.
         is_settling: Whether the file is unread, and its writer may not have finished it.
+        digest: With `track_changes`, a hash of the content of the file's record, or "" if the target has no record.
+        mount: With `track_changes`, the result of `FileStore.mount_of` at the last read.
     """
 
     state: FileState
@@ -74,6 +80,18 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     omits_failed_rows: bool = False
     retries: int = 0
     is_settling: bool = False
+    digest: str = ""
+    mount: str = ""
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether its version stands for a deletion."""
+        return self.version in (ABSENT_VERSION, DELETED_VERSION)
+
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether the target keeps the record of a missing file until a user confirms the deletion."""
+        return self.state == "missing" and bool(self.digest)
 
     @property
     def committed_rows(self) -> int:
@@ -98,8 +116,14 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         """Returns the entry after a request. A request that has been applied before changes nothing."""
         if request.number <= self.retries:
             return self
+        if request.confirms_deletion:
+            if not self.awaits_confirmation:  # The file has returned since the user saw it as missing.
+                return replace(self, retries=request.number)
+            return replace(self, state="waiting", version=DELETED_VERSION, error="", retries=request.number)
         if request.rows == "all":
-            return FileEntry("waiting", self.version, size=self.size, retries=request.number)
+            return FileEntry(
+                "waiting", self.version, size=self.size, retries=request.number, digest=self.digest, mount=self.mount
+            )
         retried = replace(self, read_version="", error="", retries=request.number)
         if request.rows == "none":
             return replace(retried, state="done", omits_failed_rows=True)
@@ -111,10 +135,12 @@ class RetryRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         number: It exceeds that of every earlier request for the file.
+        confirms_deletion: Whether the call had `rows="delete"`, which release 0.4 cannot decode.
     """
 
     number: int
-    rows: RetryRows
+    rows: Literal["missing", "all", "none"]
+    confirms_deletion: bool = False
 
 
 class KafkaEntry(msgspec.Struct, frozen=True):

@@ -43,7 +43,7 @@ class Checkpoint:
     errors: dict[Lane, str] = field(default_factory=dict)
     positions: dict[Lane, int] = field(default_factory=dict)
     size: int = 0
-    ledger_entries: dict[tuple[Lane, bytes], bytes] = field(default_factory=dict)
+    ledger_entries: dict[tuple[Lane, bytes], bytes | None] = field(default_factory=dict)
     ledger_offsets: dict[Lane, tuple[int, str]] = field(default_factory=dict)
 
     def add_results(self, sources: list[Records], results: list[Result]) -> None:

@@ -10,13 +10,23 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from dataclasses import dataclass, fields
+from io import BytesIO
 from typing import Any, BinaryIO, NamedTuple
 
 import pyarrow as pa
+from msgspec.structs import replace
 
 from rayqueue._internal.error_text import printable
 from rayqueue.admin import AdminClient
 from rayqueue.errors import SchemaMismatch, TopicAlreadyExists
+from rayqueue.ingest.files.documents import (
+    NotDeleted,
+    PathsReader,
+    Witnesses,
+    confirm_deletion,
+    delete_document,
+    read_document,
+)
 from rayqueue.ingest.files.read import (
     FailedRow,
     Progress,
@@ -33,12 +43,13 @@ from rayqueue.ingest.files.stores import (
     ListedFile,
     StoreError,
 )
-from rayqueue.ingest.formats import MAX_ROW_BYTES, FileReader, UnreadableFile, open_reader, propose_schema
+from rayqueue.ingest.formats import MAX_ROW_BYTES, PATH_COLUMN, FileReader, UnreadableFile, open_reader, propose_schema
 from rayqueue.ingest.formats.streams import TruncatedFile
 from rayqueue.ingest.source import MAX_STEP_S, Shard, Step, start_thread
 from rayqueue.ingest.target import Target
 from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
 from rayqueue.protocol.ledger import (
+    ABSENT_VERSION,
     path_key,
 )
 from rayqueue.stage.calls import CallFailed
@@ -78,6 +89,11 @@ class FileOptions:
     columns: Sequence[str] | None = None
     unfinished_timeout: float = 60.0
     follow_links: bool = False
+    track_changes: bool = False
+
+    @property
+    def is_bucket(self) -> bool:
+        return "://" in self.origin
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the options that differ from their defaults. A worker of release 0.4 rejects the newer ones."""
@@ -87,8 +103,18 @@ class FileOptions:
         """Returns the full path of a file as valid Unicode."""
         return f"{self.origin}/{path}".encode(errors="backslashreplace").decode()
 
+    def open_content(self, store: FileStore, file: ListedFile, upcoming: list[ListedFile] | None = None) -> BinaryIO:
+        """Acts like `FileStore.open`, but reads nothing for the format "paths"."""
+        if self.format != "paths":
+            return store.open(file, upcoming)
+        if not self.is_bucket and store.look_up(file.path) != file.version:  # Its writer has not finished it.
+            raise FileChanged
+        return BytesIO()
+
     def open_reader(self, content: BinaryIO, file: ListedFile) -> FileReader:
-        uri = self.uri_of(file.path) if self.include_paths else None
+        if self.format == "paths":
+            return PathsReader(file, self.uri_of(file.path), self.columns)
+        uri = self.uri_of(file.path) if self.include_paths or self.track_changes else None
         return open_reader(
             content,
             file.size,
@@ -100,11 +126,13 @@ class FileOptions:
         )
 
 
-def create_target(admin: AdminClient, name: str, schema: pa.Schema) -> None:
+def create_target(admin: AdminClient, name: str, schema: pa.Schema, tracks_changes: bool = False) -> None:
     """Creates the target, unless a user or another worker has done so."""
+    config: dict[str, Any] = {"cleanup.policy": "compact"} if tracks_changes else {}
+    if pa.binary() in schema.types:  # Images often exceed the default limit.
+        config["max.message.bytes"] = MAX_ROW_BYTES
     with suppress(TopicAlreadyExists):
-        has_bytes = pa.binary() in schema.types  # Images often exceed the default limit.
-        admin.create_topic(name, schema=schema, config={"max.message.bytes": MAX_ROW_BYTES} if has_bytes else None)
+        admin.create_topic(name, schema=schema, key_column=PATH_COLUMN if tracks_changes else None, config=config)
 
 
 def sample_schema(store: FileStore, options: FileOptions, files: list[ListedFile]) -> pa.Schema | None:
@@ -114,7 +142,7 @@ def sample_schema(store: FileStore, options: FileOptions, files: list[ListedFile
     for file in files[:MAX_TRIED_SAMPLES]:
         # The source reports such a file when it reads it.
         try:
-            with suppress(UnreadableFile, FileChanged), closing(store.open(file)) as content:
+            with suppress(UnreadableFile, FileChanged), closing(options.open_content(store, file)) as content:
                 reader = options.open_reader(content, file)
                 for raw in reader.chunks() if file.size else ():
                     if raw.num_rows:
@@ -156,7 +184,12 @@ class FileSource:
         self._must_create_target = options.creates_target
         self._selection = FileSelection(options.pattern, options.format)
         self._ignored: dict[str, str] = {}
-        self.state = FileSourceState(self._selection.matches, options.unfinished_timeout)
+        self.state = FileSourceState(
+            self._selection.matches,
+            options.unfinished_timeout,
+            options.track_changes,
+            reads_content=options.format != "paths",
+        )
         self._listing: _Listing | None = None
         self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
         self._is_reading_recent_file = False
@@ -206,9 +239,11 @@ class FileSource:
     def _list_files(self, shards: list[Shard]) -> tuple[dict[Shard, list[ListedFile]], Listing]:
         """Runs on the thread of a listing."""
         found: dict[Shard, list[ListedFile]] = {shard: [] for shard in shards}
-        listing = self._selection.list_files(self._store, lambda path: self._shard_of(path) in found)
+        needs_all = self._options.track_changes  # The witness of a deletion can belong to another worker.
+        listing = self._selection.list_files(self._store, lambda path: needs_all or self._shard_of(path) in found)
         for file in listing.files:
-            found[self._shard_of(file.path)].append(file)
+            if (shard := self._shard_of(file.path)) in found:
+                found[shard].append(file)
         for directory, error in (listing.unlisted | listing.tables).items():
             if (shard := self._shard_of(directory or "./")) in found:
                 found[shard].append(ListedFile(directory or "./", "unlisted", 0, error=error_text(printable(error))))
@@ -238,6 +273,8 @@ class FileSource:
                 log.warning("The source %r ignores %r. %s", self._spec.label, path, result.ignored[path])
             self._ignored = result.ignored
             self.state.ignored_files = Counter(map(self._shard_of, result.ignored))
+            if self._options.track_changes:
+                self.state.witnesses = Witnesses(result.files, self._options.is_bucket)
             for missing in self.state.on_listed(found, now_s, tuple(result.unlisted)):
                 self._add_letter(step, missing, missing.entry.error)
 
@@ -284,6 +321,8 @@ class FileSource:
             self.state.on_file_changed(file, time.monotonic())
         except StoreError as error:
             self.state.on_store_failed(file, printable(str(error)), time.monotonic())
+        except NotDeleted:
+            self.state.on_not_deleted(file)
         except RowsChanged as error:
             self.state.on_rows_changed(file, str(error))
         except (UnreadableFile, SchemaMismatch) as error:
@@ -308,8 +347,11 @@ class FileSource:
     def _read_file(self, file: WaitingFile) -> Iterator[Progress]:
         listed = file.listed
         assert listed is not None
+        if file.entry.digest and not listed.size:
+            yield self._delete(file, listed)
+            return
         upcoming = self.state.queue.upcoming(PREFETCHED_FILES)
-        with closing(self._store.open(listed, upcoming)) as content:
+        with closing(self._options.open_content(self._store, listed, upcoming)) as content:
             if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
                 return
             if self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):
@@ -320,7 +362,25 @@ class FileSource:
                 if any(raw.num_rows for raw in reader.chunks()):
                     raise UnreadableFile("Its rows have no columns from which the source could create the target.")
                 return
-            yield from read_file(file.entry, reader, self._target, self._options.uri_of(listed.path))
+            uri = self._options.uri_of(listed.path)
+            if self._options.track_changes:
+                yield read_document(
+                    replace(file.entry, mount=self._store.mount_of(file.path)), reader, self._target, uri
+                )
+            else:
+                yield from read_file(file.entry, reader, self._target, uri)
+
+    def _delete(self, file: WaitingFile, listed: ListedFile) -> Progress:
+        """Returns the tombstone of a file that is absent or has become empty."""
+        if listed.version == ABSENT_VERSION:
+            confirm_deletion(self._store, file.path, self.state.witnesses.find(file.path), file.entry.mount)
+        elif not file.entry.is_absent:
+            # A listing also has the size 0 for a file that it cannot access. Azure lists its versions without quotes.
+            if (self._store.look_up(file.path) or "").strip('"') != listed.version.strip('"'):
+                raise FileChanged
+            if self._is_reading_recent_file:  # Its writer may have only begun to replace the content.
+                raise TruncatedFile
+        return delete_document(file.entry, self._target, self._options.uri_of(file.path))
 
     def _create_target(self, files: list[ListedFile]) -> bool:
         """Returns whether the target exists now. Another worker may have created it first."""

@@ -10,6 +10,10 @@ A file is identified by its path alone, so neither names nor times need to be in
 
 A file becomes changed if a read finds that the rows in the target are no longer its beginning. A directory that
 cannot be read has a failed entry for as long as the listings report it.
+
+With `track_changes`, the absence of a file that has a record is another version. It settles and waits like any other,
+and its read writes the tombstone. Without a witness, the file becomes missing instead. It then stays so until it
+returns or a user decides, because a later witness may be a new file in an empty mount point.
 """
 
 from __future__ import annotations
@@ -26,6 +30,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from rayqueue.ingest.files import stores
+from rayqueue.ingest.files.documents import Witnesses
 from rayqueue.ingest.files.read import Progress
 from rayqueue.ingest.files.stores import (
     ListedFile,
@@ -34,6 +40,8 @@ from rayqueue.ingest.source import Backlog, Shard, Step
 from rayqueue.operations.ledgers import FAILED_STATES
 from rayqueue.protocol.dead_letters import error_text
 from rayqueue.protocol.ledger import (
+    ABSENT_VERSION,
+    DELETED_VERSION,
     FILE_PREFIX,
     RETRY_PREFIX,
     FileEntry,
@@ -55,6 +63,10 @@ NOTICE_S = 60.0
 _UNFINISHED = "The file looks unfinished. The source waits for its writer until unfinished_timeout has passed."
 _CHANGING = "The file was still changing at the last listing."
 _MISSING = "The file has vanished, or no longer matches the pattern. The source continues if it returns."
+_UNCONFIRMED = (
+    "The listing lacks the file, but the cause may be a missing mount or a link, so the target keeps its record. Bring "
+    "the file back, or retry it with rows='delete' to delete the record or with rows='none' to keep it."
+)
 
 
 @dataclass(eq=False)
@@ -112,7 +124,8 @@ class _FileShard:
     def count(self, entry: FileEntry, sign: int) -> None:
         """Adds an entry to the figures, or with -1 subtracts it."""
         self.failed_files += sign * (entry.reported_state in FAILED_STATES)
-        self.open_letters += sign * (entry.open_rows + (entry.state in ("failed", "missing")))
+        has_letter = entry.state in ("failed", "missing") and not entry.awaits_confirmation
+        self.open_letters += sign * (entry.open_rows + has_letter)
 
 
 class _QueuedFile(NamedTuple):
@@ -168,24 +181,36 @@ class FileSourceState:
     Args:
         matches: Returns a true value for a path that the source's pattern selects.
         unfinished_timeout_s: The time after its last change for which a file that looks unfinished waits.
+        tracks_changes: Whether a deleted file gets a tombstone.
+        reads_content: Whether the cost of a read depends on the size of its file.
 
     Attributes:
         poll: The number of the last poll that has begun.
         listing_error: Why the last listing has failed, or "".
         ignored_files: The number of ignored files that look like data, by shard. The caller sets it.
+        witnesses: With `tracks_changes`, those of the last listing. The caller sets them before `on_listed`.
         queue: The waiting files whose versions are known, except for the one that is being read.
         reading: The file that is being read, or None. A new version, a request or a release cancels the read.
         read_errors: Why the store has failed the last read of each file.
         changing_since_s: The time since which each file keeps changing, in the order of the times.
     """
 
-    def __init__(self, matches: Callable[[str], object], unfinished_timeout_s: float = 0.0) -> None:
+    def __init__(
+        self,
+        matches: Callable[[str], object],
+        unfinished_timeout_s: float = 0.0,
+        tracks_changes: bool = False,
+        reads_content: bool = True,
+    ) -> None:
         self.poll = 0
         self.listing_error = ""
         self.queue = _FileQueue()
         self.reading: WaitingFile | None = None
         self.read_errors: dict[WaitingFile, str] = {}
         self.changing_since_s: dict[WaitingFile, float] = {}
+        self.witnesses = Witnesses()
+        self._tracks_changes = tracks_changes
+        self._reads_content = reads_content
         self._matches = matches
         self.ignored_files: Mapping[Shard, int] = {}
         self._unfinished_timeout_s = unfinished_timeout_s
@@ -219,7 +244,7 @@ class FileSourceState:
             entry = files.entries[path]
             if path.endswith("/"):
                 files.directories.add(path)
-            elif not entry.committed_rows and not self._matches(path):
+            elif not (entry.committed_rows or entry.digest) and not self._matches(path):
                 # The user has excluded the file. Without a version, it is read if a later pattern includes it.
                 self._set_entry(files, path, entry.forgotten())
             elif entry.read_version:  # Release 0.4 has reported a change without comparing the rows.
@@ -284,7 +309,12 @@ class FileSourceState:
         """Adds the changed entries to the step that has their rows and their dead letters."""
         for files in self._shards.values():
             for path in sorted(files.unsaved):
-                step.set_entry(files.number, path_key(FILE_PREFIX, path), msgspec.json.encode(files.entries[path]))
+                value: bytes | None = msgspec.json.encode(files.entries[path])
+                # A forgotten file keeps its entry after a retry, so that no new owner applies that request again.
+                if self._tracks_changes and files.entries[path] == FileEntry("done"):
+                    del files.entries[path]
+                    value = None
+                step.set_entry(files.number, path_key(FILE_PREFIX, path), value)
             files.unsaved.clear()
 
     # Listings
@@ -319,7 +349,8 @@ class FileSourceState:
         for files in self._listed_shards:
             # If the shard has left and returned, another worker may have stored newer versions than the listing has.
             if self._shards.get(files.number) is files:
-                listed_waiting |= self._apply_listing(files, found[files.number])
+                absent = self._find_absent(files, found[files.number], unlisted) if self._tracks_changes else []
+                listed_waiting |= self._apply_listing(files, found[files.number] + absent)
                 files.listed_in = self.poll
                 files.next_read_s = {path: due_s for path, due_s in files.next_read_s.items() if due_s > now_s}
                 for file in files.waiting.values():
@@ -331,6 +362,27 @@ class FileSourceState:
         for file in sorted(listed_waiting, key=lambda file: file.path):
             self._enqueue(file, listed_waiting[file], now_s)
         return sorted((file for file in missing if file.entry.state == "missing"), key=lambda file: file.path)
+
+    def _find_absent(self, files: _FileShard, found: list[ListedFile], unlisted: tuple[str, ...]) -> list[ListedFile]:
+        """Returns the versions of the files that may have been deleted. Updates the others that a listing lacks."""
+        absent = []
+        for path in sorted(files.entries.keys() - {listed.path for listed in found}):
+            entry = files.entries[path]
+            if entry.state == "waiting" and entry.version == DELETED_VERSION:
+                absent.append(ListedFile(path, DELETED_VERSION, 0))
+            elif path.startswith(unlisted):
+                continue
+            elif not entry.digest:  # The target has nothing of the file, so it is already in step.
+                if entry != entry.forgotten():
+                    self._set_entry(files, path, entry.forgotten())
+            elif entry.state != "waiting" and (entry.is_absent or not entry.version or not self._matches(path)):
+                continue  # The absence has been reported, or the user has excluded the file.
+            elif entry.version and self._matches(path) and self.witnesses.find(path):
+                # Some editors remove a file for a moment while they save it.
+                absent.append(ListedFile(path, ABSENT_VERSION, 0, stores.SETTLE_S))
+            else:
+                self._set_entry(files, path, _unconfirmed(entry))
+        return absent
 
     def _on_vanished(self, file: WaitingFile, now_s: float) -> None:
         is_overdue = file.settled_s is not None and now_s > file.settled_s + NOTICE_S
@@ -417,7 +469,7 @@ class FileSourceState:
         self._end_read(file, "changed", error)
 
     def _end_read(self, file: WaitingFile, state: FileState, error: str) -> None:
-        if file.is_continued and file.settled_s is not None:
+        if self._reads_content and file.is_continued and file.settled_s is not None:
             file.shard.next_read_s[file.path] = file.settled_s + file.entry.size / REREAD_BYTES_PER_S
         self._update(file, state=state, error=error, is_settling=False)
 
@@ -425,6 +477,10 @@ class FileSourceState:
         """Lets the file wait for a listing, which is the only origin of a version."""
         self._note_change(file, now_s)
         self._list_again_s = self._list_again_s or now_s + RETRY_DELAY_S
+
+    def on_not_deleted(self, file: WaitingFile) -> None:
+        """Reports a file that exists although the listing lacks it, such as an ignored link."""
+        self._set_entry(file.shard, file.path, _unconfirmed(file.entry))
 
     def on_store_failed(self, file: WaitingFile, error: str, now_s: float) -> None:
         """Tries the file again later, so that it delays no other one."""
@@ -448,6 +504,10 @@ class FileSourceState:
 def shard_of(path: str, shards: int) -> Shard:
     """Returns the shard of a file. Existing ledgers depend on this function."""
     return zlib.crc32(path.encode(errors="surrogateescape")) % shards
+
+
+def _unconfirmed(entry: FileEntry) -> FileEntry:
+    return replace(entry, state="missing", version="", error=_UNCONFIRMED, is_settling=False)
 
 
 def _with_new_version(entry: FileEntry | None, listed: ListedFile) -> FileEntry:

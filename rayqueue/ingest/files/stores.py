@@ -12,6 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
+from rayqueue._internal.error_text import printable
 from rayqueue.format.tiered.store import open_cloud_store, reason_of
 
 # A file in a directory is read after it has had the same version for this time.
@@ -53,6 +54,7 @@ class ListedFile(NamedTuple):
         age_s: The time since its last write. It is infinite for an object, which appears only when it is complete.
         is_outside: Whether it is a link that leads out of the root, and must not be followed.
         error: Why a directory cannot be listed. The path of a directory ends with a slash.
+        modified_ms: The time of its last write, since the epoch.
     """
 
     path: str
@@ -62,6 +64,7 @@ class ListedFile(NamedTuple):
     age_s: float = math.inf
     is_outside: bool = False
     error: str = ""
+    modified_ms: int = 0
 
 
 class FileStore(Protocol):
@@ -84,6 +87,12 @@ class FileStore(Protocol):
             file: The version to read. No read returns bytes of another one.
             upcoming: The files that the caller will probably open next, or None to download nothing in advance.
         """
+
+    def look_up(self, path: str) -> str | None:
+        """Returns the version of a file, or None if nothing has that name. Raises `StoreError`."""
+
+    def mount_of(self, path: str) -> str:
+        """Returns the mount point of a file's directory, without a final slash. The file need not exist."""
 
     def close(self) -> None:
         """Ends the downloads."""
@@ -154,8 +163,25 @@ class DirectoryFiles:
             return None if error.errno in _ABSENT else ListedFile(path, "unknown", 0)
         now_s = time.time()
         settle_s = 0.0 if max(status.st_mtime, status.st_ctime) < now_s - OLD_FILE_S else SETTLE_S
-        file = ListedFile(path, _version_of(status), status.st_size, settle_s, max(0.0, now_s - status.st_mtime))
+        age_s = max(0.0, now_s - status.st_mtime)
+        file = ListedFile(
+            path, _version_of(status), status.st_size, settle_s, age_s, modified_ms=status.st_mtime_ns // 10**6
+        )
         return file if entry.is_file() else None
+
+    def look_up(self, path: str) -> str | None:
+        path = os.path.join(self._root, path)
+        # A link that leads nowhere still exists, because its destination may be on a missing mount.
+        for stat in (os.stat, os.lstat):
+            with suppress(FileChanged), _file_errors(path):
+                return _version_of(stat(path))
+        return None
+
+    def mount_of(self, path: str) -> str:
+        directory = os.path.realpath(os.path.join(self._root, os.path.dirname(path)))
+        while directory != "/" and not os.path.ismount(directory):
+            directory = os.path.dirname(directory)
+        return printable(directory.rstrip("/"))
 
     def _is_outside(self, real_path: str) -> bool:
         return not self._follow_links and not f"{real_path}/".startswith(os.path.join(self._real_root, ""))
@@ -242,6 +268,14 @@ class BucketFiles:
 
         return _open_ranges(file.size, read_range, lambda: None)
 
+    def look_up(self, path: str) -> str | None:
+        with suppress(FileChanged), self._errors("read", path):
+            return self._store.head(path)["e_tag"] or ""
+        return None
+
+    def mount_of(self, path: str) -> str:
+        return ""
+
     def _read_ahead(self, files: list[ListedFile], first: int) -> None:
         """Downloads the blocks that follow a position in the first file, and discards all others."""
         earlier = self._downloads
@@ -282,7 +316,12 @@ class BucketFiles:
 
 
 def _wanted_objects(objects: Iterable[Any], is_wanted: Callable[[str], bool]) -> list[ListedFile]:
-    return [ListedFile(one["path"], one["e_tag"] or "", one["size"]) for one in objects if is_wanted(one["path"])]
+    files = []
+    for one in objects:
+        if is_wanted(one["path"]):
+            modified_ms = round(1000 * one["last_modified"].timestamp())
+            files.append(ListedFile(one["path"], one["e_tag"] or "", one["size"], modified_ms=modified_ms))
+    return files
 
 
 def _open_ranges(size: int, read_range: Callable[[int, int], bytes], close: Callable[[], None]) -> Any:

@@ -14,13 +14,14 @@ from rayqueue.ingest.formats.delimited import CsvReader
 from rayqueue.ingest.formats.json_rows import JsonLinesReader, JsonReader, parse_objects, sample_objects
 from rayqueue.ingest.formats.options import FORMATS, check_options, options_for_file
 from rayqueue.ingest.formats.parquet import ParquetReader
-from rayqueue.ingest.formats.reader import BinaryReader, FileReader, TextReader
+from rayqueue.ingest.formats.reader import PATH_COLUMN, BinaryReader, FileReader, TextReader
 from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, InputFile, UnreadableFile
 from rayqueue.ingest.formats.text_values import AmbiguousRows, UnfitRows
 
 __all__ = [
     "FORMATS",
     "MAX_ROW_BYTES",
+    "PATH_COLUMN",
     "AmbiguousRows",
     "FileReader",
     "NewField",
@@ -63,7 +64,7 @@ def open_reader(
         file: A seekable file.
         size: The size of the file in bytes.
         path: The path below the source's root, with "/" as the separator.
-        format: One of `FORMATS`, or None to use the suffix of the path.
+        format: One of `FORMATS` except "paths", or None to use the suffix of the path.
         options: Options that `check_options` has accepted.
         path_column_value: The value of the column `path`, or None to omit that column.
         columns: The columns of the file and of its directories to read, or None for all.

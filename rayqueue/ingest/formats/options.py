@@ -12,7 +12,7 @@ import msgspec
 from rayqueue.errors import ConfigError
 from rayqueue.ingest.formats.streams import UnreadableFile
 
-FORMATS = ("parquet", "csv", "json", "jsonl", "text", "binary")
+FORMATS = ("parquet", "csv", "json", "jsonl", "text", "binary", "paths")
 
 _SUFFIXES = {
     "parquet": "parquet pq",

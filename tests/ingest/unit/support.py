@@ -11,10 +11,9 @@ from typing import Any
 
 from rayqueue.admin import DeadLetter, SourceFile, StageStatus
 from rayqueue.errors import StageFailed
-from rayqueue.ingest import files, kafka_api
-from rayqueue.ingest.deployment import new_spec, prepare_ledger
+from rayqueue.ingest import files, files_api, kafka_api
+from rayqueue.ingest.deployment import new_spec
 from rayqueue.ingest.files.source import FileOptions
-from rayqueue.ingest.files_api import prepare_target
 from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.stage.api import worker_fields
 from rayqueue.stage.control.cluster_client import SourcePoll
@@ -114,7 +113,7 @@ def file_source(
     options = replace(
         FileOptions(str(directory), None, "**", {}, False, False, 3600.0, unfinished_timeout=0.0), **given
     )
-    return LocalSource(env, prepare_ledger(spec, options.origin, prepare_target(spec, options).to_dict()))
+    return LocalSource(env, files_api.prepare_source(spec, options))
 
 
 def kafka_source(

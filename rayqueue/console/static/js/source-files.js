@@ -14,11 +14,13 @@ const ROW_CHOICES = [
   ["missing", "Missing rows"],
   ["all", "All rows"],
   ["none", "No rows"],
+  ["delete", "Delete the record"],
 ];
 const EFFECTS = [
   ["Missing rows", " reads only the rows that the target lacks. The rows that it already has must be unchanged."],
   ["All rows", " reads the file from its start. The target then has the earlier rows twice."],
   ["No rows", " accepts the file as it is. The target never receives the missing rows."],
+  ["Delete the record", " confirms the deletion of a missing file. It applies only to a source that tracks changes."],
 ];
 
 /** Returns a card with the files of a source, and the function that receives each new description of the source. */

@@ -1,0 +1,117 @@
+"""Files that are one row each: the format "paths", and the reads and the deletions of `track_changes`.
+
+An absent file looks the same after a deletion and on a missing mount. A deletion therefore needs a *witness*, which is
+another file of the source in or below the same directory. The directory must also be on the mount on which the file
+was read, because writers can put new files into an empty mount point.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Sequence
+from io import BytesIO
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.ingest.files.read import Progress
+from rayqueue.ingest.files.stores import FileChanged, FileStore, ListedFile
+from rayqueue.ingest.formats import FileReader, SchemaInference, UnreadableFile
+from rayqueue.ingest.formats.options import ReaderOptions
+from rayqueue.ingest.formats.reader import PATH_COLUMN, record_table
+from rayqueue.ingest.formats.streams import InputFile
+from rayqueue.ingest.target import Parse, Target
+from rayqueue.protocol.ledger import FileEntry
+from rayqueue.stage.inputs.tombstones import tombstone_rows
+
+_METADATA = pa.schema({"size": pa.int64(), "modified": pa.timestamp("ms", "UTC")})
+# The columns of each format that has one row for each file, without those of the directories.
+DOCUMENT_SCHEMAS = {
+    "binary": pa.schema({"bytes": pa.binary(), PATH_COLUMN: pa.string()}),
+    "paths": _METADATA.append(pa.field(PATH_COLUMN, pa.string())),
+}
+
+
+class NotDeleted(Exception):
+    """A lookup has found a file that the listing lacks, or has found its directory on another mount."""
+
+
+class PathsReader(FileReader):
+    """Returns the path, the size and the modification time of a file as one row, without opening the file."""
+
+    def __init__(self, file: ListedFile, uri: str, columns: Sequence[str] | None) -> None:
+        super().__init__(InputFile(BytesIO(), file.size), file.path, ReaderOptions(), uri, columns)
+        row = pa.table([[file.size], [file.modified_ms]], schema=_METADATA)
+        self._row = row.select(list(filter(self._is_selected, _METADATA.names)))
+
+    def chunks(self) -> Iterator[pa.Table]:
+        # The raw row lacks the time, so that a file keeps its checksum if it is only touched.
+        yield record_table(pa.array([b"%d" % self._file.size]))
+
+    def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
+        for field in [pa.field(PATH_COLUMN, pa.string()), *self._row.schema]:
+            inference.add_field(field)
+
+    def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
+        return self._row
+
+
+class Witnesses:
+    """The witness of each directory in one listing. A bucket has no mounts, so it counts as one directory."""
+
+    def __init__(self, files: Iterable[ListedFile] = (), is_bucket: bool = False) -> None:
+        self._is_bucket = is_bucket
+        self._paths: dict[str, str] = {}
+        for file in files:
+            directory = file.path
+            # An empty file can be the marker of a directory, or a placeholder in a mount point.
+            while file.size and (directory := directory.rpartition("/")[0]) not in self._paths:
+                self._paths[directory] = file.path
+
+    def find(self, path: str) -> str | None:
+        """Returns the witness for the deletion of a file, or None."""
+        return self._paths.get("" if self._is_bucket else path.rpartition("/")[0])
+
+
+def confirm_deletion(store: FileStore, path: str, witness: str | None, mount: str) -> None:
+    """Returns only if direct lookups show that a file is absent while its witness exists.
+
+    Raises:
+        NotDeleted: The file exists, or its directory is no longer on the mount `mount`.
+        FileChanged: The witness has vanished too, so another listing must decide.
+        StoreError: A lookup has failed.
+    """
+    if store.look_up(path) is not None:
+        raise NotDeleted
+    if witness is None or store.look_up(witness) is None:
+        raise FileChanged
+    # The mount may have returned since the first lookup.
+    if store.mount_of(path) != mount or store.look_up(path) is not None:
+        raise NotDeleted
+
+
+def read_document(entry: FileEntry, reader: FileReader, target: Target, uri: str) -> Progress:
+    """Returns the record of a file, unless the target has one with the same content. It raises like `read_file`."""
+    (raw,) = reader.chunks()
+    content = entry.version.encode() if isinstance(reader, PathsReader) else raw.column(0)[0].as_buffer()
+    digest = hashlib.sha256(content).hexdigest()[:32]
+    if digest == entry.digest and entry.rows:  # A retry of all rows resets their number.
+        return Progress(entry)
+    rows = _convert(raw, reader.parse, target, uri)
+    return Progress(replace(entry, rows=1, digest=digest, is_settling=False), (rows,))
+
+
+def delete_document(entry: FileEntry, target: Target, uri: str) -> Progress:
+    """Returns the tombstone of a file. Raises `UnreadableFile` if the target rejects it."""
+    keys = [uri.encode()]
+    rows = _convert(record_table(pa.array(keys)), lambda _, schema: tombstone_rows(schema, keys), target, uri)
+    # An empty file keeps its version, so that it is not read again.
+    return Progress(entry.forgotten() if entry.is_absent else replace(entry, rows=0, digest=""), (rows,))
+
+
+def _convert(raw: pa.Table, parse: Parse, target: Target, uri: str) -> pa.RecordBatch:
+    (converted,) = target.convert(raw, parse, uri)
+    if converted.rows is None:
+        raise UnreadableFile(f"Its record does not fit the target: {converted.error}")
+    return converted.rows
