@@ -3,9 +3,9 @@
     pip install -c constraints.txt '.[tutorial]'
     python examples/semantic_search.py "delete a folder and everything in it"
 
-A source reads files with docstrings into the topic `texts`. An autoscaling stage writes their embeddings to the topic
-`embeddings`, and a sink stores those in SQLite. The first run downloads the model (90 MB) from Hugging Face. The
-example deletes its data when it ends. `docs/tutorials/semantic-search.md` explains each step.
+A source mirrors a directory of documents in the topic `documents`. An autoscaling stage splits and embeds them, and a
+sink keeps their chunks in SQLite. The first run downloads the model (90 MB) from Hugging Face. The example deletes its
+data when it ends. `docs/tutorials/semantic-search.md` explains each step.
 """
 
 from __future__ import annotations
@@ -13,17 +13,14 @@ from __future__ import annotations
 import argparse
 import importlib
 import inspect
-import json
 import sqlite3
 import tempfile
+import textwrap
 from contextlib import closing
 from pathlib import Path
 
 import numpy as np
-import onnxruntime
 import pyarrow as pa
-from huggingface_hub import hf_hub_download
-from tokenizers import Padding, Tokenizer
 
 import rayqueue
 
@@ -37,29 +34,41 @@ MODULES = (
 QUERIES = ["delete a folder and everything in it", "put a list in random order"]
 
 
-def write_docstrings(module_name: str, landing: Path) -> int:
-    """Writes a file with the first paragraph of each public docstring in a module, and returns the number of rows."""
-    lines = []
+def write_document(module_name: str, landing: Path) -> None:
+    """Writes a document with one paragraph for each public docstring in a module."""
+    paragraphs = []
     for name, member in inspect.getmembers(importlib.import_module(module_name), callable):
         if not name.startswith("_") and (docstring := inspect.getdoc(member)):
-            text = " ".join(docstring.split("\n\n")[0].split())
-            lines.append(json.dumps({"name": f"{module_name}.{name}", "text": text}) + "\n")
-    (landing / f"{module_name}.jsonl").write_text("".join(lines))
-    return len(lines)
+            paragraphs.append(f"{module_name}.{name}: " + docstring.split("\n\n")[0])
+    (landing / f"{module_name}.txt").write_text("\n\n".join(paragraphs), encoding="utf-8")
 
 
-def create_topics() -> None:
-    texts = pa.schema({"name": pa.string(), "text": pa.string()})
-    embeddings = texts.append(pa.field("embedding", pa.fixed_shape_tensor(pa.float32(), [384])))
-    with rayqueue.AdminClient(cluster=CLUSTER) as admin:
-        admin.create_topic("texts", partitions=4, schema=texts, key_column="name")
-        admin.create_topic("embeddings", partitions=4, schema=embeddings, key_column="name")
+def create_topics(admin: rayqueue.AdminClient) -> None:
+    documents = {"path": pa.string(), "bytes": pa.binary()}
+    embeddings = {
+        "path": pa.string(),
+        "chunks": pa.list_(pa.string()),
+        "vectors": pa.list_(pa.list_(pa.float32(), 384)),
+    }
+    config = {"cleanup.policy": "compact", "max.message.bytes": 64 << 20}
+    admin.create_topic("documents", partitions=4, schema=documents, key_column="path", config=config)
+    admin.create_topic("embeddings", partitions=4, schema=embeddings, key_column="path", config=config)
+
+
+def split(text: str) -> list[str]:
+    """Returns the paragraphs of a text. It divides those that could exceed the model's 512 tokens."""
+    return [chunk for paragraph in text.split("\n\n") for chunk in textwrap.wrap(paragraph, 500)]
 
 
 class Embedder:
     """Converts texts to unit vectors. Texts with similar meanings get similar vectors."""
 
     def __init__(self) -> None:
+        import onnxruntime
+        from huggingface_hub import hf_hub_download
+        from tokenizers import Padding, Tokenizer
+
+        self._padding = Padding()
         self._tokenizer = Tokenizer.from_pretrained(MODEL).compile()
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = 1  # Each actor reserves one CPU.
@@ -67,7 +76,7 @@ class Embedder:
 
     def embed(self, texts: list[str]) -> np.ndarray:
         """Returns a float32 array of shape (len(texts), 384)."""
-        encodings = self._tokenizer.encode_batch(texts, padding=Padding())
+        encodings = self._tokenizer.encode_batch(texts, padding=self._padding)
         ids = np.array([encoding.ids for encoding in encodings], np.int64)
         mask = np.array([encoding.attention_mask for encoding in encodings], np.int64)
         inputs = {"input_ids": ids, "attention_mask": mask, "token_type_ids": np.zeros_like(ids)}
@@ -75,32 +84,45 @@ class Embedder:
         vectors = tokens.sum(axis=1, where=mask[:, :, np.newaxis] == 1)
         return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
 
-    def __call__(self, batch: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
-        return {"name": batch["name"], "text": batch["text"], "embedding": self.embed(batch["text"].tolist())}
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        rows = []
+        for document in batch.to_pylist():
+            chunks = split(document["bytes"].decode(errors="replace"))
+            vectors = []
+            for start in range(0, len(chunks), 32):
+                vectors.extend(self.embed(chunks[start : start + 32]))
+            rows.append({"path": document["path"], "chunks": chunks, "vectors": vectors})
+        return pa.Table.from_pylist(rows)
 
 
 class Database:
-    """Stores embeddings by their names, so a batch that arrives again changes nothing."""
+    """Replaces all chunks of a document in one transaction."""
 
     def __init__(self, path: Path) -> None:
         self._connection = sqlite3.connect(path)
-        self._connection.execute("CREATE TABLE IF NOT EXISTS documents (name TEXT PRIMARY KEY, text TEXT, vector BLOB)")
+        self._connection.execute("CREATE TABLE IF NOT EXISTS chunks (path TEXT, text TEXT, vector BLOB)")
+        self._connection.execute("CREATE INDEX IF NOT EXISTS by_path ON chunks (path)")
 
-    def __call__(self, batch: dict[str, np.ndarray]) -> None:
-        rows = zip(batch["name"], batch["text"], map(np.ndarray.tobytes, batch["embedding"]), strict=True)
+    def __call__(self, batch: pa.Table) -> None:
         with self._connection:
-            self._connection.executemany("INSERT OR REPLACE INTO documents VALUES (?, ?, ?)", rows)
+            for document in batch.to_pylist():
+                self._connection.execute("DELETE FROM chunks WHERE path = ?", [document["path"]])
+                if not document["tombstone"]:
+                    for text, vector in zip(document["chunks"], document["vectors"], strict=True):
+                        row = document["path"], text, np.array(vector, np.float32).tobytes()
+                        self._connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", row)
 
 
 def deploy(landing: Path, database: Path, max_actors: int) -> list[rayqueue.Stage]:
-    source = rayqueue.ingest_files(landing, "texts", num_cpus=0, cluster=CLUSTER)
+    source = rayqueue.ingest_files(
+        landing, "documents", format="binary", track_changes=True, num_cpus=0, cluster=CLUSTER
+    )
     model = rayqueue.map_topic(
         Embedder,
-        "texts",
+        "documents",
         "embeddings",
         group_id="embed",
-        batch_size=32,
-        batch_format="numpy",
+        batch_size=4,
         concurrency=(1, max_actors),
         cluster=CLUSTER,
     )
@@ -109,7 +131,7 @@ def deploy(landing: Path, database: Path, max_actors: int) -> list[rayqueue.Stag
         "embeddings",
         None,
         group_id="store",
-        batch_format="numpy",
+        columns=["path", "chunks", "vectors", "tombstone"],
         fn_constructor_args=[database],
         num_cpus=0,
         cluster=CLUSTER,
@@ -118,32 +140,40 @@ def deploy(landing: Path, database: Path, max_actors: int) -> list[rayqueue.Stag
 
 
 def search(database: Path, query: np.ndarray, count: int = 3) -> list[tuple[float, str, str]]:
-    """Returns the score, the name and the text of the documents whose embeddings are closest to the query's."""
+    """Returns the score, the path and the text of the chunks whose embeddings are closest to the query's."""
     with closing(sqlite3.connect(database)) as connection:
-        rows = connection.execute("SELECT name, text, vector FROM documents").fetchall()
-    scored = [(float(np.frombuffer(vector, np.float32) @ query), name, text) for name, text, vector in rows]
+        rows = connection.execute("SELECT path, text, vector FROM chunks").fetchall()
+    scored = [(float(np.frombuffer(vector, np.float32) @ query), path, text) for path, text, vector in rows]
     return sorted(scored, reverse=True)[:count]
 
 
-def run(directory: Path, modules: list[str], queries: list[str], max_actors: int) -> bool:
-    """Runs the pipeline and prints the results. Returns whether every text was embedded exactly once."""
+def run(directory: Path, modules: list[str], queries: list[str], max_actors: int) -> None:
     embedder = Embedder()  # This downloads the model once, before the actors need it.
     landing = directory / "landing"
     database = directory / "search.db"
     landing.mkdir()
-    create_topics()
+    with rayqueue.AdminClient(cluster=CLUSTER) as admin:
+        create_topics(admin)
     source, model, sink = deploy(landing, database, max_actors)
+
+    def show(query: str) -> list[tuple[float, str, str]]:
+        for stage in (source, model, sink):
+            stage.wait(until_caught_up=True)
+        results = search(database, embedder.embed([query])[0])
+        print(query)
+        for score, _, text in results:
+            print(f"  {score:.2f}  {text[:80]}")
+        return results
+
     with source, model, sink:
-        written = sum(write_docstrings(name, landing) for name in modules)
-        source.wait(until_caught_up=True)
-        embedded = model.wait(until_caught_up=True).records_out
-        stored = sink.wait(until_caught_up=True).records_in
-    print(f"{len(modules)} files with {written} texts: {embedded} embedded, {stored} stored.")
-    for query, vector in zip(queries, embedder.embed(queries), strict=True):
-        print(f"\n{query}")
-        for score, name, text in search(database, vector):
-            print(f"  {score:.2f}  {name}: {text[:70]}")
-    return written == embedded == stored
+        for name in modules:
+            write_document(name, landing)
+        for query in queries:
+            _, best_path, _ = show(query)[0]
+        if len(modules) > 1:  # The deletion of the last document would need a confirmation.
+            Path(best_path).unlink()
+            print(f"\nDeleted {Path(best_path).name}.")
+            show(queries[-1])
 
 
 def main() -> None:
@@ -153,8 +183,7 @@ def main() -> None:
     parser.add_argument("--max-actors", type=int, default=4, help="The maximum size of the actor pool.")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, rayqueue.start(CLUSTER, brokers=1, data_dir=f"{directory}/data"):
-        is_complete = run(Path(directory), arguments.modules, arguments.queries, arguments.max_actors)
-    raise SystemExit(0 if is_complete else 1)
+        run(Path(directory), arguments.modules, arguments.queries, arguments.max_actors)
 
 
 if __name__ == "__main__":

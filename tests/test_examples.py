@@ -158,6 +158,7 @@ def test_semantic_search_finds_functions_by_meaning(ray_address: str) -> None:
     lines = result.stdout.splitlines()
     for query, function in expected.items():
         assert function in lines[lines.index(query) + 1], result.stdout
+    assert "random.shuffle" not in result.stdout.split("Deleted random.txt.")[1]
 
 
 @pytest.mark.soak

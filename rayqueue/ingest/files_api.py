@@ -187,11 +187,12 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
 
 def _check_keeps_documents(target: TopicInfo) -> None:
     """Raises `ConfigError` unless a topic keeps the last record of each path, and a tombstone can reach that record."""
-    is_keyed = target.key_column == PATH_COLUMN and (target.configs.get("partition.by") or PATH_COLUMN) == PATH_COLUMN
+    column = target.configs.get("partition.by") or PATH_COLUMN
+    is_keyed = target.key_column == column == PATH_COLUMN and target.configs.get("partitioner") != "round_robin"
     if not is_keyed or target.configs.get("cleanup.policy") != "compact":
         raise ConfigError(
             f"With track_changes, the target {target.name!r} needs key_column={PATH_COLUMN!r}, cleanup.policy=compact "
-            "and no other partition column. Pass such a topic, or a new name to let the source create one."
+            "and partitions by that key. Pass such a topic, or a new name to let the source create one."
         )
 
 

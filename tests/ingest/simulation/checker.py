@@ -27,6 +27,7 @@ class Checker:
         progress: The figures of each shard.
         awaited: For the shard and the offset of each open poll request, checks that its input has been committed.
         invariants: Further checks that run after each transaction.
+        add_row: Checks and keeps a committed row.
     """
 
     def __init__(self) -> None:
@@ -37,6 +38,7 @@ class Checker:
         self.progress: dict[int, StageProgress] = {}
         self.awaited: dict[tuple[int, int], Callable[[], None]] = {}
         self.invariants: list[Callable[[], None]] = []
+        self.add_row = self._add_row
 
     @property
     def row_count(self) -> int:
@@ -64,7 +66,7 @@ class Checker:
         self.letters += [letter.value for letter in checkpoint.letters]
         for result in checkpoint.results:
             for row in result.rows.column(0).to_pylist():
-                self._add_row(row, result.partition)
+                self.add_row(row, result.partition)
         for (shard, key), value in entries.items():
             assert any(offset.partition == shard for offset in offsets), f"unfenced entry: {key!r} has no offset"
             self.entries[key] = value

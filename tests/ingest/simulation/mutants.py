@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rayqueue.ingest.files import read
+from rayqueue.ingest.files import read, source
 from rayqueue.ingest.files.state import FileSourceState
 from rayqueue.ingest.kafka.state import KafkaSourceState
 from rayqueue.ingest.ledger_state import LedgerState
@@ -64,6 +64,7 @@ FILE_MUTANTS: Mutants = {
     "an old listing applies to a returned shard": (FileSourceState, "on_listed", apply_listing_to_returned_shards),
     "a poll does not wait for its files": (FileSourceState, "is_caught_up", lambda *_: True),
 }
+DOCUMENT_MUTANTS: Mutants = {"a deletion needs no lookup": (source, "confirm_deletion", lambda *_: None)}
 KAFKA_MUTANTS: Mutants = {
     **_LEDGER_MUTANTS,
     "the topic id is ignored": (KafkaSourceState, "check_topic_id", lambda *_: None),

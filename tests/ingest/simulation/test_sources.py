@@ -6,9 +6,10 @@ from typing import Any
 
 import pytest
 
+from tests.ingest.simulation.documents import Documents
 from tests.ingest.simulation.files import Files
 from tests.ingest.simulation.kafka import Kafka
-from tests.ingest.simulation.mutants import FILE_MUTANTS, KAFKA_MUTANTS
+from tests.ingest.simulation.mutants import DOCUMENT_MUTANTS, FILE_MUTANTS, KAFKA_MUTANTS
 from tests.ingest.simulation.simulation import Simulation
 from tests.simulation.framework import planted, slow_but
 
@@ -33,15 +34,16 @@ EXPECTED = {
         10,
     ),
     "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"], 0),
+    "a deletion needs no lookup": (Documents, "wrong deletion", ["partial listings", "missing mount"], 0),
     "the topic id is ignored": (Kafka, "foreign row", ["other topic"], 0),
     "a fetch outlives its shard": (Kafka, "duplicate", ["rebalance", "slow polls"], 3),
     "letters are resent before the last ones are committed": (Kafka, "duplicate", ["unfit rows", "repair", "stop"], 1),
     "a poll does not wait for its records": (Kafka, "early catch-up", ["failed polls", "failed reads"], 0),
 }
-MUTANTS = {**FILE_MUTANTS, **KAFKA_MUTANTS}
+MUTANTS = {**FILE_MUTANTS, **DOCUMENT_MUTANTS, **KAFKA_MUTANTS}
 
 
-@pytest.mark.parametrize("origin", [Files, Kafka])
+@pytest.mark.parametrize("origin", [Files, Documents, Kafka])
 @pytest.mark.parametrize("first", slow_but([0], range(0, 60, SEEDS_PER_TEST)))
 def test_rows_are_exact_and_the_source_finishes(origin: Any, first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
@@ -51,7 +53,7 @@ def test_rows_are_exact_and_the_source_finishes(origin: Any, first: int) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("origin", [Files, Kafka])
+@pytest.mark.parametrize("origin", [Files, Documents, Kafka])
 def test_run_is_deterministic_with_and_without_trace(origin: Any) -> None:
     first = Simulation(origin, 7, trace=True).run()
     untraced = Simulation(origin, 7).run()

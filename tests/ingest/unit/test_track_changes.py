@@ -62,7 +62,12 @@ def test_paths_describe_a_file_of_any_size(env: Env, tmp_path: Path, tracks: boo
 
 def test_deployment_that_cannot_track_changes_is_rejected(env: Env, tmp_path: Path) -> None:
     compacted = {"cleanup.policy": "compact"}
-    for key, config in [("path", {}), ("id", compacted), ("path", {**compacted, "partition.by": "id"})]:
+    for key, config in [
+        ("path", {}),
+        ("id", compacted),
+        ("path", {**compacted, "partition.by": "id"}),
+        ("path", {**compacted, "partitioner": "round_robin"}),
+    ]:
         target = unique_name("target")
         env.admin.create_topic(target, schema={"path": str, "id": str, "bytes": bytes}, key_column=key, config=config)
         with pytest.raises(ConfigError):
