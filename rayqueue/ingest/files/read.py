@@ -125,9 +125,7 @@ def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) ->
     format = format or format_of(file.path)
     if format is None:
         return format_of(file.path.rpartition(".")[0]) is not None
-    head = content.read(8)
-    content.seek(max(0, file.size - _TAIL_BYTES))
-    tail = content.read()
+    head, tail = _read_ends(content, file.size)
     if head.startswith(_COMPRESSED):  # The decompressor raises `TruncatedFile`.
         return False
     if format == "parquet":
@@ -139,6 +137,21 @@ def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) ->
         # Most writers of JSON add no line break. The brace may close only a nested object, though.
         return last_line.count(b"{") > last_line.count(b"}")
     return last_line not in (b"", b"\0", b"\0\0\0")  # The zeros belong to a line break in UTF-16 or UTF-32.
+
+
+def size_of_complete_lines(content: BinaryIO, file: ListedFile) -> int:
+    """Returns the size of a text file up to its last line break, or 0 if the file cannot be read in parts."""
+    head, tail = _read_ends(content, file.size)
+    if head.startswith(_COMPRESSED) or b"\0" in tail or b"\n" not in tail:
+        return 0
+    return file.size - len(tail.rpartition(b"\n")[2])
+
+
+def _read_ends(content: BinaryIO, size: int) -> tuple[bytes, bytes]:
+    content.seek(0)
+    head = content.read(8)
+    content.seek(max(0, size - _TAIL_BYTES))
+    return head, content.read()
 
 
 def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) -> Iterator[Progress]:

@@ -33,6 +33,7 @@ from rayqueue.ingest.files.read import (
     RowsChanged,
     looks_unfinished,
     read_file,
+    size_of_complete_lines,
 )
 from rayqueue.ingest.files.selection import FileSelection, Listing
 from rayqueue.ingest.files.state import FileSourceState, WaitingFile, shard_of
@@ -65,6 +66,7 @@ SAMPLED_FILES = 10
 MAX_TRIED_SAMPLES = 100
 # The log names this many of the ignored files that are new in a listing.
 MAX_LOGGED_FILES = 10
+_LINE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".txt", ".log")
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,10 @@ class FileOptions:
     def to_dict(self) -> dict[str, Any]:
         """Returns the options that differ from their defaults. A worker of release 0.4 rejects the newer ones."""
         return {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
+
+    def has_lines(self, path: str) -> bool:
+        """Returns whether a file can be read while it grows. Another suffix may belong to a temporary name."""
+        return self.format in (None, "csv", "json", "jsonl", "text") and path.lower().endswith(_LINE_SUFFIXES)
 
     def uri_of(self, path: str) -> str:
         """Returns the full path of a file as valid Unicode."""
@@ -189,6 +195,7 @@ class FileSource:
             options.unfinished_timeout,
             options.track_changes,
             reads_content=options.format != "paths",
+            has_lines=options.has_lines,
         )
         self._listing: _Listing | None = None
         self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
@@ -354,7 +361,11 @@ class FileSource:
         with closing(self._options.open_content(self._store, listed, upcoming)) as content:
             if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
                 return
-            if self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):
+            if listed.is_growing:
+                listed = listed._replace(size=size_of_complete_lines(content, listed))
+                if not listed.size:
+                    raise TruncatedFile
+            elif self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):
                 raise TruncatedFile
             reader = self._options.open_reader(content, listed)
             if self._must_create_target and not self._create_target([listed, *upcoming]):

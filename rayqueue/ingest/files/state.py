@@ -59,6 +59,8 @@ RETRY_DELAY_S = 0.5
 REREAD_BYTES_PER_S = 5 << 20
 # A file that vanishes while it is settling is noticed within this time, unless other files keep the worker busy.
 NOTICE_S = 60.0
+# A file is read while it grows only after it has kept changing for at least this time.
+MIN_GROWTH_S = 10.0
 
 _UNFINISHED = "The file looks unfinished. The source waits for its writer until unfinished_timeout has passed."
 _CHANGING = "The file was still changing at the last listing."
@@ -90,6 +92,10 @@ class WaitingFile:
     is_continued: bool = False
     modified_s: float = 0.0
     settled_s: float | None = None
+
+    @property
+    def is_growing(self) -> bool:
+        return self.listed is not None and self.listed.is_growing
 
     @property
     def entry(self) -> FileEntry:
@@ -180,9 +186,11 @@ class FileSourceState:
 
     Args:
         matches: Returns a true value for a path that the source's pattern selects.
-        unfinished_timeout_s: The time after its last change for which a file that looks unfinished waits.
+        unfinished_timeout_s: The time after its last change for which a file that looks unfinished waits. A file
+            of lines that keeps growing is read at this interval.
         tracks_changes: Whether a deleted file gets a tombstone.
         reads_content: Whether the cost of a read depends on the size of its file.
+        has_lines: Returns whether a path is that of a file of lines.
 
     Attributes:
         poll: The number of the last poll that has begun.
@@ -201,6 +209,7 @@ class FileSourceState:
         unfinished_timeout_s: float = 0.0,
         tracks_changes: bool = False,
         reads_content: bool = True,
+        has_lines: Callable[[str], bool] = bool,
     ) -> None:
         self.poll = 0
         self.listing_error = ""
@@ -212,6 +221,7 @@ class FileSourceState:
         self._tracks_changes = tracks_changes
         self._reads_content = reads_content
         self._matches = matches
+        self._has_lines = has_lines
         self.ignored_files: Mapping[Shard, int] = {}
         self._unfinished_timeout_s = unfinished_timeout_s
         self._shards: dict[Shard, _FileShard] = {}
@@ -406,7 +416,9 @@ class FileSourceState:
                         path,
                         FileEntry("failed", listed.version, error=listed.error, retries=entry.retries if entry else 0),
                     )
-            elif entry is None or entry.version != listed.version:
+            elif entry is None or (
+                entry.version != listed.version and not _has_only_grown(files.waiting.get(path), listed)
+            ):
                 self._set_entry(files, path, _with_new_version(entry, listed))
             if path in files.waiting:
                 waiting[files.waiting[path]] = listed
@@ -417,11 +429,14 @@ class FileSourceState:
 
     def _enqueue(self, file: WaitingFile, listed: ListedFile, now_s: float) -> None:
         if file.listed is not None:  # The file is in the queue, or is being read.
-            if file.listed.version == listed.version:
+            if file.listed.version == listed.version or _has_only_grown(file, listed):
                 if file.entry.is_settling and file.settled_s is not None and now_s > file.settled_s:
                     self._update(file, is_settling=False)  # It only waits for its turn, so its loss must be reported.
                 return
             self._note_change(file, now_s)
+        has_no_pause = now_s - self.changing_since_s.get(file, now_s) > max(self._unfinished_timeout_s, MIN_GROWTH_S)
+        if has_no_pause and listed.settle_s and self._has_lines(file.path):
+            listed = listed._replace(is_growing=True, settle_s=0.0)
         file.listed = listed
         file.modified_s = now_s - listed.age_s
         file.settled_s = now_s + listed.settle_s
@@ -443,13 +458,14 @@ class FileSourceState:
 
     def is_recent(self, file: WaitingFile, now_s: float) -> bool:
         """Returns whether a file must wait if it looks unfinished."""
-        return now_s < file.modified_s + self._unfinished_timeout_s
+        return file.is_growing or now_s < file.modified_s + self._unfinished_timeout_s
 
     def on_unfinished(self, file: WaitingFile) -> None:
         """Lets a recent file wait for a new version. Without one, it is read as it is after the timeout."""
         self.reading = None
         self.read_errors.pop(file, None)
-        file.settled_s = file.modified_s + self._unfinished_timeout_s
+        file.listed = file.listed and file.listed._replace(is_growing=False)
+        file.settled_s = file.modified_s + max(self._unfinished_timeout_s, RETRY_DELAY_S)
         self.queue.add(file, file.settled_s)
         self._update(file, error=_UNFINISHED, is_settling=not file.entry.rows)
 
@@ -471,7 +487,12 @@ class FileSourceState:
     def _end_read(self, file: WaitingFile, state: FileState, error: str) -> None:
         if self._reads_content and file.is_continued and file.settled_s is not None:
             file.shard.next_read_s[file.path] = file.settled_s + file.entry.size / REREAD_BYTES_PER_S
-        self._update(file, state=state, error=error, is_settling=False)
+        if file.is_growing and state == "done":
+            # The read has omitted the file's end, so the file waits for the next listing.
+            self._forget(file)
+            self._list_again_s = file.settled_s
+        else:
+            self._update(file, state=state, error=error, is_settling=False)
 
     def on_file_changed(self, file: WaitingFile, now_s: float) -> None:
         """Lets the file wait for a listing, which is the only origin of a version."""
@@ -508,6 +529,11 @@ def shard_of(path: str, shards: int) -> Shard:
 
 def _unconfirmed(entry: FileEntry) -> FileEntry:
     return replace(entry, state="missing", version="", error=_UNCONFIRMED, is_settling=False)
+
+
+def _has_only_grown(file: WaitingFile | None, listed: ListedFile) -> bool:
+    """Returns whether the read of a growing file continues despite a new version. It would never end otherwise."""
+    return file is not None and file.is_growing and listed.size > file.entry.size
 
 
 def _with_new_version(entry: FileEntry | None, listed: ListedFile) -> FileEntry:

@@ -55,6 +55,7 @@ class ListedFile(NamedTuple):
         is_outside: Whether it is a link that leads out of the root, and must not be followed.
         error: Why a directory cannot be listed. The path of a directory ends with a slash.
         modified_ms: The time of its last write, since the epoch.
+        is_growing: Whether a read may return its first `size` bytes although the file has become longer.
     """
 
     path: str
@@ -65,6 +66,7 @@ class ListedFile(NamedTuple):
     is_outside: bool = False
     error: str = ""
     modified_ms: int = 0
+    is_growing: bool = False
 
 
 class FileStore(Protocol):
@@ -199,7 +201,8 @@ class DirectoryFiles:
         def read_range(start: int, end: int) -> bytes:
             with _file_errors(path):
                 data = os.pread(descriptor, end - start, start)
-                if _version_of(os.fstat(descriptor)) != file.version:
+                status = os.fstat(descriptor)
+                if _version_of(status) != file.version and not (file.is_growing and status.st_size > file.size):
                     raise FileChanged
             return data
 

@@ -39,11 +39,12 @@ class Landing:
         self.source.state.acquire(0, {})
         self.rows = []
 
-    def run(self, seconds):
+    def run(self, seconds, after_listing=lambda: None):
         """Polls once in each second. Returns the numbers of the waiting and the failed files."""
         for _ in range(seconds):
             self.source.begin_poll(self.source.state.poll + 1)
             self.world.scheduler.sleep(1_000_000)
+            after_listing()
             step = Step()
             self.source.read(step, 0.0)
             for result in step.to_checkpoint("target", 0).results:
@@ -109,6 +110,15 @@ def test_stalled_upload_arrives_once(landing, tmp_path, first, final):
 def test_file_without_a_last_line_break_is_read_after_the_timeout(landing, tmp_path):
     write(tmp_path / "a.txt", "1")
     assert (landing.run(65), landing.rows) == ((0, 0), [b"1"])
+
+
+def test_file_that_never_pauses_is_read_up_to_its_last_line_break(landing, tmp_path):
+    with open(tmp_path / "a.log", "wb", buffering=0) as file:
+        file.write(b"25")
+        landing.run(70, lambda: file.write(b"00\n25"))
+        assert set(landing.rows) == {b"2500"}
+        file.write(b"00")
+    assert (landing.run(130), landing.rows) == ((0, 0), [b"2500"] * 71)
 
 
 # Listings
