@@ -94,7 +94,7 @@ def test_logs_outlive_a_worker_and_its_stage(env: Env, tmp_path: Path) -> None:
         assert "offsets [0]" in cli("stage", "logs", name).stdout
         stage.resume()
 
-        env.fill(source, 1)
+        env.fill(source, 2)  # The success of the second record shows that the first one is bad.
         with pytest.raises(errors.StageFailed, match=rf"{TIME}\nTraceback.*\n.* in crash_once"):
             stage.wait(timeout=TIMEOUT)
 
