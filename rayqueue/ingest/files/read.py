@@ -19,6 +19,7 @@ from rayqueue._internal.error_text import summary
 from rayqueue.ingest.files.stores import ListedFile
 from rayqueue.ingest.formats import AmbiguousRows, FileReader, RowChecksum, UnreadableFile
 from rayqueue.ingest.formats.options import format_of
+from rayqueue.ingest.formats.streams import TruncatedFile
 from rayqueue.ingest.target import Converted, Target
 from rayqueue.protocol.ledger import FileEntry
 
@@ -101,6 +102,9 @@ class _Replay:
             self.error = "The repaired rows were too large for one retry. Retry the file again."
             return
         (converted,) = self._convert(raw)
+        # The lines after it may continue its value. That cannot be so if the target already has later rows.
+        if isinstance(converted.error, AmbiguousRows) and not self._has_committed_rows_after(number):
+            raise UnreadableFile(_describe_failure(number, converted))
         if converted.rows is None:
             self.failed_rows.append(number)
             self.error = _describe_failure(number, converted)
@@ -108,6 +112,9 @@ class _Replay:
             self.repaired.append(pa.concat_batches([converted.rows]))  # The copy does not keep its chunk in memory.
             self._repaired_bytes += self.repaired[-1].get_total_buffer_size()
             self.checksum.update(raw)
+
+    def _has_committed_rows_after(self, number: int) -> bool:
+        return number - bisect_left(self._entry.failed_rows, number) < self._entry.committed_rows
 
     def check(self) -> None:
         """Raises `RowsChanged` unless the file still has the rows that the target has."""
@@ -122,9 +129,11 @@ class _Replay:
 
 def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) -> bool:
     """Returns whether a file lacks its footer or its last line break, or has a name such as `a.csv.uploading`."""
+    if format_of(file.path) is None and format_of(file.path.rpartition(".")[0]) is not None:
+        return True
     format = format or format_of(file.path)
     if format is None:
-        return format_of(file.path.rpartition(".")[0]) is not None
+        return False
     head, tail = _read_ends(content, file.size)
     if head.startswith(_COMPRESSED):  # The decompressor raises `TruncatedFile`.
         return False
@@ -137,6 +146,25 @@ def looks_unfinished(content: BinaryIO, file: ListedFile, format: str | None) ->
         # Most writers of JSON add no line break. The brace may close only a nested object, though.
         return last_line.count(b"{") > last_line.count(b"}")
     return last_line not in (b"", b"\0", b"\0\0\0")  # The zeros belong to a line break in UTF-16 or UTF-32.
+
+
+def hides_its_end(content: BinaryIO, file: ListedFile, format: str | None) -> bool:
+    """Returns whether only `find_end` can show that a file with several rows is complete."""
+    format = format or format_of(file.path)
+    if format in ("csv", "jsonl", "text"):
+        return _read_ends(content, file.size)[0].startswith(_COMPRESSED)
+    return format == "json"
+
+
+def find_end(entry: FileEntry, reader: FileReader) -> Iterator[Progress]:
+    """Raises `TruncatedFile` before any row is written. After a rename, the complete file would repeat those rows."""
+    try:
+        for _ in reader.chunks():
+            yield Progress(entry)
+    except TruncatedFile:
+        raise
+    except UnreadableFile:
+        return  # The read that follows writes the rows before this damage, and then reports it.
 
 
 def size_of_complete_lines(content: BinaryIO, file: ListedFile) -> int:

@@ -31,6 +31,8 @@ from rayqueue.ingest.files.read import (
     FailedRow,
     Progress,
     RowsChanged,
+    find_end,
+    hides_its_end,
     looks_unfinished,
     read_file,
     size_of_complete_lines,
@@ -275,6 +277,8 @@ class FileSource:
             if not self.state.listing_error:
                 log.warning("The source %r tries again. %s.", self._spec.label, error)
             self.state.on_listing_failed(printable(str(error)), now_s)
+            if self._options.track_changes and isinstance(error.__cause__, FileNotFoundError):
+                self.state.on_root_absent()
         else:
             for path in sorted(result.ignored.keys() - self._ignored.keys())[:MAX_LOGGED_FILES]:
                 log.warning("The source %r ignores %r. %s", self._spec.label, path, result.ignored[path])
@@ -368,6 +372,12 @@ class FileSource:
             elif self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):
                 raise TruncatedFile
             reader = self._options.open_reader(content, listed)
+            if (
+                self._is_reading_recent_file
+                and not file.entry.rows
+                and hides_its_end(content, listed, self._options.format)
+            ):
+                yield from find_end(file.entry, reader)
             if self._must_create_target and not self._create_target([listed, *upcoming]):
                 # The target has no schema yet. A file with only a header is done without one.
                 if any(raw.num_rows for raw in reader.chunks()):

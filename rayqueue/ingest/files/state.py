@@ -345,6 +345,12 @@ class FileSourceState:
         self._list_again_s = now_s + retry_delay_s(RETRY_DELAY_S, self._listing_failures)
         self._listing_failures += 1
 
+    def on_root_absent(self) -> None:
+        """Reports all documents as missing. A writer can create the root again, and its files must be no witnesses."""
+        self.witnesses = Witnesses()
+        for files in self._shards.values():
+            self._find_absent(files, [], ())
+
     def on_listed(
         self, found: Mapping[Shard, list[ListedFile]], now_s: float, unlisted: tuple[str, ...] = ()
     ) -> list[WaitingFile]:

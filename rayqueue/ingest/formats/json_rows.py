@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import chain
@@ -36,6 +37,7 @@ from rayqueue.ingest.formats.text_values import UnfitRows
 
 # A chunk of a document ends at this size, like one of lines.
 _CHUNK_BYTES = 1 << 20
+_ARRAY_OF_ROWS = re.compile(rb"\[\s*\{")
 _FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
@@ -122,9 +124,17 @@ def _select(text: bytes, columns: Collection[str] | None) -> bytes:
     if columns is None:
         return text
     try:
-        return msgspec.json.encode({name: value for name, value in _FIELDS.decode(text).items() if name in columns})
+        fields = _FIELDS.decode(text)
     except (ValueError, RecursionError) as error:
         raise UnfitRows(f"The value is not a valid JSON object ({error}).") from error
+    selected = {name: value for name, value in fields.items() if name in columns}
+    # An object that only wraps the rows would become one row of nulls.
+    if not selected and any(_ARRAY_OF_ROWS.match(value) for value in fields.values()):
+        raise UnfitRows(
+            "The object has none of the selected columns. If its array has the rows, name it with the "
+            "reader option field."
+        )
+    return msgspec.json.encode(selected)
 
 
 def sample_objects(texts: list[bytes], inference: SchemaInference, columns: Collection[str] | None) -> None:

@@ -164,7 +164,10 @@ def _keeps_digits(texts: pa.Array, kind: pa.DataType) -> bool:
     for text, value in zip(
         texts.filter(is_respelled).to_pylist(), values.filter(is_respelled).to_pylist(), strict=True
     ):
-        number = Decimal(text)
+        try:
+            number = Decimal(text)
+        except ArithmeticError:  # The exponent is beyond even the range of a decimal.
+            return False
         digits = len(number.as_tuple().digits)
         if number != Decimal(f"{value:.{digits}g}") and number != Decimal(repr(value)):
             return False

@@ -96,7 +96,8 @@ def test_only_a_cut_file_looks_unfinished(name, content):
 
 
 @pytest.mark.parametrize(
-    ("first", "final"), [("a.txt", "a.txt"), ("b.txt", "a.txt"), ("a.txt.x7", "a.txt"), ("a.txt.gz", "a.txt.gz")]
+    ("first", "final"),
+    [("a.txt", "a.txt"), ("b.txt", "a.txt"), ("a.txt.x7", "a.txt"), ("a.txt.gz", "a.txt.gz"), ("b.txt.gz", "a.txt.gz")],
 )
 def test_stalled_upload_arrives_once(landing, tmp_path, first, final):
     content = gzip.compress(b"1\n2500\n") if final.endswith(".gz") else b"1\n2500\n"
@@ -110,6 +111,20 @@ def test_stalled_upload_arrives_once(landing, tmp_path, first, final):
 def test_file_without_a_last_line_break_is_read_after_the_timeout(landing, tmp_path):
     write(tmp_path / "a.txt", "1")
     assert (landing.run(65), landing.rows) == ((0, 0), [b"1"])
+
+
+def test_stalled_array_is_not_read_before_its_rename(landing, tmp_path):
+    write(tmp_path / "b.json", '[\n{"n":1},\n')
+    assert (landing.run(20), landing.rows) == ((1, 0), [])
+
+
+def test_writer_that_pauses_only_within_lines_is_read(landing, tmp_path):
+    with open(tmp_path / "a.log", "wb", buffering=0) as file:
+        file.write(b"25")
+        for _ in range(6):
+            landing.run(20)
+            file.write(b"00\n25")
+    assert set(landing.rows) == {b"2500"}
 
 
 def test_file_that_never_pauses_is_read_up_to_its_last_line_break(landing, tmp_path):

@@ -577,3 +577,31 @@ def test_reset_of_the_group_repeats_no_row(env: Env, tmp_path: Path) -> None:
     env.admin.reset_group_offsets(source.name, to="earliest")
     assert source.run_once().records_out == 2
     assert source.column() == [1, 1]
+
+
+def test_number_beyond_all_ranges_fails_only_its_row(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "a.jsonl", '{"n": 1.5}\n')
+    source = file_source(env, tmp_path)
+    write(tmp_path / "b.jsonl", '{"n": 1e-9999999999999999999999}\n{"n": 2.5}\n')
+    assert (source.run_once().dead_letters, source.column()) == (1, [1.5, 2.5])
+
+
+def test_failed_row_that_gets_an_open_quote_fails_the_rest_of_its_file(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "a.csv", "n,pad\nx,a\n")
+    source = file_source(env, tmp_path, env.topic(schema=PADDED))
+    with source.running():
+        source.catch_up()
+        write(tmp_path / "a.csv", 'n,pad\n2,"a "b" c\n3,the rest of that value\n')
+        assert source.catch_up().records_out == 0
+
+
+def test_root_that_a_writer_creates_again_deletes_no_document(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "root/a", "a")
+    source = file_source(env, tmp_path / "root", format="binary", track_changes=True, poll_interval=0.1)
+    with source.running() as worker:
+        source.catch_up()
+        (tmp_path / "root").rename(tmp_path / "away")
+        source.wait_until(lambda: worker.report().problem, "the failed listing")
+        write(tmp_path / "root/b", "b")
+        source.catch_up()
+    assert (source.column("bytes"), source.states()) == ([b"a", b"b"], {"a": "missing"})

@@ -6,11 +6,18 @@ import json
 from pathlib import Path
 
 import pyarrow as pa
+import pytest
 
+from rayqueue.ingest.files import stores
 from rayqueue.ingest.ledger_input import MAX_LETTERS_IN_A_ROW
 from tests.ingest.unit.support import file_source
 from tests.ingest.unit.test_files import numbers_source, parquet, write
 from tests.support.env import Env
+
+
+@pytest.fixture(autouse=True)
+def files_settle_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stores, "SETTLE_S", 0.0)
 
 
 def test_unknown_field_fails_its_row_and_unknown_column_its_file(env: Env, tmp_path: Path) -> None:
@@ -31,10 +38,11 @@ def test_columns_selects_fields_in_every_format(env: Env, tmp_path: Path) -> Non
     write(tmp_path / "b.csv", b"x,n\n\xff,3\n")
     write(tmp_path / "c.parquet", parquet(n=[4], x=["a"]))
     write(tmp_path / "d.csv", "x,y\n1,2\n")
+    write(tmp_path / "e.json", '{"Records": [{"n": 5}]}\n')
     source = file_source(env, tmp_path, columns=("n",), add_columns=True)
     source.run_once()
     assert sorted(source.rows(), key=str) == [{"n": number} for number in (1, 2, 3, 4)]
-    assert source.states() == {"d.csv": "failed"}
+    assert source.states() == {"d.csv": "failed", "e.json": "failed"}
 
 
 def test_null_field_gets_the_type_of_its_first_value(env: Env, tmp_path: Path) -> None:
