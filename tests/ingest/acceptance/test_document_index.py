@@ -94,8 +94,11 @@ def test_database_follows_the_documents(env: Env, tmp_path: Path, monkeypatch: p
 
 def kill_workers(group_id: str) -> int:
     supervisor = ray.get_actor(**supervisors(group_id)[0])
-    workers = supervisor.__ray_call__.remote(lambda self: [one.actor for one in self._pool._workers.values()])  # noqa: SLF001
-    actors = ray.get(workers)
+
+    def workers_of(actor: Any) -> list[Any]:
+        return [worker.actor for worker in actor._supervisor._pool._workers.values()]  # noqa: SLF001
+
+    actors = ray.get(supervisor.__ray_call__.remote(workers_of))
     for actor in actors:
         ray.kill(actor)
     return len(actors)
