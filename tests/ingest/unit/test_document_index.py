@@ -96,7 +96,7 @@ def kill_workers(group_id: str) -> int:
     supervisor = ray.get_actor(**supervisors(group_id)[0])
 
     def workers_of(actor: Any) -> list[Any]:
-        return [worker.actor for worker in actor._supervisor._pool._workers.values()]  # noqa: SLF001
+        return [worker.actor for worker in actor._supervisor._pool._workers.values()]
 
     actors = ray.get(supervisor.__ray_call__.remote(workers_of))
     for actor in actors:
