@@ -62,7 +62,7 @@ _QUEUE: dict[str, Reported | NotApplicable] = {
 _STAGE: dict[str, Reported | NotApplicable] = {
     "retention_deletes_waiting_records": Reported("on_missing='earliest'", ends_workers=True),
     "dependency_is_down": Reported(_SERVICE_IS_DOWN),
-    "dependency_is_down_for_one_record": Reported("It delays the later results of its partition"),
+    "dependency_is_down_for_one_record": Reported("Such records throttle the stage"),
     "call_hangs": Reported("batch_timeout"),
     "disk_fills_up": _FULL_DISK,
 }
