@@ -67,6 +67,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         is_settling: Whether the file is unread, and its writer may not have finished it.
         digest: With `track_changes`, a hash of the content of the file's record, or "" if the target has no record.
         mount: With `track_changes`, the result of `FileStore.mount_of` at the last read.
+        has_new_division: Whether release 0.5 or later has numbered all of its rows. Release 0.4 drops this field.
     """
 
     state: FileState
@@ -82,6 +83,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     is_settling: bool = False
     digest: str = ""
     mount: str = ""
+    has_new_division: bool = False
 
     @property
     def is_absent(self) -> bool:

@@ -194,7 +194,7 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
         replay, chunks = yield from _pass_counted_rows(entry, reader, target, uri)
     except (RowsChanged, UnreadableFile):
         # Release 0.4 has numbered the rows of some files differently. The checksum shows which division the entry has.
-        if not entry.committed_rows or not reader.use_former_division():
+        if entry.has_new_division or not entry.committed_rows or not reader.use_former_division():
             raise
         replay, chunks = yield from _pass_counted_rows(entry, reader, target, uri)
     checksum = replay.checksum
@@ -206,6 +206,7 @@ def read_file(entry: FileEntry, reader: FileReader, target: Target, uri: str) ->
         failed_rows=failed_rows,
         error=replay.error,
         is_settling=False,
+        has_new_division=entry.has_new_division or not entry.committed_rows,
     )
     yield Progress(entry, tuple(replay.repaired))
     del replay  # The repaired rows must not stay in memory for the rest of the file.

@@ -605,3 +605,13 @@ def test_root_that_a_writer_creates_again_deletes_no_document(env: Env, tmp_path
         write(tmp_path / "root/b", "b")
         source.catch_up()
     assert (source.column("bytes"), source.states()) == ([b"a", b"b"], {"a": "missing"})
+
+
+def test_null_row_that_is_inserted_between_written_rows_is_reported(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "a.csv", csv([1, 2]))
+    source = numbers_source(env, tmp_path)
+    with source.running():
+        source.catch_up()
+        write(tmp_path / "a.csv", csv([1, "", 2, 3]))
+        source.catch_up()
+    assert (source.column(), source.states()) == ([1, 2], {"a.csv": "changed"})
