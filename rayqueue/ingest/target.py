@@ -161,7 +161,8 @@ class Target:
                 elif self._spec.dead_letter_topic is None:
                     raise InputFailed(CallFailed.of_deployment(reason, f"{advice} Then deploy it again.")) from None
                 else:
-                    raise (UnreadableFile if unknown.is_in_all_rows else UnfitRows)(f"{reason}. {advice}") from None
+                    kind = UnreadableFile if unknown.is_in_all_rows else UnfitRows
+                    raise kind(f"{reason}. {advice} Then retry the failed input.") from None
 
     def _add_fields(self, fields: list[NewField]) -> str:
         """Returns "" when the producer has a newer version of the schema. Otherwise it returns what the user can do."""
