@@ -204,7 +204,8 @@ class Files:
             version = int(entry.version or file.stored_version)
             assert version >= file.stored_version, f"stale listing: {file.path} returns to {entry}"
             file.stored_version = version
-            if entry.state == "done" and version == file.version and not file.is_omitted:
+            # A file that vanished while it was settling is done without a version, and is read when it returns.
+            if entry.state == "done" and entry.version == str(file.version) and not file.is_omitted:
                 assert all(map(checker.has_or_reports, file.rows)), f"lost row: {file.path} is done"
             failed_files += entry.reported_state in FAILED_STATES
         letters = list(filter(None, checker.letters))
