@@ -228,7 +228,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
         try:
             settings = read(request)
         except ConfigError as error:
-            # A boot script passes the same settings at every boot. It runs unattended, so nobody can correct them.
+            # A boot script passes the same settings at every boot. It runs unattended, so no operator corrects them.
             if not is_unattended:
                 raise
             settings = read(replace(request, changes={}))

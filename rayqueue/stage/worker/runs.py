@@ -54,7 +54,7 @@ class Run:
         error: The error of its last call.
         failed_s: The time since which its calls have had that error, or None. A later success is evidence against it.
         rejections: The number of its calls that a rate limit has rejected.
-        is_isolated: Whether each of its records gets a call of its own, during which the process runs no other.
+        is_isolated: Whether the worker calls its records one at a time, without concurrent calls.
         is_trigger: Whether its only record seems to have broken an earlier process, and has not failed in this one.
         is_judged: Whether a success of other records or a verdict has allowed the worker to give it up.
     """
@@ -120,7 +120,7 @@ class Run:
 
     @property
     def needs_own_process(self) -> bool:
-        """Whether its next call must not run in a peer, because the worker knows only the health of its own process."""
+        """Whether its next call must run locally. The worker cannot judge the health of a peer."""
         return self.is_isolated or (self.cause is Cause.RECORD and len(self.records) == 1)
 
     def has_failed_before(self, time_s: float | None) -> bool:
