@@ -32,7 +32,7 @@ from rayqueue.protocol.groups import (
     GroupCoordinatorAddress,
 )
 from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
-from rayqueue.protocol.metrics import OFFSET_UPLOAD_DELAYS, DiskMetrics, ProcessMetrics
+from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.server.address_book import AddressBook
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
@@ -282,9 +282,6 @@ class Broker(BrokerActor):
 
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         metrics.connections["tunnel"] = self._tunnels.slots.used
-        if self._tiering is not None:
-            delays_s = self._tiering.publisher.offset_delays()
-            metrics.named[OFFSET_UPLOAD_DELAYS] = {(topic,): delay_s for topic, delay_s in delays_s.items()}
         # A hanging disk delays the response only briefly, and measurements do not pile up behind it.
         if self._measuring_disk is None or self._measuring_disk.done():
             self._measuring_disk = self.run_blocking(self._measure_disk)

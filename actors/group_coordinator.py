@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
@@ -42,7 +41,7 @@ from rayqueue.protocol.controller import (
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.stages import UPDATE_STAGE
-from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
+from rayqueue.protocol.tiering import PREPARE_SHUTDOWN
 from rayqueue.server.backlog.holds import HoldManager
 from rayqueue.server.backlog.room_service import RoomService
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
@@ -115,10 +114,9 @@ class GroupCoordinator(BrokerActor):
         self._group_config = GroupCoordinatorConfig()  # It is replaced when the offsets topic exists.
         self._streams: dict[int, HeartbeatStream] = {}  # By connection number.
         self._topics: Topics = {}
-        self._rejects_commits_until_s = 0.0
         self._expiring_groups: set[str] = set()
         self.server.register_callback(rpc.GROUP_HEARTBEAT, self._handle_heartbeat)
-        self.server.register(rpc.OFFSET_COMMIT, self._handle_commit)
+        self.server.register(rpc.OFFSET_COMMIT, self._holds.commit)
         self.server.register(rpc.OFFSET_FETCH, self._handle_group_request)
         self.server.register(rpc.DESCRIBE_GROUP, self._describe_group)
         self.server.register(rpc.DELETE_GROUP, self._delete_group)
@@ -130,7 +128,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(kafka_groups.CLASSIC_HEARTBEAT, self._handle_group_request)
         self.server.register(kafka_groups.LEAVE_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.KAFKA_HEARTBEAT, self._handle_group_request)
-        self.server.register(kafka_groups.KAFKA_COMMIT, self._handle_commit)
+        self.server.register(kafka_groups.KAFKA_COMMIT, self._holds.commit)
         self.server.register(share.SHARE_HEARTBEAT, self._handle_share_heartbeat)
         self.server.register(share.DESCRIBE_SHARE_OFFSETS, self._describe_share_offsets)
         self.server.register(share.ALTER_SHARE_OFFSETS, self._alter_share_offsets)
@@ -151,7 +149,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(transactions.CHECK_TRANSACTIONS, self._transactions.query_shard)
         self.server.register(transactions.LIST_HANGING, self._hanging.list_hanging)
         self.server.register(transactions.ABORT_HANGING, self._hanging.abort_hanging)
-        self.server.register(PREPARE_SHUTDOWN, self._prepare_shutdown)
+        self.server.register(PREPARE_SHUTDOWN, self._transactions.prepare_shutdown)
         self.start()
 
     async def run(self) -> None:
@@ -260,18 +258,6 @@ class GroupCoordinator(BrokerActor):
 
     async def _describe_group(self, request: rpc.DescribeGroupRequest) -> rpc.DescribeGroupResponse:
         return self._room.with_backlog(await self._handle_group_request(request))
-
-    def _handle_commit(self, request: rpc.OffsetCommitRequest | kafka_groups.KafkaCommitRequest) -> Awaitable[Any]:
-        if self.loop.time() < self._rejects_commits_until_s:
-            tiered = self.metadata.state.remote_logs
-            if any(offset.topic_id in tiered for offset in request.offsets):
-                raise GroupCoordinatorNotAvailable("No offset can be committed, because the cluster is stopping.")
-        return self._holds.commit(request)
-
-    async def _prepare_shutdown(self, request: PrepareShutdownRequest) -> PrepareShutdownResponse:
-        duration_s = request.duration_ms / 1000 if request.rejects_commits else 0.0
-        self._rejects_commits_until_s = self.loop.time() + duration_s
-        return await self._transactions.prepare_shutdown(request)
 
     def _handle_share_state_request(self, request: Any) -> asyncio.Future[Any]:
         return self._shares.shard_for(request.group_id).call(request)

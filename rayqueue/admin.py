@@ -263,10 +263,9 @@ class AdminClient:
     ) -> TopicRestore:
         """Attaches a tiered topic from an object store to this cluster, without copying its records.
 
-        The topic gets its offsets, its schema versions, its settings and the offsets of its groups back. If the cluster
-        that owns the files has shut down cleanly, the restore is exact, and this cluster becomes the owner. Otherwise
-        you must pass `read_only` or `force`. The records that were not uploaded are then missing, and a group can
-        repeat records, but it skips none.
+        The topic gets its records, its schema versions and its settings back. Only a backup (`backup.uri`) restores
+        groups and stages. If the cluster that owns the files has shut down cleanly, this cluster becomes the owner.
+        Otherwise you must pass `read_only` or `force`, and the records that were not uploaded are missing.
 
         Args:
             name: The name of the topic. It can be a new name if `uri` is the topic's own directory.
@@ -280,7 +279,7 @@ class AdminClient:
                 topic follows the owner's uploads, and rejects writes with `InvalidTopic`.
 
         Returns:
-            How far the records of each partition reach, and which groups were restored.
+            How far the records of each partition reach.
 
         Raises:
             UnknownTopicOrPartition: The store has no such topic.
@@ -860,7 +859,7 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: `concurrency` is invalid, or the stage is not running.
-            UnsupportedVersion: The cluster has only the stage's offsets, for example after a restore.
+            UnsupportedVersion: The cluster has only the stage's offsets, from an earlier release.
         """
         self._run(stages.scale_stage, name, concurrency)
 
@@ -932,7 +931,7 @@ class AdminClient:
             StageNotFound: There is no such stage.
             GroupNotEmpty: The stage was deployed again during the call.
             RequestTimeout: The stage was still stopping long after `timeout`. The request remains stored.
-            UnsupportedVersion: The cluster has only the stage's offsets, for example after a restore.
+            UnsupportedVersion: The cluster has only the stage's offsets, from an earlier release.
         """
         return self._run(stages.stop_stage, name, timeout)
 

@@ -608,8 +608,8 @@ def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -
 
     If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.
 
-    Tiered topics first stop accepting records, and upload the remaining ones together with the offsets of their groups.
-    Another cluster can then restore them exactly. A cluster with `backup.uri` then stops all writes, and takes its last
+    Tiered topics first stop accepting records, and upload the remaining ones.
+    A cluster with `backup.uri` then stops all writes, and takes its last
     backup. The logger `rayqueue.cluster` shows the progress. Ctrl-C during the uploads leaves the cluster running.
 
     Args:

@@ -346,8 +346,8 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
 def shutdown(cluster: str, timeout: float, as_json: bool) -> None:
     """Stop the cluster and keep its data.
 
-    Tiered topics first upload their remaining records and the offsets of their groups, so that
-    another cluster can restore them exactly. A cluster with backup.uri then takes its last backup.
+    Tiered topics first upload their remaining records.
+    A cluster with backup.uri then takes its last backup.
     If some records remain only on the disks, the cluster stops too, and the exit status is 1.
 
     The output includes the command that starts the cluster again. If 'rayqueue start' started Ray,

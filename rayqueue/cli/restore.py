@@ -83,12 +83,12 @@ def restore(
 ) -> None:
     """Attach tiered topics from an object store to this cluster.
 
-    A topic gets back its offsets, schema versions, settings and group offsets. URI is the
-    remote.storage.uri of the old cluster, or the topic's directory in it. The default is this
-    cluster's remote.storage.uri.
+    A topic gets back its records, schema versions and settings. Only a backup (backup.uri) restores
+    groups and stages. URI is the remote.storage.uri of the old cluster, or the topic's directory in
+    it. The default is this cluster's remote.storage.uri.
 
-    If the old cluster has shut down cleanly, the restore is exact. Otherwise it may still be
-    running. Pass --read-only to test a backup, or --force if that cluster is lost.
+    If the old cluster has not shut down cleanly, it may still be running. Pass --read-only to read
+    its history, or --force if that cluster is lost.
 
     Examples:
 
@@ -149,8 +149,8 @@ def _topics_to_restore(admin: AdminClient, uri: str | None, read_only: bool, for
         uploads = "" if uploaded_ms is None else f" Its last upload was at {_time_text(uploaded_ms)}."
         raise ConfigError(
             f"The cluster that owns these topics has not shut down cleanly, so it may still be running: {names}."
-            f"{uploads} Nothing was restored. To move the topics, shut that cluster down first. To test the backup or "
-            "to read the history, pass --read-only, which changes nothing in the store. If that cluster is lost, pass "
+            f"{uploads} Nothing was restored. To move the topics, shut that cluster down first. To "
+            "read the history, pass --read-only, which changes nothing in the store. If that cluster is lost, pass "
             "--force. This cluster then takes the files away from it."
         )
     return topics
@@ -182,16 +182,12 @@ def _restore_all(topics: list[StoredTopic], restore_topic: Callable[[str, str], 
 def _print_restore(restored: TopicRestore) -> None:
     output.write(f"Restored topic {restored.name} from {restored.uri}.")
     if not restored.is_exact:
-        output.write("Its owner had not shut down cleanly, so groups can repeat records that they have processed.")
+        output.write("Its owner had not shut down cleanly, so its last records can be missing.")
     output.write("")
     rows = [(p.partition, p.start_offset, p.end_offset, _time_text(p.uploaded_ms)) for p in restored.partitions]
     output.table(("PARTITION", "START", "END", "LAST UPLOAD"), rows, right=("START", "END"))
-    if restored.groups:
-        output.write(f"\nRestored the offsets of {', '.join(restored.groups)}.")
     if restored.subjects:
         output.write(f"\nRestored the schemas of {', '.join(restored.subjects)}.")
-    for group, reason in restored.skipped_groups.items():
-        output.info(f"Warning: the offsets of group {group} were not restored: {reason}")
 
 
 def _time_text(time_ms: int | None) -> str | None:

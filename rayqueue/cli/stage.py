@@ -511,7 +511,7 @@ def _stop_anywhere(connection: ConnectionOptions, name: str, timeout_s: float) -
 def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageStatus:
     try:
         return admin.stop_stage(name, timeout_s)
-    except UnsupportedVersion:  # The cluster has only the offsets of this stage, for example after a restore.
+    except UnsupportedVersion:  # The cluster has only the offsets of this stage, from an earlier release.
         stage = admin.describe_stage(name)
         if stage.state != "stopped":
             raise

@@ -755,12 +755,6 @@ RAYQUEUE_FAMILIES = (
         "The tiered topic's remote.upload.interval.ms, in seconds.",
         lambda tiering: tiering.upload_interval_s,
     ),
-    _tiered_topic(
-        "rayqueue_topic_offsets_upload_delay_seconds",
-        "Time for which the offsets of the tiered topic's groups have waited for the uploads of any tiered topic. A "
-        "restore after the loss of the cluster would repeat at least the work of this time.",
-        lambda tiering: tiering.offsets_delay_s,
-    ),
     _tiered_partition(
         "rayqueue_partition_upload_lag",
         "Number of offsets of a tiered partition that are below the last stable offset and not in the object store.",

@@ -66,14 +66,12 @@ class TieringSample:
         upload_lags: The `PartitionDescription.upload_lag` of each partition.
         stalls_s: For each partition, the time for which it has had an upload lag at the same tiered offset. It is None
             if the lag is unknown or the topic has `remote.log.copy.disable`.
-        offsets_delay_s: The time for which the offsets of its groups have waited for uploads, or None if it is unknown.
     """
 
     remote_size: int | None
     upload_interval_s: float
     upload_lags: list[int | None]
     stalls_s: list[float | None]
-    offsets_delay_s: float | None = None
 
 
 @dataclass(frozen=True)

@@ -54,7 +54,7 @@ from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
-from rayqueue.protocol.metrics import METRICS, OFFSET_UPLOAD_DELAYS, ProcessMetrics, Traffic
+from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
 from rayqueue.protocol.replica import (
     COUNT_SKIPPED,
     FIND_TIMESTAMPS,
@@ -191,10 +191,6 @@ class Sampler:
             descriptions.describe_topic(one, logs, self._skipped) for one in view.topics.values() if one.remote_uri
         ]
         tiering = self._uploads.measure(tiered, time.monotonic())
-        for metrics in filter(None, polled):
-            for (topic, *_), delay_s in metrics.named.get(OFFSET_UPLOAD_DELAYS, {}).items():
-                if topic in tiering and isinstance(delay_s, float):
-                    tiering[topic] = dataclasses.replace(tiering[topic], offsets_delay_s=delay_s)
 
         open_transactions, transactions_complete = view.open_transactions(responses, time_ms)
         status = add_groups(view.status(responses), described)

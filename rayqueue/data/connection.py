@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, TypeVar
@@ -11,10 +13,14 @@ from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment
+from rayqueue.consumer import Consumer
+from rayqueue.errors import ConfigError
 from rayqueue.net.addresses import format_addresses
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.replica import IntervalsResponse
+
+log = logging.getLogger("rayqueue.client")
 
 T = TypeVar("T")
 
@@ -123,3 +129,22 @@ def connect(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Conne
             connection["ssl_certificate_location"] = security.certificate_location
             connection["ssl_key_location"] = security.key_location
         yield client, connection
+
+
+def check_restored_start(topic: TopicInfo, group_id: str, settings: Mapping[str, Any]) -> None:
+    """Raises `ConfigError` if a pipeline has no offsets in a topic that `restore_topic` has taken over."""
+    if not topic.is_restored:
+        return
+    with closing(Consumer(settings, group_id=group_id, enable_auto_commit=False)) as consumer:
+        committed = consumer.committed([(topic.name, one.partition) for one in topic.partitions])
+    if any(one.offset is not None for one in committed):
+        return
+    message = (
+        f"The topic {topic.name!r} was restored from an object store, and the group {group_id!r} has no offsets in it. "
+        "If the group has run in the old cluster, it would repeat or skip records. To continue exactly, start on empty "
+        "disks with that cluster's backup.uri. Otherwise choose the position, for example with "
+        f"`rayqueue group seek {shlex.quote(group_id)} --topic {topic.name} --to start --yes`."
+    )
+    if not topic.is_read_only:
+        raise ConfigError(message)
+    log.warning("%s", message)  # The owner still runs its pipelines, so this one is probably an analysis.

@@ -36,7 +36,7 @@ from rayqueue.config.environment import with_environment
 from rayqueue.config.names import check_no_address
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
-from rayqueue.data.connection import connect
+from rayqueue.data.connection import check_restored_start, connect
 from rayqueue.data.ray_options import check_retries
 from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import (
@@ -192,6 +192,7 @@ def stream_topic(
     config = ConsumerConfig.parse({"isolation_level": isolation_level} | ConsumerConfig.normalize(settings | member))
     if config.group_id is None:
         raise ConfigError("stream_topic requires a group_id to store its progress.")
+    check_restored_start(info, config.group_id, connection)
     member["isolation_level"] = config.isolation_level
     read = partial(
         read_topic,

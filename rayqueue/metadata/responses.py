@@ -93,7 +93,7 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         "" if catalog is None else ".".join(catalog.identifier(topic.name)),
         state.is_read_only(topic.topic_id),
         state.queue_format(topic.name),
-        remote is not None and remote.generation != FIRST_GENERATION,
+        remote is not None and remote.generation != FIRST_GENERATION and remote.uri not in state.restore.rewinds,
     )
 
 

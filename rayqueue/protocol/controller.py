@@ -129,7 +129,7 @@ class TopicInfo(ApiMessage):
         is_read_only: Whether the topic shows the files of another cluster.
         queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
             setting.
-        is_restored: Whether the topic was restored from the files of another cluster.
+        is_restored: Whether the topic has come from the files of another cluster, without its groups.
     """
 
     name: str

@@ -203,7 +203,7 @@ class CommittedOffset(FrozenApiMessage, frozen=True):
 
 # A pipeline is a stream, a stage or a loop of `transaction()` blocks. It would repeat its results if its offsets
 # expired. The metadata of its offsets is therefore a JSON object that starts with the type "rayqueue.KIND", and a group
-# with such an offset never expires. The mark is a part of the offset, so a restore from the object store keeps it.
+# with such an offset never expires.
 STREAM_MARK = '{"type":"rayqueue.stream"}'
 STAGE_MARK = '{"type":"rayqueue.stage"}'
 TRANSACTION_MARK = '{"type":"rayqueue.transaction"}'

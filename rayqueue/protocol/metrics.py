@@ -130,6 +130,5 @@ class ProcessMetrics(ApiMessage):
 
 
 # The names in `ProcessMetrics.named`.
-OFFSET_UPLOAD_DELAYS = "offset_upload_delays_s"  # From a broker, with the label topic.
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

@@ -80,7 +80,7 @@ class PrepareShutdownRequest(ApiMessage):
     """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`.
 
     Attributes:
-        rejects_commits: Whether the group coordinators also reject the offsets of tiered topics outside transactions.
+        rejects_commits: Only release 0.4 uses this field.
     """
 
     duration_ms: int
@@ -128,7 +128,7 @@ class MissingUpload(ApiMessage):
 
     Attributes:
         topic: The name of the topic.
-        partition: The partition whose records are missing, or None if the topic's offsets or its mark are missing.
+        partition: The partition whose records are missing, or None if the problem concerns the whole topic.
         offsets: The number of offsets that are not uploaded, or None if it is unknown.
         reason: The cause, in full sentences.
         is_permanent: Whether waiting does not help.
@@ -274,11 +274,10 @@ class RestoreTopicResponse(ChangeResponse):
     Attributes:
         uri: The topic's directory.
         pointers: The state of each partition.
-        groups: For each group in the store, the reason why its offsets were not restored, or "".
+        groups: By group, the reason why its offsets were not restored. The key "*" stands for all groups.
         subjects: The subjects of the schema registry that were stored with it.
-        is_exact: Whether the owner had shut down cleanly, so that no record and no committed offset is missing.
-        expired_offsets: The groups whose stored offsets are below the start of the topic, with the number of offsets in
-            between.
+        is_exact: Whether the owner had shut down cleanly, so that no record is missing.
+        expired_offsets: Only release 0.4 uses this field.
     """
 
     uri: str

@@ -20,7 +20,7 @@ from rayqueue.admin import AdminClient
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.topic import MAX_RECORD_BYTES, WAIT_FOR_STAGES
-from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.connection import ConnectionSettings, MetadataClient, check_restored_start, connect
 from rayqueue.errors import (
     ClusterAuthorizationFailed,
     ConfigError,
@@ -77,6 +77,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         connect_to_ray()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
+        check_restored_start(metadata.topic(spec.source), spec.group_id, spec.connection)
         stored_id = client.current_deployment_id(spec.group_id)
         is_running = previous is not None and previous.state not in (*INACTIVE_STATES, "stopping")
         _claim_name(spec)

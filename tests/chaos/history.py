@@ -94,7 +94,7 @@ records in the Parquet files, and the process `store` has these:
 
 Each process `restored.N` reads a copy of the store that a new cluster has restored. It also has this event:
 
-    restored     offsets, values     The pipeline continues at these offsets. The results name these records.
+    restored                         A copy of the store has been restored and read.
 
 A call without a result counts as unknown. The processes named `final...` read all that remains at the end of a run.
 """

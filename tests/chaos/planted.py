@@ -18,7 +18,6 @@ from rayqueue.format.tiered.manifests import RemoteTopic
 from rayqueue.ingest.files.state import FileSourceState
 from rayqueue.protocol.ledger import FILE_PREFIX, decode_file_entry
 from rayqueue.protocol.stages import LetterRange
-from rayqueue.server.tiering import checkpoints
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.inputs.resending import Resender
@@ -59,7 +58,6 @@ MUTANTS = {
     **transaction_mutants.MUTANTS,
     **TIERED_MUTANTS,
     "garbage is never collected": (RemoteTopic, "collect_garbage", lambda topic, partition, committed: False),
-    "offsets are published before their results": (checkpoints.Checkpoint, "awaited_partition", lambda *_: None),
     "finished letters are resent again": (Resender, "_read", _read_earlier_letters_too),
     "a transaction starts with its last result": (Checkpoint, "add_results", _add_results_in_front),
     "a new owner forgets the position in a file": (FileSourceState, "acquire", _acquire_finished_files),

@@ -229,13 +229,6 @@ def test_faults_cause_no_anomaly_in_tiered_storage(tmp_path: Path) -> None:
     assert report["operations"]["restored"] == STORE_COPIES
 
 
-def test_checker_finds_records_that_a_restored_pipeline_skips(tmp_path: Path) -> None:
-    options = ["--planted=offsets-before-results", "--rounds=2", "--faults=kill-uploaders"]
-    result, report = run_chaos(tmp_path / "run", "5", "--workload=tiering", *options)
-    assert result.returncode == 0, result.stdout
-    assert report["anomalies"]["skipped-record"] and not report["valid"]
-
-
 def test_checker_finds_files_that_are_never_deleted(tmp_path: Path) -> None:
     options = ["--planted=no-garbage-collection", "--rounds=2", "--faults=kill-uploaders"]
     result, report = run_chaos(tmp_path / "run", "5", "--workload=tiering", *options)

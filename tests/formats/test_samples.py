@@ -291,7 +291,7 @@ def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
         # At a shutdown, release 0.2 neither uploads the last records nor leaves a mark.
         env.admin.restore_topic("history", tmp_path / "store", force=sample == SAMPLE_0_2)
         assert contents(env.read("history")) == RECORDS["history"][: 3 if sample == SAMPLE_0_2 else 4]
-        assert committed_offsets(env, "historians") == [("history", 1)]
+        assert env.admin.list_groups() == []
         assert_has_subject(env)
 
 

@@ -102,7 +102,6 @@ class Source(Stage):
             cli, [*shlex.split(command), "--bootstrap-servers", self.world.cluster.bootstrap_servers]
         )
         assert result.exit_code == 0, result.output
-        self.may_repeat = False
         self.scale(1)
 
     def continue_after_rollback(self, lost_ids: set[int]) -> None:

@@ -446,7 +446,6 @@ def cluster_is_lost(app: Feature) -> None:
     wait_for_upload(world)
     world.cluster.stop(timeout_s=0)
     restore_in_a_new_cluster(world, force=True)
-    app.may_repeat = app.has_workers
     app.start_after_restore()
 
 

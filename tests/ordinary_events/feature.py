@@ -154,7 +154,10 @@ class Feature(ABC):
             pass
 
     def start_after_restore(self) -> None:
-        """Starts the application in a cluster that has restored the tiered topics."""
+        """Starts the application in a cluster that has restored the tiered topics, which have lost their groups."""
+        self.may_repeat = self.has_workers
+        if self.has_workers:
+            self.world.admin.reset_group_offsets(GROUP, topics=[SOURCE])
         self.scale(1)
 
     def continue_after_rollback(self, lost_ids: set[int]) -> None:

@@ -164,6 +164,11 @@ class Stage(Feature):
             lambda: self._deploy(own_topics, "guest-notes", "guest-copies"),
         ]
 
+    def start_after_restore(self) -> None:
+        with pytest.raises(errors.ConfigError, match=r"backup\.uri"):
+            self.scale(1)
+        super().start_after_restore()
+
     def rehearse(self, trial: InProcessCluster) -> None:
         """Runs the deployment script against the trial, on the same Ray cluster. Production must keep its workers."""
         self.wait_for_members()

@@ -30,8 +30,6 @@ def test_metrics_and_topic_page_show_the_sizes_and_the_upload_lag(tmp_path: Path
         for topic in ("local", "paused", "uploaded"):
             producer.produce(topic, b"x").result()
         wait_until(lambda: Scrape(api).total("rayqueue_topic_remote_size_bytes", topic="uploaded"))
-        admin.reset_group_offsets("readers", {("uploaded", 0): 1})  # They wait for the paused topic.
-        wait_until(lambda: Scrape(api).total("rayqueue_topic_offsets_upload_delay_seconds", topic="uploaded"))
         store.rename(tmp_path / "moved")
         store.write_text("")  # Every further upload fails.
         producer.produce("waiting", b"x", partition=0).result()

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import uuid
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from rayqueue.client.admin.core import AdminCore
@@ -95,23 +95,15 @@ class TopicRestore:
         name: The name of the topic.
         uri: The topic's directory in the store.
         partitions: The partitions, in order.
-        groups: The groups whose offsets were restored.
-        skipped_groups: For each other group in the store, the reason. A group that has members rejects the offsets.
         subjects: The subjects whose schemas were added to the schema registry with their ids, unless it had them.
-        is_exact: Whether the owner had shut down cleanly. Otherwise its last records can be missing, and the groups
-            can repeat some records.
-        expired_offsets: The groups whose stored offsets are below the start of the topic, with the number of offsets in
-            between. Retention or `delete_records` has deleted those records, and the store may lack their results.
+        is_exact: Whether the owner had shut down cleanly. Otherwise its last records can be missing.
     """
 
     name: str
     uri: str
     partitions: list[RestoredPartition]
-    groups: list[str]
-    skipped_groups: dict[str, str]
     subjects: list[str]
     is_exact: bool = False
-    expired_offsets: dict[str, int] = field(default_factory=dict)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns a dict that can be serialized as JSON."""
@@ -154,13 +146,9 @@ async def restore_topic(
     )
     response = await core.network.call(await _first_broker(core), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
     await core.await_brokers(response.index)
-    for group, count in response.expired_offsets.items():
-        log.warning(
-            "Topic %s no longer has the next %d offsets of group %s, so their results may be lost.",
-            name,
-            count,
-            group,
-        )
+    for group, reason in response.groups.items():
+        if reason:  # A broker of release 0.4 also lists the groups that it has restored.
+            log.warning("The offsets of group %s in topic %s were not restored. %s", group, name, reason)
     return TopicRestore(
         name=name,
         uri=response.uri,
@@ -170,11 +158,8 @@ async def restore_topic(
             )
             for number, one in enumerate(response.pointers)
         ],
-        groups=[group for group, reason in response.groups.items() if not reason],
-        skipped_groups={group: reason for group, reason in response.groups.items() if reason},
         subjects=response.subjects,
         is_exact=response.is_exact,
-        expired_offsets=response.expired_offsets,
     )
 
 

@@ -2,8 +2,8 @@
 
 The description of a stage comes from its entry at the group coordinator and from its group's offsets. The workers store
 their figures in the metadata of the offsets. They commit them in the same transaction as the results, so the figures
-are exact. A stage has no entry if it last ran before the cluster stored entries, or if its offsets were restored from
-the object store. Its description then uses only the offsets.
+are exact. A stage has no entry if it last ran before the cluster stored entries, or if release 0.4 has restored its
+offsets with a topic. Its description then uses only the offsets.
 """
 
 from __future__ import annotations

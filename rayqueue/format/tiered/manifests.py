@@ -5,7 +5,7 @@
     <remote.storage.uri>/
         _rayqueue                                   shows that the store has been checked, and that this node sees it
         <topic>-<random id>/
-            topic/<sequence>.json                   `TopicDescriptor`: the owner, the settings and the group offsets
+            topic/<sequence>.json                   `TopicDescriptor`: the owner and the settings
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition
             data/<partition>/<first offset>-<sequence>-<random id>.parquet
             shutdown/<generation>.json              `ShutdownMark`: the owner has uploaded everything, and has stopped
@@ -149,12 +149,7 @@ class Manifest(_Stored, frozen=True):
 
 
 class GroupOffsets(_Stored, frozen=True):
-    """The progress of a group in a topic.
-
-    Attributes:
-        offsets: By partition, the committed offset of a consumer group, or the start offset of a share group.
-        metadata: By partition, the text that a consumer group has committed with its offset, unless it is empty.
-    """
+    """The progress of a group by partition, as release 0.4 has stored it. A restore only reports it."""
 
     group_id: str
     is_share_group: bool
@@ -169,7 +164,7 @@ class TopicDescriptor(_Stored, frozen=True):
         generation: The sequence number of the descriptor with which the owner began to take the topic.
         overrides: The settings that were set on the topic, as text by dotted name.
         retention: The effective settings that decide when its files are deleted. A new cluster can have other defaults.
-        has_pending_groups: Whether the topic was restored, and its owner has not committed `groups` yet.
+        groups: Only release 0.4 has set this field and `has_pending_groups`.
         is_deleted: Whether the owner has started to delete the files.
     """
 
@@ -188,7 +183,7 @@ class TopicDescriptor(_Stored, frozen=True):
 
 
 class ShutdownMark(_Stored, frozen=True):
-    """Records that the owner has shut down after it had stored all records and offsets of the topic.
+    """Records that the owner has shut down after it had stored all records of the topic.
 
     The owner deletes the mark when it starts again. A mark that was left behind counts only while the descriptor
     and the manifests are still the ones that it describes.

@@ -47,7 +47,6 @@ from rayqueue.metadata.records import (
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
 from rayqueue.server.backup.restore import ChosenBackup, check_claim
 from rayqueue.server.controller.tiering import pointer_record
-from rayqueue.server.tiering.checkpoints import without_progress
 from rayqueue.server.tiering.publisher import first_descriptor
 from rayqueue.server.tiering.stored_names import was_created_by
 
@@ -261,7 +260,7 @@ def take_history(
     for remote in state.owned_remote_logs():
         topic = state.topics_by_id[remote.topic_id]
         takeover = _Takeover(state, remote, partial(check_claim, store, claimed.entry))
-        taken = takeover.run(restore.epoch, is_exact=claimed.entry.has_shut_down)
+        taken = takeover.run(restore.epoch)
         if taken is None:
             outcome = "It has records that were never uploaded, and 'rayqueue status' explains what to do with them."
             if topic.topic_id not in with_local_records:
@@ -319,9 +318,9 @@ class _Takeover:
         self._topic = state.topics_by_id[remote.topic_id]
         self._directory = RemoteTopic.open(remote.uri)
 
-    def run(self, leader_epoch: int, is_exact: bool) -> tuple[int, Rewind] | None:
+    def run(self, leader_epoch: int) -> tuple[int, Rewind] | None:
         """Returns the new generation and its manifests, or None if the topic belongs to another cluster."""
-        started = self._start_generation(is_exact)
+        started = self._start_generation()
         if started is None:
             return None
         generation, replaced = started
@@ -333,7 +332,7 @@ class _Takeover:
             published = tuple(pool.map(partial(self._publish, generation, leader_epoch), range(count)))
         return generation, Rewind(cut, published, topic.schema.version)
 
-    def _start_generation(self, is_exact: bool) -> tuple[int, TopicDescriptor] | None:
+    def _start_generation(self) -> tuple[int, TopicDescriptor] | None:
         """Appends the descriptor of the cut. Returns its generation, and the descriptor that it has replaced."""
         journal = self._directory.descriptors
         described = first_descriptor(self._state, self._topic)
@@ -350,8 +349,7 @@ class _Takeover:
                 if generation <= stored.generation:
                     generation = self._reserve_generation(stored)
                     continue
-                groups = stored.groups if is_exact else without_progress(stored.groups, ())
-                journal.append(replace(described, sequence=stored.sequence + 1, generation=generation, groups=groups))
+                journal.append(replace(described, sequence=stored.sequence + 1, generation=generation))
                 return generation, stored
 
     def _reserve_generation(self, stored: TopicDescriptor) -> int:

@@ -24,7 +24,6 @@ from typing import Any, TypeVar
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.iceberg import catalog_location
-from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import (
     BrokerNotAvailable,
     CorruptRemoteObject,
@@ -52,10 +51,8 @@ from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority
-from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.tiering import subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table
-from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.server.tiering.publisher import DescriptorPublisher, first_descriptor
 from rayqueue.server.tiering.remote_files import list_remote_files
 from rayqueue.server.tiering.restorer import TopicRestorer
@@ -109,7 +106,6 @@ class RemoteLogManager:
     It implements `UploadServices` and `CommitServices`.
 
     Attributes:
-        publisher: Writes the descriptors.
         shutdown: Prepares a shutdown of the cluster.
     """
 
@@ -118,14 +114,10 @@ class RemoteLogManager:
         self._metadata = process.metadata
         self._broker_id = process.options.broker_id
         self._peers = PeerConnections(process)
-        coordinators = ShardClient(process, cluster, self._peers, GROUPS_TOPIC)
-        groups = GroupProgress(coordinators, lambda: process.metadata.state)
         self._subjects = subjects.SubjectUploader(process.metadata, self.run)
-        self._restorer = TopicRestorer(process, groups, self.run)
-        self.publisher = DescriptorPublisher(
-            process, self._peers, groups, self._subjects, self.run, self._is_shutting_down
-        )
-        self.shutdown = ShutdownUploader(process, self._peers, groups, self.publisher, self.run, self._note_mark)
+        self._restorer = TopicRestorer(process, self.run)
+        self._publisher = DescriptorPublisher(process, self._subjects, self.run)
+        self.shutdown = ShutdownUploader(process, self._peers, self._publisher, self.run, self._note_mark)
         self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
         self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
@@ -136,7 +128,6 @@ class RemoteLogManager:
         self._next_refreshes_s: dict[RemoteLogRecord, float] = {}
         self._outdated_topics: set[bytes] = set()
         self._pause_problem = ""
-        self._offsets_problem = ""
         self._committers: dict[RemoteLogRecord, TableCommitter] = {}
         self._running: set[Hashable] = set()
         self._operations: dict[asyncio.Future[Any], float] = {}  # What the pool is doing, with the start times.
@@ -165,7 +156,7 @@ class RemoteLogManager:
                 "A shutdown is uploading the last records, so tiered topics reject writes. If that command has been "
                 f"killed, they accept writes again in {remaining_s:.0f} s."
             )
-        return " ".join(filter(None, [*problems, self._pause_problem, self._offsets_problem]))
+        return " ".join(filter(None, [*problems, self._pause_problem]))
 
     async def delete_marks(self) -> None:
         """Starts to delete the marks of the last shutdown, and waits briefly. Call it before `serve`."""
@@ -181,14 +172,13 @@ class RemoteLogManager:
             while True:
                 state = self._metadata.state
                 if not (state.remote_logs or state.remote_deletions or self._failures or self._uploaders):
-                    self._pause_problem = self._offsets_problem = ""
+                    self._pause_problem = ""
                     await self._metadata.wait_for(self._metadata.index + 1, MAX_BACKOFF_S)
                     continue
                 jobs = {*await self._schedule_uploads(), *self._schedule_descriptors()}
                 jobs.update(self._schedule_tables(), self._schedule_deletions())
                 jobs.update(self._schedule_refreshes(), self._schedule_mark_deletions())
                 self._failures = {key: failure for key, failure in self._failures.items() if key in jobs}
-                self._offsets_problem = self.publisher.problem()
                 self._subjects.forget_other_topics()
                 self._restorer.forget_other_topics()
                 timer = self._process.loop.call_later(POLL_INTERVAL_S, self._wake.set)
@@ -230,7 +220,7 @@ class RemoteLogManager:
             self._running.discard(key)
 
     async def _write_to(
-        self, remote: RemoteLogRecord, write: Callable[[], Awaitable[None]], table: tuple[str, str] | None = None
+        self, remote: RemoteLogRecord, write: Callable[[], Awaitable[object]], table: tuple[str, str] | None = None
     ) -> None:
         """Runs a job that writes objects, or the given table. It deletes them if the topic was deleted meanwhile."""
         if self._metadata.state.remote_logs.get(remote.topic_id) != remote:
@@ -375,12 +365,12 @@ class RemoteLogManager:
     def _schedule_descriptors(self) -> list[Hashable]:
         state = self._metadata.state
         remotes = [remote for remote in state.owned_remote_logs() if self._leads_first_partition(remote)]
-        self.publisher.set_topics(remotes)
+        self._publisher.set_topics(remotes)
         for remote in remotes:
             topic = state.topics_by_id[remote.topic_id]
-            if self.publisher.has_work(topic, remote):
-                job = partial(self._write_to, remote, partial(self.publisher.publish, topic, remote))
-                self._start(remote, f"store the settings and the group offsets of topic {topic.name}", job)
+            if self._publisher.has_work(topic, remote, self._is_shutting_down()):
+                job = partial(self._write_to, remote, partial(self._publisher.publish, topic, remote))
+                self._start(remote, f"store the settings of topic {topic.name}", job)
         return list(remotes)
 
     def _leads_first_partition(self, remote: RemoteLogRecord) -> bool:
@@ -451,7 +441,7 @@ class RemoteLogManager:
         for topic_id, remote in state.remote_logs.items():
             topic = state.topics_by_id[topic_id]
             # The job for the descriptor checks first that the cluster owns the directory, and reports if it does not.
-            if not self.publisher.has_published(remote) or remote in self._failures:
+            if not self._publisher.has_published(remote) or remote in self._failures:
                 continue
             committer = committers[remote] = self._committers.get(remote) or TableCommitter(self, remote)
             if committer.has_work():

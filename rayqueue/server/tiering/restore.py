@@ -31,7 +31,6 @@ from rayqueue.format.tiered.manifests import (
 from rayqueue.format.tiered.parquet_files import FileReader
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.metadata.state import ClusterState, effective_configs
-from rayqueue.protocol.groups import pipeline_mark
 from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
 from rayqueue.protocol.tiering import StoredTopicInfo
 from rayqueue.server.tiering.file_recovery import FileRecovery
@@ -150,7 +149,7 @@ def running_owner_error(topic: RemoteTopic, name: str, manifests: Sequence[Manif
         uploads = f"Its last upload was at {utc_text(uploaded_ms)}."
     return ConfigError(
         f"The cluster that owns topic {name!r} in {topic.uri} has not shut down cleanly, so it may still be running. "
-        f"{uploads} To move the topic, shut that cluster down first. To test the backup or to read the history, pass "
+        f"{uploads} To move the topic, shut that cluster down first. To read the history, pass "
         "read_only=True (--read-only), which changes nothing in the store. If that cluster is lost, pass force=True "
         "(--force). This cluster then takes the files away from it, and deleting the topic here deletes them."
     )
@@ -182,8 +181,7 @@ class StoredPartition:
         """Returns the newest manifest, after reading the footers of its files.
 
         Args:
-            recovers: Whether to add the files whose manifest is lost or was never written. The published offsets of
-                the groups can depend on their records.
+            recovers: Whether to add the files whose manifest is lost or was never written.
 
         Raises:
             CorruptRemoteObject: An object is missing or corrupt.
@@ -257,7 +255,7 @@ def take_topic(topic: RemoteTopic, stored: TopicDescriptor, force: bool) -> Topi
     """
     while True:
         sequence = stored.sequence + 1
-        descriptor = replace(stored, sequence=sequence, generation=sequence, has_pending_groups=True)
+        descriptor = replace(stored, sequence=sequence, generation=sequence, groups=(), has_pending_groups=False)
         try:
             topic.descriptors.append(descriptor)
         except ObjectExists:
@@ -285,39 +283,11 @@ def newest_schema(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) ->
     return max([descriptor.schema, *(manifest.schema for manifest in manifests)], key=lambda schema: schema.version)
 
 
-def with_manifests(descriptor: TopicDescriptor, manifests: Sequence[Manifest], is_exact: bool) -> TopicDescriptor:
-    """Returns a descriptor that agrees with the manifests, which can be newer or older than it."""
-    groups = tuple(_restored_offsets(group, manifests, is_exact) for group in descriptor.groups)
-    return replace(descriptor, schema=newest_schema(descriptor, manifests), groups=groups)
-
-
-def expired_offsets(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> dict[str, int]:
-    """Returns the groups whose stored offsets are below the start of the topic, with the number of missed offsets."""
-    expired = {}
-    for group in descriptor.groups:
-        count = 0
-        for number, manifest in enumerate(manifests):
-            count += max(0, manifest.start_offset - group.offsets.get(number, manifest.start_offset))
-        if count:
-            expired[group.group_id] = count
-    return expired
-
-
-def _restored_offsets(group: GroupOffsets, manifests: Sequence[Manifest], is_exact: bool) -> GroupOffsets:
-    """Gives a group an offset in every partition, so that `auto.offset.reset` cannot make it skip records.
-
-    After a clean shutdown, an offset below the start stays, because the group really has missed those records.
-    Otherwise the stored offset is only old.
-    """
-    offsets = {}
-    metadata = {}
-    mark = max(map(pipeline_mark, group.metadata.values()), default="")  # It keeps the offsets from expiring.
-    for number, manifest in enumerate(manifests):
-        stored = group.offsets.get(number)
-        offset = manifest.start_offset if stored is None else min(stored, manifest.end_offset)
-        offsets[number] = offset if is_exact else max(offset, manifest.start_offset)
-        if offsets[number] == stored and number in group.metadata:
-            metadata[number] = group.metadata[number]
-        elif mark:
-            metadata[number] = mark
-    return replace(group, offsets=offsets, metadata=metadata)
+def skipped_groups(stored: Sequence[GroupOffsets]) -> dict[str, str]:
+    """Returns the notice that no group is restored, in the form that the clients of release 0.4 show too."""
+    notices = {"*": "A topic is restored without any group. To recover groups and stages, use a backup (backup.uri)."}
+    for group in stored:
+        notices[group.group_id] = (
+            f"Release 0.4 has stored these offsets by partition: {group.offsets}. 'rayqueue group seek' can set them."
+        )
+    return notices

@@ -25,7 +25,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
 from rayqueue.metadata.records import ReadOnlyRemoteLogRecord
 from rayqueue.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, Topic
 from rayqueue.protocol import tiering as rpc
@@ -38,7 +38,6 @@ from rayqueue.server.controller.registry import records_for
 from rayqueue.server.controller.tiering import check_attachable, is_successor
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.tiering import restore, subjects
-from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.server.tiering.uploader import pointer_to
 
 log = logging.getLogger(__name__)
@@ -57,14 +56,12 @@ class TopicRestorer:
 
     Args:
         process: The broker.
-        groups: Commits the restored offsets.
         run: Runs a blocking function on another thread.
     """
 
-    def __init__(self, process: ServerProcess, groups: GroupProgress, run: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(self, process: ServerProcess, run: Callable[..., Awaitable[Any]]) -> None:
         self._process = process
         self._metadata = process.metadata
-        self._groups = groups
         self._run = run
         self._restoring = asyncio.Lock()
         # The generations that a failed restore has started, by location. Repeating that restore needs no `force`.
@@ -93,7 +90,7 @@ class TopicRestorer:
         try:
             async with self._restoring:
                 if request.topic_id in self._metadata.state.remote_logs:
-                    return await self._finish(request.topic_id, None)  # The client is retrying its request.
+                    return self._describe(request.topic_id)  # The client is retrying its request.
                 return await self._attach(request)
         except RayQueueError as error:
             return error
@@ -118,19 +115,15 @@ class TopicRestorer:
         # Nothing may fence the old cluster before it is clear that this one can take its place.
         await self._create_topic(request, directory, descriptor, manifests, validate_only=True)
         restored_subjects = await self._restore_schemas(request, directory, descriptor.name)
-        if request.read_only:
-            expired = restore.expired_offsets(descriptor, manifests)
-            descriptor = restore.with_manifests(descriptor, manifests, is_exact)
-        else:
+        stored_groups = descriptor.groups
+        if not request.read_only:
             taken = await self._run(restore.take_topic, directory, descriptor, request.force)
             if taken is None:
                 raise restore.running_owner_error(directory, descriptor.name, manifests)
             self._unfinished[directory.uri] = taken.generation
             partitions += restore.stored_partitions(directory, taken)[len(partitions) :]
             manifests = await self._map(partial(restore.StoredPartition.take, generation=taken.generation), partitions)
-            expired = restore.expired_offsets(taken, manifests)
-            descriptor = replace(restore.with_manifests(taken, manifests, is_exact), sequence=taken.sequence + 1)
-            await self._run(directory.descriptors.append, descriptor)
+            descriptor = taken
             # The old cluster may have stored more schemas for the records that it has uploaded in the meantime.
             restored_subjects = await self._restore_schemas(request, directory, descriptor.name)
             if not request.schemas:
@@ -139,8 +132,7 @@ class TopicRestorer:
         await self._create_topic(request, directory, descriptor, manifests, next_producer_id=next_producer_id)
         self._unfinished.pop(directory.uri, None)
         log.info("Restored topic %s from %s", request.name, directory.uri)
-        response = await self._finish(request.topic_id, descriptor)
-        return replace(response, subjects=restored_subjects, is_exact=is_exact, expired_offsets=expired)
+        return replace(self._describe(request.topic_id, stored_groups), subjects=restored_subjects, is_exact=is_exact)
 
     async def _create_topic(
         self,
@@ -163,7 +155,7 @@ class TopicRestorer:
         attach = rpc.AttachTopicRequest(
             name=request.name,
             topic_id=request.topic_id,
-            schema=descriptor.schema,
+            schema=restore.newest_schema(descriptor, manifests),
             overrides=overrides,
             replication_factor=factor,
             uri=directory.uri,
@@ -178,25 +170,16 @@ class TopicRestorer:
             if result.error:
                 raise from_code(result.error, result.message)
 
-    async def _finish(self, topic_id: bytes, descriptor: TopicDescriptor | None) -> rpc.RestoreTopicResponse:
-        """Commits the offsets of the groups. Without a descriptor, it reads the stored one."""
+    def _describe(self, topic_id: bytes, stored_groups: Sequence[GroupOffsets] = ()) -> rpc.RestoreTopicResponse:
         state = self._metadata.state
         topic = state.topics_by_id.get(topic_id)
         remote = state.remote_logs.get(topic_id)
         if topic is None or remote is None:
             raise BrokerNotAvailable("The broker has not learned of the restored topic yet.")
         pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
-        directory = RemoteTopic.open(remote.uri)
-        if descriptor is None and remote.is_read_only:
-            bounds = [
-                Manifest(start_offset=pointer.start_offset, end_offset=pointer.end_offset) for pointer in pointers
-            ]
-            descriptor = restore.with_manifests(await self._run(restore.describe_stored, directory), bounds, False)
-        elif descriptor is None:
-            descriptor = await self._run(directory.check_owner, remote.generation)
-        assert descriptor is not None
-        groups = await self._groups.restore_all(topic_id, descriptor.groups)
-        return rpc.RestoreTopicResponse(self._metadata.index, remote.uri, pointers, groups)
+        return rpc.RestoreTopicResponse(
+            self._metadata.index, remote.uri, pointers, restore.skipped_groups(stored_groups)
+        )
 
     # Schemas
 

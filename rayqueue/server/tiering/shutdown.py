@@ -4,11 +4,10 @@ One broker does this for the whole cluster, in rounds. Each round sends `Prepare
 
 1. The group coordinators let no further transaction write to a tiered topic. Those that have done so can finish.
 2. The replica actors reject all other records for tiered partitions with a retriable error, and return their ends.
-3. The brokers upload without waiting for the interval, and no longer write descriptors.
+3. The brokers upload without waiting for the interval.
 
-When the uploads have reached the ends, the group coordinators also reject commits, and the broker writes the last
-descriptors. A topic gets its `ShutdownMark` only if the store has all of its records and the current offsets of its
-groups.
+When the uploads have reached the ends, the broker writes the `ShutdownMark` of each topic whose records are all in the
+store.
 
 The request holds for `PREPARATION_S`, and every round renews it. If the caller dies before it has stopped the cluster,
 the cluster therefore accepts writes again, and the brokers delete the marks.
@@ -31,8 +30,6 @@ from rayqueue.protocol.controller import RemotePointer
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.server.peers import Peer, PeerConnections
 from rayqueue.server.process import ServerProcess
-from rayqueue.server.tiering.checkpoints import Groups, PartitionKey
-from rayqueue.server.tiering.group_offsets import GroupProgress
 from rayqueue.server.tiering.publisher import DescriptorPublisher
 from rayqueue.server.tiering.restore import newest_manifest
 
@@ -40,6 +37,7 @@ PREPARATION_S = 60.0
 PEER_TIMEOUT_S = 5.0
 CONCURRENT_TOPICS = 4
 
+PartitionKey = tuple[bytes, int]
 _Responses = dict[str, rpc.PrepareShutdownResponse | RayQueueError]  # By the incarnation of the process.
 
 
@@ -67,7 +65,6 @@ class ShutdownUploader:
     Args:
         process: The broker.
         peers: Its connections to the other processes.
-        groups: Reads the offsets.
         publisher: Writes the descriptors.
         run: Runs a blocking function on another thread.
         on_mark: Called when a thread has finished writing the mark of a directory.
@@ -77,7 +74,6 @@ class ShutdownUploader:
         self,
         process: ServerProcess,
         peers: PeerConnections,
-        groups: GroupProgress,
         publisher: DescriptorPublisher,
         run: Callable[..., asyncio.Future[Any]],
         on_mark: Callable[[RemoteLogRecord], None],
@@ -85,7 +81,6 @@ class ShutdownUploader:
         self._process = process
         self._metadata = process.metadata
         self._peers = peers
-        self._groups = groups
         self._publisher = publisher
         self._run = run
         self._on_mark = on_mark
@@ -101,21 +96,24 @@ class ShutdownUploader:
         remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
         if not remotes or state.backup.fenced:
             return []
-        reports = await self._prepare(PREPARATION_S, rejects_commits=False)
+        reports = await self._prepare(PREPARATION_S)
         missing = [upload for topic, _ in remotes for upload in self._missing_records(topic, reports)]
         if not is_last and not all(upload.is_permanent for upload in missing):
             return missing
-        return missing + await self._finish_all(remotes, {upload.topic for upload in missing})
+        incomplete = {upload.topic for upload in missing}
+        return missing + await self._mark_all(
+            [(topic, remote) for topic, remote in remotes if topic.name not in incomplete]
+        )
 
     async def cancel(self) -> None:
         """Ends the round that is running, and lets the cluster accept writes again."""
         for task in self._rounds:
             task.cancel()
-        await self._prepare(0.0, rejects_commits=False)
+        await self._prepare(0.0)
 
-    async def _prepare(self, duration_s: float, rejects_commits: bool) -> _Round:
+    async def _prepare(self, duration_s: float) -> _Round:
         state = self._metadata.state
-        request = rpc.PrepareShutdownRequest(round(duration_s * 1000), rejects_commits)
+        request = rpc.PrepareShutdownRequest(round(duration_s * 1000))
         # The ends are final only if they are read after the last transaction has finished.
         coordinators = await self._call_all(state.group_actors.values(), request)
         replicas = await self._call_all(state.replica_actors.values(), request)
@@ -179,56 +177,38 @@ class ShutdownUploader:
                 return MissingUpload(topic.name, None, None, "A transaction coordinator is not available.")
         return None
 
-    # The descriptors and the marks
+    # The marks
 
-    async def _finish_all(
-        self, remotes: list[tuple[Topic, RemoteLogRecord]], incomplete: set[str]
-    ) -> list[MissingUpload]:
-        """Writes the last descriptors and the marks. Returns why topics that are not `incomplete` got no mark."""
+    async def _mark_all(self, remotes: list[tuple[Topic, RemoteLogRecord]]) -> list[MissingUpload]:
+        """Writes the marks of topics whose records have been uploaded. Returns why any of them got no mark."""
         loop = self._process.loop
         renew_s = loop.time() + PREPARATION_S / 4
-        await self._prepare(PREPARATION_S, rejects_commits=True)
-        try:
-            reading = await self._groups.read(lifetime_s=0.0)
-        except RayQueueError as error:
-            reason = f"Failed to read the offsets of the groups: {error}"
-            return [MissingUpload(topic.name, None, None, reason) for topic, _ in remotes]
         missing: list[MissingUpload] = []
         for first in range(0, len(remotes), CONCURRENT_TOPICS):
             batch = remotes[first : first + CONCURRENT_TOPICS]
-            steps = [
-                self._finish(topic, remote, reading.of_topic(topic.topic_id), incomplete) for topic, remote in batch
-            ]
+            steps = [self._mark(topic, remote) for topic, remote in batch]
             missing += filter(None, await asyncio.gather(*steps))
             if loop.time() >= renew_s:
                 renew_s = loop.time() + PREPARATION_S / 4
-                await self._prepare(PREPARATION_S, rejects_commits=True)
+                await self._prepare(PREPARATION_S)
         # A topic can have accepted records after all, if a leader has restarted or the store was very slow.
-        reports = await self._prepare(PREPARATION_S, rejects_commits=True)
-        unmarked = incomplete | {upload.topic for upload in missing}
+        reports = await self._prepare(PREPARATION_S)
+        unmarked = {upload.topic for upload in missing}
         for topic, remote in remotes:
             if topic.name not in unmarked and (late := self._missing_records(topic, reports)):
                 await self._run(delete_mark, remote)
                 missing += late
         return missing
 
-    async def _finish(
-        self, topic: Topic, remote: RemoteLogRecord, groups: Groups, incomplete: set[str]
-    ) -> MissingUpload | None:
+    async def _mark(self, topic: Topic, remote: RemoteLogRecord) -> MissingUpload | None:
         try:
-            descriptor = await self._publisher.publish_last(topic, remote, groups, is_all_uploaded=not incomplete)
-            if topic.name in incomplete:
-                return None
-            if incomplete and descriptor.groups != groups:
-                reason = "The offsets of its groups wait for the uploads of the other topics."
-                return MissingUpload(topic.name, None, None, reason, True)
+            descriptor = await self._publisher.publish(topic, remote)
             pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
             writing = self._run(_write_mark, remote, descriptor.sequence, pointers)
             writing.add_done_callback(lambda _: self._on_mark(remote))
             await asyncio.shield(writing)  # The thread continues if the round is cancelled.
         except RayQueueError as error:
-            if topic.name not in incomplete:
-                return MissingUpload(topic.name, None, None, str(error), is_permanent=not error.retriable)
+            return MissingUpload(topic.name, None, None, str(error), is_permanent=not error.retriable)
         return None
 
 

@@ -19,7 +19,6 @@ from tests.support.tiering_support import (
     TIERED,
     contents,
     directory_of,
-    newest_object,
     problems,
     wait_until_only_remote,
 )
@@ -152,7 +151,6 @@ def test_rollback_returns_the_topic_its_table_and_its_groups_to_the_cut(site: Ti
 
     with site.run(is_lost=True) as old:
         create(old, WITH_TABLE, 0, 1)
-        descriptors = directory_of(old, TOPIC) / "topic"
         assert consume(old, 1) == [0]
         old.admin.alter_topic_config(TOPIC, {"remote.log.copy.disable": True})
         old.fill(TOPIC, 1, start=2)
@@ -160,7 +158,6 @@ def test_rollback_returns_the_topic_its_table_and_its_groups_to_the_cut(site: Ti
         old.admin.alter_topic_config(TOPIC, {"remote.log.copy.disable": False})
         upload(old, 100, 101)
         assert consume(old, 4) == [1, 2, 100, 101]
-        wait_until(lambda: '"offsets":{"0":5}' in newest_object(descriptors).read_text(), TIMEOUT)
         before = wait_for_table(old, TOPIC, 5)
         with site.run(restore="force") as new:
             reader = IncrementalReader(wait_for_table(new, TOPIC, 2))

@@ -77,7 +77,7 @@ def test_oldest_retained_backup_decides_which_manifests_and_topics_stay(old: Tie
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_restore_fences_the_old_owner_and_only_a_clean_end_keeps_the_groups(old: TieredCluster, is_clean: bool) -> None:
+def test_restore_fences_the_old_owner_and_drops_the_groups_of_release_0_4(old: TieredCluster, is_clean: bool) -> None:
     old.remote.shutdown_marks.create(ShutdownMark(sequence=1, descriptor=1, end_offsets=(2,)))
     old.back_up(is_clean=is_clean)
 
@@ -86,7 +86,7 @@ def test_restore_fences_the_old_owner_and_only_a_clean_end_keeps_the_groups(old:
     with pytest.raises(errors.RemoteLogFenced):
         old.remote.check_owner(1)
     descriptor = old.remote.check_owner(state.remote_logs[old.topic.topic_id].generation)
-    assert descriptor.groups[0].offsets == ({0: 2} if is_clean else {})
+    assert not descriptor.groups
     assert not old.remote.shutdown_marks.sequences()
 
 

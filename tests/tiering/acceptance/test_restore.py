@@ -48,18 +48,6 @@ def tiered_topic(env: Env, records: int = 5) -> str:
     return topic
 
 
-def published_offsets(directory: Path) -> dict[str, dict[str, int]]:
-    """Returns the offsets of each group in the newest descriptor."""
-    if not list(directory.glob("topic/*.json")):
-        return {}
-    descriptor = json.loads(newest_object(directory / "topic").read_text().splitlines()[0])
-    return {group["group_id"]: group["offsets"] for group in descriptor["groups"]}
-
-
-def committed(env: Env, group: str, topic: str) -> int:
-    return next(offset.committed for offset in env.admin.describe_group(group).offsets if offset.topic == topic)
-
-
 def have_shut_down(env: Env) -> dict[str, bool]:
     return {topic.name: topic.has_shut_down for topic in env.admin.list_stored_topics()}
 
@@ -130,7 +118,7 @@ def test_late_upload_of_a_deleted_topic_does_not_block_its_name(start_tiered):
 # What a restore brings back
 
 
-def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, start_cluster, store, group):
+def test_restore_brings_back_records_schemas_and_settings_but_no_group(start_tiered, start_cluster, store, group):
     old = start_tiered()
     topic = old.topic(2, schema=pa.schema({"n": pa.int64()}), config=TIERED | {"max.message.bytes": 5000})
     old.write_table(topic, pa.table({"n": range(10)}), partition=0)
@@ -142,14 +130,13 @@ def test_restore_brings_back_offsets_schemas_settings_and_groups(start_tiered, s
     new = start_cluster(brokers=3, config=SETTINGS)
     restored = Cli(new.servers).json("topic", "restore", topic, store, "--replication-factor", 3)
     assert [(one["start_offset"], one["end_offset"]) for one in restored["partitions"]] == [(2, 10), (0, 0)]
-    assert restored["groups"] == [group]
+    assert new.admin.list_groups() == []
     described = new.admin.describe_topic(topic)
     assert (described.schema_version, described.configs["max.message.bytes"]) == (2, "5000")
 
     new.write_table(topic, pa.table({"number": [10]}), partition=0)
     wait_until_only_remote(new, topic)
     assert [(m.offset, m.value["number"]) for m in new.read(topic)] == [(n, n) for n in range(2, 11)]
-    assert take(new.consumer(topic, group_id=group), 1)[0].offset == 7
     new.wait_for_isr(topic)
 
 
@@ -314,6 +301,21 @@ def rewrite(path: Path, **changes: Any) -> None:
     path.write_bytes(b"%b\n%08x\n" % (line, google_crc32c.value(line)))
 
 
+def test_restore_reports_the_groups_of_release_0_4_and_a_pipeline_needs_offsets(start_tiered, caplog, group):
+    old, new = start_tiered(), start_tiered()
+    topic = tiered_topic(old)
+    descriptors = directory_of(old, topic) / "topic"
+    old.cluster.stop()
+    rewrite(newest_object(descriptors), groups=[{"group_id": group, "is_share_group": False, "offsets": {"0": 3}}])
+    new.admin.restore_topic(topic)
+    wait_until(lambda: "backup.uri" in caplog.text and "{0: 3}" in caplog.text, TIMEOUT)
+
+    with pytest.raises(errors.ConfigError, match=r"backup\.uri") as refused:
+        rayqueue.stream_topic(topic, group, bootstrap_servers=new.servers, auto_offset_reset="latest")
+    Cli(new.servers)(*str(refused.value).split("`")[1].split()[1:])
+    rayqueue.stream_topic(topic, group, bootstrap_servers=new.servers)
+
+
 DAMAGES = {
     "missing file": (lambda topic: max(topic.glob("data/1/*")).unlink(), errors.CorruptRemoteObject),
     "truncated file": (lambda topic: max(topic.glob("data/1/*")).write_bytes(b"PAR1"), errors.CorruptRemoteObject),
@@ -398,13 +400,11 @@ def test_read_only_topic_never_changes_the_store(start_tiered, store, group):
     old, new = start_tiered(), start_tiered()
     topic = old.topic(schema=pa.schema({"n": pa.int64()}), config=TIERED)
     old.write_table(topic, pa.table({"n": range(5)}))
-    old.admin.reset_group_offsets(group, {(topic, 0): 3})
     old.cluster.stop()
     before = contents(store)
 
     new.admin.restore_topic(topic, read_only=True)
     assert new.admin.describe_topic(topic).read_only
-    assert committed(new, group, topic) == 3
     new.admin.alter_topic_config(topic, {"retention.ms": 1})
     new.admin.reset_group_offsets(group, {(topic, 0): 5})
     rejected = [
@@ -508,7 +508,7 @@ def copy_in_transactions(env: Env, source: str, target: str, is_done: Any) -> No
 
 
 @pytest.mark.slow
-def test_planned_move_is_exact_while_producers_and_transactions_are_running(start_tiered, store, tmp_path, caplog):
+def test_shutdown_is_complete_while_producers_and_transactions_are_running(start_tiered, store, tmp_path, caplog):
     old, new = start_tiered(brokers=3), start_tiered()
     source, target = old.topic(config=RARELY_UPLOADED), old.topic(2, config=RARELY_UPLOADED)
     acknowledged, is_done = [], threading.Event()
@@ -534,24 +534,24 @@ def test_planned_move_is_exact_while_producers_and_transactions_are_running(star
     assert all(new.admin.restore_topic(topic, moved).is_exact for topic in (source, target))
     records = new.read_numbers(source)
     assert records[: len(acknowledged_before)] == acknowledged_before
-    assert sorted(new.read_numbers(target)) == records[: committed(new, "copy", source)]
+    results = sorted(new.read_numbers(target))
+    assert results and results == records[: len(results)]
 
 
 @pytest.mark.slow
-def test_shutdown_reports_what_it_could_not_upload(start_tiered, caplog, group):
+def test_shutdown_reports_what_it_could_not_upload(start_tiered, caplog):
     old, new = start_tiered(), start_tiered()
-    complete, paused, blocked, consumed = (tiered_topic(old) for _ in range(4))
+    complete, paused, blocked = (tiered_topic(old) for _ in range(3))
     old.admin.alter_topic_config(paused, {"remote.log.copy.disable": True})
     old.fill(paused, 3, start=5)
     producer = open_transaction(old, blocked, "slow")
     old.fill(blocked, 1, start=5)
-    old.admin.reset_group_offsets(group, {(consumed, 0): 5})
     old.cluster.stop(timeout_s=0.5)
 
     warnings = " ".join(record.getMessage() for record in caplog.records if record.name == "rayqueue.cluster")
     assert f"3 offsets of topic {paused}" in warnings and f"2 offsets of topic {blocked}" in warnings
-    assert "'slow'" in warnings and consumed in warnings and complete not in warnings
-    assert have_shut_down(new) == {complete: True, paused: False, blocked: False, consumed: False}
+    assert "'slow'" in warnings and complete not in warnings
+    assert have_shut_down(new) == {complete: True, paused: False, blocked: False}
 
     old.cluster.start()
     producer.commit_transaction()
@@ -580,62 +580,3 @@ def test_shutdown_stores_a_recent_deletion_of_records(start_tiered):
     old.cluster.stop()
     new.admin.restore_topic(topic)
     assert new.read_numbers(topic) == list(range(4, 10))
-
-
-# The loss of a cluster
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("obstacle", ["pause", "transaction"])
-def test_offsets_are_not_published_before_their_results(start_tiered, store, tmp_path, obstacle):
-    old, new = start_tiered(), start_tiered()
-    source, target = tiered_topic(old, 10), tiered_topic(old, 4)
-    directory = directory_of(old, source)
-    old.admin.reset_group_offsets("copy", {(source, 0): 4})
-    wait_until(lambda: published_offsets(directory) == {"copy": {"0": 4}}, TIMEOUT)
-
-    if obstacle == "pause":
-        old.admin.alter_topic_config(target, {"remote.log.copy.disable": True})
-    else:
-        producer = open_transaction(old, target, "slow")
-    old.fill(target, 6, start=4)
-    for group in ("copy", "new"):
-        old.admin.reset_group_offsets(group, {(source, 0): 10})
-    wait_until(lambda: f"offsets of topic {source}" in problems(old) and target in problems(old), TIMEOUT)
-    wait_until(lambda: "new" in published_offsets(directory), TIMEOUT)
-    old.fill(source, 5, start=10)
-    old.admin.delete_records({(source, 0): 2})
-    wait_until(lambda: not list(directory.glob(f"data/0/{0:020d}-*")), TIMEOUT)
-    wait_until_only_remote(old, source)  # The other uploads continue.
-
-    new.admin.restore_topic(source, store, read_only=True)
-    assert (committed(new, "copy", source), committed(new, "new", source)) == (4, 2)
-
-    if obstacle == "pause":
-        old.admin.alter_topic_config(target, {"remote.log.copy.disable": False})
-    else:
-        producer.abort_transaction()
-    wait_until(lambda: published_offsets(directory) == {"copy": {"0": 10}, "new": {"0": 10}}, TIMEOUT)
-    wait_until(lambda: not problems(old), TIMEOUT)
-
-
-@pytest.mark.slow
-def test_restore_reports_a_group_whose_records_have_expired(start_tiered, caplog, group):
-    old, new = start_tiered(), start_tiered()
-    topic = tiered_topic(old, 10)
-    directory = directory_of(old, topic)
-    old.admin.reset_group_offsets(group, {(topic, 0): 4})
-    old.admin.delete_records({(topic, 0): 10})
-    wait_until(lambda: published_offsets(directory) == {group: {"0": 4}} and not data_files(old, topic), TIMEOUT)
-    assert new.admin.restore_topic(topic, force=True).expired_offsets == {group: 6}
-    wait_until(lambda: f"6 offsets of group {group}" in caplog.text, TIMEOUT)  # A client logs on another thread.
-
-
-@pytest.mark.slow
-def test_new_group_is_published_before_the_interval_has_passed(start_tiered, group):
-    env = start_tiered()
-    topic = env.topic(config=RARELY_UPLOADED)
-    directory = directory_of(env, topic)
-    wait_until(lambda: list(directory.glob("topic/*.json")), TIMEOUT)
-    env.admin.reset_group_offsets(group, {(topic, 0): 0})
-    wait_until(lambda: group in published_offsets(directory), TIMEOUT)

@@ -20,9 +20,3 @@ def test_disk_may_start_only_where_the_store_has_all_earlier_records(local_start
 
 def test_file_that_was_not_deleted_is_an_orphan() -> None:
     assert [anomaly.kind for anomaly in check([Event(0, "store", "orphan", value="a.parquet")])] == ["orphan"]
-
-
-@pytest.mark.parametrize(("offset", "kinds"), [(1, []), (2, []), (3, ["skipped-record"])])
-def test_restored_pipeline_may_repeat_records_but_not_skip_one(offset: int, kinds: list[str]) -> None:
-    restored = Event(0, "restored.0", "restored", offsets={"1": offset}, values=["1/0", "1/1", "0/2"])
-    assert [anomaly.kind for anomaly in check([restored])] == kinds

@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from tests.chaos import checker
-from tests.chaos.history import Anomaly, Event, Position
+from tests.chaos.history import Anomaly, Event
 
 KINDS = {
     **checker.KINDS,
     "early-deletion": "A leader deleted a local record that was not in the store.",
     "orphan": "The store kept a file that no manifest needs.",
-    "skipped-record": "After a restore, a pipeline would continue after a record whose result is not in the store.",
 }
 
 
@@ -26,8 +25,6 @@ def check(events: Sequence[Event]) -> list[Anomaly]:
     for event in events:
         if event.event == "orphan":
             anomalies.append(Anomaly("orphan", f"{event.value} was not deleted"))
-        elif event.event == "restored":
-            anomalies += _skipped_records(event)
         elif event.event == "stored":
             assert event.offset is not None
             stored_ends[event.partition] = event.offset
@@ -36,15 +33,4 @@ def check(events: Sequence[Event]) -> list[Anomaly]:
             if event.offset > (end := stored_ends.get(event.partition, 0)):
                 text = f"partition {event.partition} starts locally at {event.offset}, but the store ends at {end}"
                 anomalies.append(Anomaly("early-deletion", text))
-    return anomalies
-
-
-def _skipped_records(restored: Event) -> list[Anomaly]:
-    """The source has a record at every offset, because its producers use no transactions."""
-    results, anomalies = set(restored.values or ()), []
-    for partition, committed in (restored.offsets or {}).items():
-        skipped = [offset for offset in range(committed) if str(Position(int(partition), offset)) not in results]
-        if skipped:
-            text = f"{restored.process} lacks {len(skipped)} results from {Position(int(partition), skipped[0])} on"
-            anomalies.append(Anomaly("skipped-record", text))
     return anomalies

@@ -25,9 +25,9 @@ from tests.chaos.planted import PlantedBug
 from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
 from tests.chaos.waiting import WaitTimeout, wait_for
-from tests.chaos.workload import TOPIC_CONFIG, Role
+from tests.chaos.workload import TOPIC_CONFIG
 from tests.simulation.memory_store import MemoryStore
-from tests.tiering.chaos import copier, tiering_checker
+from tests.tiering.chaos import tiering_checker
 
 # A partition uploads a file every second, merges its files several times a minute, and keeps two or three segments.
 TIERED_CONFIG = {
@@ -36,8 +36,6 @@ TIERED_CONFIG = {
     "local.retention.bytes": TOPIC_CONFIG["segment.bytes"],
     "file.delete.delay.ms": 1000,
 }
-# The results reach the store much later than their records, so offsets that did not wait for them would skip records.
-RESULTS_CONFIG = {"remote.storage.enable": True, "remote.upload.interval.ms": 4000}
 STORE_COPIES = 3
 SAMPLE_INTERVAL_S = 0.5
 ADMIN_TIMEOUT_MS = 2_000
@@ -77,7 +75,7 @@ class StoredTopic:
 
 
 class TieringWorkload(LogWorkload):
-    """Runs the clients of the log workload and a pipeline, and records what the store and the leaders' disks hold.
+    """Runs the clients of the log workload, and records what the store and the leaders' disks hold.
 
     It also copies the store at random moments, and restores each copy in a new cluster at the end.
     """
@@ -86,7 +84,6 @@ class TieringWorkload(LogWorkload):
     planted_bugs: ClassVar = {
         "deletion-before-upload": PlantedBug("early-deletion", "local retention ignores the uploads"),
         "no-garbage-collection": PlantedBug("orphan", "garbage is never collected"),
-        "offsets-before-results": PlantedBug("skipped-record", "offsets are published before their results"),
     }
     needs_store = True
 
@@ -105,20 +102,11 @@ class TieringWorkload(LogWorkload):
     def create_topics(self, admin: rayqueue.AdminClient) -> None:
         config = {**TOPIC_CONFIG, **TIERED_CONFIG}
         admin.create_topic(self.topic, self.settings.partitions, replication_factor=3, config=config)
-        admin.create_topic(copier.RESULTS_TOPIC, 1, replication_factor=3, config={**TOPIC_CONFIG, **RESULTS_CONFIG})
-
-    def define_roles(self) -> dict[str, Role]:
-        return {**super().define_roles(), "copier-a": Role("tests.tiering.chaos.copier", [])}
-
-    @property
-    def topics(self) -> list[str]:
-        return [self.topic, copier.RESULTS_TOPIC]
 
     def has_started(self, admin: rayqueue.AdminClient) -> bool:
         partitions = admin.describe_topic(self.topic).partitions
         is_tiered = all(partition.local_start_offset for partition in partitions)
-        has_results = all(one.tiered_offset for one in admin.describe_topic(copier.RESULTS_TOPIC).partitions)
-        self._is_copying = is_tiered and has_results and super().has_started(admin)
+        self._is_copying = is_tiered and super().has_started(admin)
         return self._is_copying
 
     def check(self, events: Sequence[Event]) -> list[Anomaly]:
@@ -152,7 +140,7 @@ class TieringWorkload(LogWorkload):
             self._copies[position] = self.store.snapshot()
 
     def _restore_copy(self, number: int, objects: dict[str, bytes]) -> None:
-        """Restores a copy, and adds its records, its results and the pipeline's offsets to the history."""
+        """Restores a copy, and adds its records to the history."""
         history = self._history.for_process(f"restored.{number}")
         with tempfile.TemporaryDirectory() as directory:
             store = Path(directory, "store")
@@ -163,16 +151,11 @@ class TieringWorkload(LogWorkload):
                 InProcessCluster(Path(directory, "cluster")) as cluster,
                 rayqueue.AdminClient(cluster.bootstrap_servers) as admin,
             ):
-                restored, _ = (admin.restore_topic(topic, store, force=True) for topic in self.topics)
-                records, results = (_read_all(cluster, topic) for topic in self.topics)
-                offsets = admin.describe_group(copier.GROUP).offsets if copier.GROUP in restored.groups else []
+                restored = admin.restore_topic(self.topic, store, force=True)
+                records = _read_all(cluster, self.topic)
         history.add("assign", offsets={str(partition.partition): 0 for partition in restored.partitions})
         history.add("read", records=[(record.partition, record.offset, value_of(record.value)) for record in records])
-        history.add(
-            "restored",
-            offsets={str(offset.partition): offset.committed for offset in offsets},
-            values=[result.value.decode() for result in results],
-        )
+        history.add("restored")
 
     def stop_clients(self) -> list[str]:
         """First waits for the deletion of the files that the faults have left. The next merge must find them."""

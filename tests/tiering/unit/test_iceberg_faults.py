@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.server.tiering.committer import TableCommitter
-from rayqueue.server.tiering.group_offsets import GroupProgress
+from rayqueue.server.tiering.publisher import DescriptorPublisher
 from rayqueue.testing import wait_until
 from tests.support import fixtures as acceptance
 from tests.support.env import TIMEOUT
@@ -28,9 +28,9 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
     old.write_table(topic, pa.table({"id": [0]}))
     wait_for_table(old, topic, 1)
     is_lost, steps = threading.Event(), []
-    read, step = GroupProgress.read, TableCommitter.step
+    publish, step = DescriptorPublisher.publish, TableCommitter.step
 
-    async def wait_for_coordinators(self: GroupProgress) -> Any:
+    async def hang(*arguments: Any) -> Any:
         is_lost.set()
         await asyncio.Event().wait()
 
@@ -38,7 +38,7 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
         await step(self)
         steps.append(None)
 
-    monkeypatch.setattr(GroupProgress, "read", wait_for_coordinators)
+    monkeypatch.setattr(DescriptorPublisher, "publish", hang)
     assert is_lost.wait(TIMEOUT)
     monkeypatch.setattr(TableCommitter, "step", count_step)
     if change == "schema":
@@ -47,7 +47,7 @@ def test_restore_continues_the_table_after_a_change_that_was_not_stored(start_ti
         old.admin.create_partitions(topic, 2)
     wait_until(lambda: steps, TIMEOUT)
     old.cluster.kill_broker(0)
-    monkeypatch.setattr(GroupProgress, "read", read)
+    monkeypatch.setattr(DescriptorPublisher, "publish", publish)
 
     new = start_tiered()
     new.admin.restore_topic(topic, force=True)

@@ -14,24 +14,20 @@ from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
-from msgspec.structs import replace
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RayQueueError, RemoteStorageError
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
-from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, data_file_name, mark_store
+from rayqueue.format.tiered.manifests import RemoteTopic, data_file_name, mark_store
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, describe_file
 from rayqueue.format.tiered.store import open_store
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.groups import STREAM_MARK
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import RemoteState
 from rayqueue.server.tiering import shutdown
-from rayqueue.server.tiering.checkpoints import without_progress
-from rayqueue.server.tiering.restore import with_manifests
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.storage.unit.harness import fill, open_log
 from tests.support.env import TIMEOUT, Env
@@ -47,21 +43,6 @@ def test_location_with_a_null_character_is_rejected() -> None:
 def test_malformed_bucket_is_a_storage_error() -> None:
     with pytest.raises(RemoteStorageError):
         open_store("s3://[bucket")
-
-
-def test_restore_ignores_the_offsets_of_a_partition_that_the_store_does_not_have() -> None:
-    group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 9, 1: 4})
-    restored = with_manifests(replace(DESCRIPTOR, groups=(group,)), [Manifest(end_offset=5)], is_exact=False)
-    assert restored.groups[0].offsets == {0: 5}
-
-
-@pytest.mark.parametrize(("is_exact", "offsets"), [(True, {0: 1, 1: 3, 2: 4}), (False, {0: 3, 1: 3, 2: 4})])
-def test_restore_gives_a_group_an_offset_in_every_partition(is_exact: bool, offsets: dict[int, int]) -> None:
-    group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 1, 2: 4}, metadata={0: "old", 2: "kept"})
-    manifests = [Manifest(start_offset=3, end_offset=5)] * 3
-    (restored,) = with_manifests(replace(DESCRIPTOR, groups=(group,)), manifests, is_exact).groups
-    assert restored.offsets == offsets
-    assert restored.metadata == (group.metadata if is_exact else {2: "kept"})
 
 
 def test_late_upload_does_not_recreate_a_restored_topic_that_was_deleted() -> None:
@@ -142,23 +123,12 @@ class TestShutdown:
         wait_until(lambda: not list(directory_of(env, "events").glob("shutdown/*")), TIMEOUT)
 
     def test_nothing_is_acknowledged_after_the_mark(self, env: Env) -> None:
-        broker, impatient = env.cluster._brokers[0], {"request_timeout_ms": 300}
-        env.admin.reset_group_offsets("readers", {("events", 0): 0})
-        consumer = env.consumer(group_id="readers", enable_auto_commit=False, **impatient)
+        broker = env.cluster._brokers[0]
         wait_until(lambda: not broker.upload_remaining(False, TIMEOUT), TIMEOUT)
+        with pytest.raises(RayQueueError):
+            env.producer(request_timeout_ms=300, delivery_timeout_ms=400).produce("events", b"").result(TIMEOUT)
         record = env.producer().produce("events", b"")
-        with pytest.raises(RayQueueError) as caught:
-            consumer.commit(offsets={("events", 0): 0})
-        assert caught.value.retriable and not record.done()
         assert "shutdown" in problems(env)
 
         broker.cancel_shutdown()
         record.result(TIMEOUT)
-        consumer.commit(offsets={("events", 0): 1})
-
-
-def test_pipeline_without_published_offsets_is_restored_with_its_mark() -> None:
-    group = GroupOffsets(group_id="g", is_share_group=False, offsets={0: 4}, metadata={0: STREAM_MARK})
-    published = replace(DESCRIPTOR, groups=without_progress((group,), ()))
-    (restored,) = with_manifests(published, [Manifest(end_offset=5)] * 2, is_exact=False).groups
-    assert (restored.offsets, restored.metadata) == ({0: 0, 1: 0}, {0: STREAM_MARK, 1: STREAM_MARK})
