@@ -41,6 +41,7 @@ from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup import restore, tiered
+from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import RestoreMode, StartSettings
 from rayqueue.server.data_files import (
@@ -172,6 +173,7 @@ class ClusterRestore:
             claimed = restore.next_generation(self._download_newest(chosen), self._owner)
             if self._mode != "copy":
                 claimed = self._with_store(chosen.uri, restore.claim, self._mode, self._owner)
+            claimed = self._relocated(claimed)
             image = self._image(claimed)
             self._download(claimed, image.state)  # The former owner may have added a backup.
         self._build_logs(claimed, image.state)
@@ -184,6 +186,11 @@ class ClusterRestore:
     def _with_store(self, uri: str, function: Callable[..., T], *args: Any) -> T:
         """Calls a function with the store on a broker's node, because the caller may lack the credentials."""
         return self._run([(self._brokers[0].node_id, partial(_call_with_store, uri, function, *args))])[0]
+
+    def _relocated(self, chosen: ChosenBackup) -> ChosenBackup:
+        is_copy = self._mode == "copy"
+        config = restore.restored_settings(chosen, self._request, is_copy).config()
+        return self._run([(self._brokers[0].node_id, partial(relocate, chosen, config, is_copy))])[0]
 
     def _image(self, claimed: ChosenBackup) -> MetadataImage:
         is_copy = self._mode == "copy"
@@ -217,7 +224,8 @@ class ClusterRestore:
         """Downloads a backup. It moves on to a newer one if a running owner deletes an object in the meantime."""
         while True:
             try:
-                self._download(chosen, self._image(restore.next_generation(chosen, self._owner)).state)
+                planned = self._relocated(restore.next_generation(chosen, self._owner))
+                self._download(planned, self._image(planned).state)
                 return chosen
             except CorruptRemoteObject:
                 if not self._with_store(chosen.uri, _is_superseded, chosen):
@@ -310,7 +318,7 @@ def _divide(broker: NewBroker, items: Sequence[tuple[int, Any]]) -> list[_Step]:
 def _logs_of(broker: NewBroker, chosen: ChosenBackup, state: ClusterState) -> list[StoredLog]:
     logs = []
     for stored in chosen.index.logs:
-        if broker.broker_id in state.partition(*stored.key).replicas and not state.is_read_only(stored.topic_id):
+        if broker.broker_id in state.partition(*stored.key).replicas and not state.follows_owner(stored.topic_id):
             logs.append(stored)
     return logs
 

@@ -9,10 +9,6 @@ from rayqueue.config.broker import BrokerConfig
 
 # The file of the default catalog, in the root of the store.
 DEFAULT_CATALOG_FILE = "_iceberg.db"
-ORIGINAL_NAMESPACE_MESSAGE = (
-    "This cluster is a copy, so it cannot have tables in the Iceberg namespace of its original. Run 'rayqueue config "
-    "set iceberg.namespace=NAME' with another name."
-)
 
 _SQLITE = "sqlite:///"
 

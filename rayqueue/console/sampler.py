@@ -560,7 +560,7 @@ class UploadMeter:
         previous, self._since_s = self._since_s, {}
         samples = {}
         for topic in topics:
-            is_uploading = topic.configs["remote.log.copy.disable"] != "true"
+            is_uploading = topic.configs["remote.log.copy.disable"] != "true" and not topic.read_only
             lags = [partition.upload_lag for partition in topic.partitions]
             stalls_s: list[float | None] = []
             for partition, lag in zip(topic.partitions, lags, strict=True):

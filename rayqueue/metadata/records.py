@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.iceberg import CatalogLocation
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, CorruptRecord, UnsupportedVersion
 from rayqueue.format.schema.schema_changes import SchemaDefinition, SchemaUpdate
@@ -30,6 +31,7 @@ from rayqueue.security.scram import ScramCredential
 NO_LEADER = -1
 # The generation in which a cluster owns a directory that it has created. A restore starts a later one.
 FIRST_GENERATION = 1
+NO_GENERATION = 0
 
 # A replica actor is identified by its broker id and its slot.
 ActorKey = tuple[int, int]
@@ -324,11 +326,17 @@ class RemoteLogRecord(BaseRecord, frozen=True, tag=32):
         """The root of the store that has the directory."""
         return split_topic_uri(self.uri)[0]
 
+    @property
+    def follows_owner(self) -> bool:
+        """Whether the topic shows the newest uploads of another cluster. Its local logs then stay empty."""
+        return self.is_read_only and self.generation == NO_GENERATION
+
 
 class ReadOnlyRemoteLogRecord(RemoteLogRecord, frozen=True, tag=35):
-    """Gives a topic a directory that another cluster owns. `generation` is 0, which no owner has.
+    """Gives a topic a directory that another cluster owns.
 
     Attributes:
+        generation: The owner's generation at the instant that a copy shows, or `NO_GENERATION` to follow the owner.
         has_schemas: Whether the owner's schemas are added to this cluster's schema registry.
     """
 
@@ -601,7 +609,7 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         rollback_epoch: The `epoch` of the last restore that may have lacked acknowledged writes, or -1.
         copied_from: If the cluster is a copy, the location of the backup. Otherwise "".
         rollback_producer_id: The first producer id after the restore of `rollback_epoch`, or 0.
-        original_stores: The stores of the original's tiered topics, to which a copy must not write.
+        original_stores: The stores of the original, to which a copy or the owner of a moved backup must not write.
         original_namespaces: Likewise the Iceberg namespaces of the original, each after the URI of its catalog.
         rewinds: By the directory of a tiered topic, the restores that its Iceberg table may lack, oldest first.
         abandoned: The directories that no longer reserve the names of their topics and their tables.
@@ -616,6 +624,20 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
     original_namespaces: tuple[tuple[str, str], ...] = ()
     rewinds: dict[str, tuple[Rewind, ...]] = {}
     abandoned: tuple[AbandonedTopic, ...] = ()
+
+    def catalog_problem(self, catalog: CatalogLocation) -> str:
+        """Returns the reason why the cluster must not have tables in a catalog, or ""."""
+        if catalog.directory in self.original_stores:
+            return (
+                f"This cluster is a copy, and the Iceberg catalog {catalog.uri} is in the store of its original. Set "
+                "iceberg.catalog.uri to a new catalog."
+            )
+        if (catalog.uri, catalog.namespace) in self.original_namespaces:
+            return (
+                f"This cluster is a copy, and {catalog.namespace!r} is the Iceberg namespace of its original. Set "
+                "iceberg.namespace to another name."
+            )
+        return ""
 
 
 class RetentionHoldRecord(BaseRecord, frozen=True, tag=70):

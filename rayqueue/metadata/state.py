@@ -581,6 +581,11 @@ class ClusterState:
         remote = self.remote_logs.get(topic_id)
         return remote is not None and remote.is_read_only
 
+    def follows_owner(self, topic_id: bytes) -> bool:
+        """Returns whether a topic shows the newest uploads of another cluster."""
+        remote = self.remote_logs.get(topic_id)
+        return remote is not None and remote.follows_owner
+
     def owned_remote_logs(self) -> list[RemoteLogRecord]:
         """Returns the directories to which this cluster uploads."""
         return [remote for remote in self.remote_logs.values() if not remote.is_read_only]

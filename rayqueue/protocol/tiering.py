@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayqueue.errors import InvalidTopic
+from rayqueue.errors import CorruptRemoteObject, InvalidTopic
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
@@ -14,6 +14,15 @@ def read_only_error(topic: str, action: str) -> InvalidTopic:
     return InvalidTopic(
         f"Cannot {action} topic {topic!r}, because it was restored read-only and its files belong to another cluster. "
         "To take the files over, delete the topic here and restore it without read_only."
+    )
+
+
+def expired_copy_error(topic: str, uri: str) -> CorruptRemoteObject:
+    """Returns the error for a tiered topic of a copy whose manifests or files are missing."""
+    return CorruptRemoteObject(
+        f"This cluster is a copy of a backup, and {uri} no longer has all files of topic {topic!r} from that instant. "
+        "The original deletes them when the backup expires. Check that the store is mounted. Otherwise start a new "
+        "copy with an empty data directory, or delete the topic here."
     )
 
 

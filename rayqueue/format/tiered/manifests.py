@@ -4,6 +4,7 @@
 
     <remote.storage.uri>/
         _rayqueue                                   shows that the store has been checked, and that this node sees it
+        _rayqueue-backup-<hash>                     in a copied store, the `backup.uri` of the cluster that has taken it
         <topic>-<random id>/
             topic/<sequence>.json                   `TopicDescriptor`: the owner and the settings
             manifests/<partition>/<sequence>.json   `Manifest`: the files of one partition

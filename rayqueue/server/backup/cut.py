@@ -182,7 +182,7 @@ def _build_cut(
     epoch = 0
     for topic, partition in state.partitions():
         epoch = max(epoch, partition.leader_epoch, partition.partition_epoch)
-        if state.is_read_only(topic.topic_id):  # Its log is always empty.
+        if state.follows_owner(topic.topic_id):  # Its log is always empty.
             logs.pop((topic.topic_id, partition.partition), None)
         elif (topic.topic_id, partition.partition) not in logs and not _is_new(state, partition, reports):
             raise NotLeaderOrFollower(f"The leader of partition {topic.name}-{partition.partition} is changing.")

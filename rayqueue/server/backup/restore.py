@@ -52,11 +52,13 @@ class ChosenBackup:
     Attributes:
         entry: The newest entry, without any backup that is newer than the chosen one.
         index: The content of the first backup of `entry`.
+        relocated: The tiered directories to which `relocate` has pointed the index.
     """
 
     uri: str
     entry: BackupEntry
     index: BackupIndex
+    relocated: frozenset[str] = frozenset()
 
     def state(self) -> ClusterState:
         """Returns the metadata of the cut. Raises `UnsupportedVersion` if a newer release has written it."""

@@ -15,6 +15,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import CorruptRemoteObject, StorageError, UnsupportedVersion
 from rayqueue.format.backup import BackupIndex, BackupStore
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -33,6 +34,7 @@ from rayqueue.format.tiered.parquet_files import FileReader
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
 from rayqueue.metadata.records import (
     FIRST_GENERATION,
+    NO_GENERATION,
     AbandonedTopic,
     ConfigRecord,
     ReadOnlyRemoteLogRecord,
@@ -45,9 +47,11 @@ from rayqueue.metadata.records import (
     decode_record,
 )
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
+from rayqueue.server.backup.relocation import reserve_store
 from rayqueue.server.backup.restore import ChosenBackup, check_claim
 from rayqueue.server.controller.tiering import pointer_record
 from rayqueue.server.tiering.publisher import first_descriptor
+from rayqueue.server.tiering.restore import check_files
 from rayqueue.server.tiering.stored_names import was_created_by
 
 log = logging.getLogger(__name__)
@@ -87,11 +91,26 @@ def combined_needs(newest_first: Sequence[TieredNeeds]) -> TieredNeeds:
     """Returns the needs of the retained backups. They cover all later cuts, because a pointer never goes back."""
     manifests: dict[str, dict[int, int]] = {}
     deletions: set[str] = set()
-    for needs in newest_first:
+    for needs in _at_newest_locations(newest_first):
         deletions.update(needs.released_deletions)
         for uri, numbers in needs.oldest_manifests.items():
             manifests.setdefault(uri, {}).update(numbers)
     return TieredNeeds(manifests, frozenset(deletions - manifests.keys()))
+
+
+def _at_newest_locations(newest_first: Sequence[TieredNeeds]) -> Iterator[TieredNeeds]:
+    """Yields the needs with the current URIs. A backup from before a move has the old URIs of the directories."""
+    by_name: dict[str, list[str]] = {}
+    for needs in newest_first:
+        own: dict[str, list[str]] = {}
+        for uri in (*needs.oldest_manifests, *needs.released_deletions):
+            own.setdefault(split_topic_uri(uri)[1], []).append(uri)
+        by_name = own | by_name
+        manifests = {}
+        for uri, numbers in needs.oldest_manifests.items():
+            current = by_name[split_topic_uri(uri)[1]]
+            manifests[uri if uri in current else current[0]] = numbers
+        yield TieredNeeds(manifests, needs.released_deletions)
 
 
 # Checks
@@ -105,7 +124,7 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
         RemoteStorageError: A store has failed, or it is not mounted.
     """
     state = chosen.state()
-    if store_uri is not None:
+    if store_uri is not None and store_uri not in state.restore.original_stores:
         topic_directories(open_store(store_uri))
     for remote in state.owned_remote_logs():
         topic = state.topics_by_id[remote.topic_id]
@@ -113,20 +132,12 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
         try:
             if _is_still_owned(state, remote, directory):
                 with ThreadPoolExecutor(THREADS, "restore") as pool:
-                    list(pool.map(partial(_check_partition, directory, topic), topic.remote_pointers))
+                    list(pool.map(partial(check_files, directory, topic), topic.remote_pointers))
         except CorruptRemoteObject as error:
             raise CorruptRemoteObject(
                 f"The history of the tiered topic {topic.name!r} is incomplete. {error} If you cannot put the object "
                 "back, restore='copy' (--restore copy) restores the cluster with read-only tiered topics."
             ) from error
-
-
-def _check_partition(directory: RemoteTopic, topic: Topic, partition: int) -> None:
-    stored = directory.stored_files(partition)
-    for file in _needed_files(directory, topic, partition):
-        if file.name not in stored:
-            key = directory.data_key(partition, file.name)
-            raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
 
 
 def verify_tiered(state: ClusterState, intact: Container[str] = ()) -> Iterator[tuple[str, int, str]]:
@@ -190,6 +201,8 @@ def _is_still_owned(state: ClusterState, remote: RemoteLogRecord, directory: Rem
     """Returns False if another cluster has taken a topic with `restore_topic`."""
     stored = directory.descriptors.newest()
     if stored is not None:
+        if stored.generation < remote.generation:
+            raise CorruptRemoteObject(f"The objects in {directory.uri} are older than the backup.")
         return stored.generation == remote.generation or _was_restored_by(state, directory, stored)
     check_marker(directory.store)
     if any(pointer.sequence for pointer in state.topics_by_id[remote.topic_id].remote_pointers.values()):
@@ -214,7 +227,7 @@ def records_for_copy(original: ClusterState, restore: RestoreRecord) -> list[Rec
     stores = {*original.restore.original_stores, original.config.remote_storage_uri}
     for remote in original.owned_remote_logs():
         stores.add(remote.store_uri)
-        records += _as_read_only(original.topics_by_id[remote.topic_id], remote)
+        records += _as_read_only(original.topics_by_id[remote.topic_id], remote.uri, remote.generation)
     for deletion in original.remote_deletions.values():
         records.append(replace(deletion, is_finished=True))
     namespaces = original.restore.original_namespaces
@@ -224,10 +237,10 @@ def records_for_copy(original: ClusterState, restore: RestoreRecord) -> list[Rec
     return [*records, replace(restore, original_stores=uris, original_namespaces=namespaces)]
 
 
-def _as_read_only(topic: Topic, remote: RemoteLogRecord) -> list[Record]:
+def _as_read_only(topic: Topic, uri: str, generation: int) -> list[Record]:
     return [
         ConfigRecord(topic.topic_id, ICEBERG_ENABLE, None),
-        ReadOnlyRemoteLogRecord(topic.topic_id, remote.uri, 0, has_schemas=True),
+        ReadOnlyRemoteLogRecord(topic.topic_id, uri, generation, has_schemas=True),
         *topic.remote_pointers.values(),
     ]
 
@@ -238,7 +251,7 @@ def _as_read_only(topic: Topic, remote: RemoteLogRecord) -> list[Record]:
 def take_history(
     store: BackupStore, claimed: ChosenBackup, restore: RestoreRecord, store_uri: str | None
 ) -> tuple[list[Record], list[str]]:
-    """Fences the tiered topics, and publishes the files of the cut as their newest manifests. It deletes no file.
+    """Fences the tiered topics, and publishes the files of the cut as their newest manifests. It deletes no record.
 
     Args:
         store: The store of the backup.
@@ -253,6 +266,8 @@ def take_history(
         RemoteLogFenced: Another restore has become the owner.
     """
     state = claimed.state()
+    if store_uri is not None and claimed.relocated:
+        reserve_store(state.cluster_id, claimed.uri, store_uri)
     with_local_records = {stored.topic_id for stored in claimed.index.logs if stored.pieces}
     records: list[Record] = []
     warnings = []
@@ -265,7 +280,7 @@ def take_history(
             outcome = "It has records that were never uploaded, and 'rayqueue status' explains what to do with them."
             if topic.topic_id not in with_local_records:
                 outcome = "It is read-only here, and follows that cluster."
-                records += _as_read_only(topic, remote)
+                records += _as_read_only(topic, remote.uri, NO_GENERATION)
             warnings.append(f"Another cluster has restored the tiered topic {topic.name!r}. {outcome}")
             continue
         generation, rewind = taken
@@ -285,12 +300,26 @@ def take_history(
             f"The backup lacks a tiered history of topic {stored.name!r}, whose files stay in the store. To read them "
             f"or to delete them, run 'rayqueue topic restore NEW_NAME {uri} --force' first."
         )
+    if claimed.relocated:
+        state.replay_all(records)
+        _delete_copied_tables(state, store_uri, claimed.relocated)
     return [*records, replace(restore, rewinds=rewinds, abandoned=tuple(abandoned))], warnings
+
+
+def _delete_copied_tables(state: ClusterState, store_uri: str | None, relocated: Container[str]) -> None:
+    """Deletes the copied metadata of Iceberg tables, which names the original's files and its namespace."""
+    owned = {remote.uri: remote.generation for remote in state.owned_remote_logs() if remote.uri in relocated}
+    owned.update((uri, deletion.generation) for uri, deletion in state.remote_deletions.items())
+    for uri, generation in owned.items():
+        directory = RemoteTopic.open(uri)
+        stored = directory.descriptors.newest() if directory.store.uri == store_uri else None
+        if stored is not None and stored.generation == generation:
+            directory.delete_tables()
 
 
 def _later_topics(state: ClusterState, store_uri: str | None) -> Iterator[tuple[str, TopicDescriptor]]:
     """Yields the location and the descriptor of each directory that the cluster has created after a restored cut."""
-    if store_uri is None:
+    if store_uri is None or store_uri in state.restore.original_stores:  # The original can have the same cluster id.
         return
     known = {*state.remote_deletions, *(remote.uri for remote in state.owned_remote_logs())}
     for directory in topic_directories(open_store(store_uri)):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists
 from rayqueue.metadata.records import (
+    NO_GENERATION,
     NO_LEADER,
     PartitionRecord,
     ProducerIdsRecord,
@@ -90,7 +91,7 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
     creator = TopicCreator(state, context)
     remote = RemoteLogRecord(topic_id, request.uri, request.generation)
     if request.is_read_only:
-        remote = ReadOnlyRemoteLogRecord(topic_id, request.uri, 0, request.has_schemas)
+        remote = ReadOnlyRemoteLogRecord(topic_id, request.uri, NO_GENERATION, request.has_schemas)
     creator.restore(spec, request.schema, remote)
     results = [NamedError(request.name)]
     if request.validate_only:
@@ -110,7 +111,7 @@ def attach_topic(state: ClusterState, request: AttachTopicRequest, context: Cont
 
 def refresh_topic(state: ClusterState, request: RefreshTopicRequest) -> ControllerResult:
     """Moves a read-only topic on to the owner's newer state. A topic that has been deleted is ignored."""
-    if not state.is_read_only(request.topic_id):
+    if not state.follows_owner(request.topic_id):
         return ControllerResult([], ChangeResponse(-1))
     topic = state.topics_by_id[request.topic_id]
     new_updates = request.schema.updates[len(topic.schema.updates) :]

@@ -31,12 +31,14 @@ class RemoteState(msgspec.Struct, frozen=True):
     """The directory of a tiered topic, and the committed state of one partition in it.
 
     Attributes:
-        is_read_only: Whether another cluster owns the directory. The local log then stays empty.
+        is_read_only: Whether another cluster owns the directory.
+        follows_owner: Whether the partition shows that cluster's newest uploads. The local log then stays empty.
     """
 
     uri: str
     pointer: RemotePointer
     is_read_only: bool = False
+    follows_owner: bool = False
 
 
 class Assignment(msgspec.Struct, frozen=True):

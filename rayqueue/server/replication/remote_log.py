@@ -19,6 +19,7 @@ from rayqueue.errors import CorruptRemoteObject, OffsetOutOfRange, RayQueueError
 from rayqueue.format.tiered.manifests import RemoteTopic
 from rayqueue.format.tiered.reader import MetadataCache, RemoteBatches, RemoteLogReader
 from rayqueue.format.tiered.store import ObjectMissing
+from rayqueue.protocol.tiering import expired_copy_error
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition_state import PartitionState, RemoteState
@@ -98,6 +99,8 @@ class RemoteLog:
                 result = running.result()
             except (CorruptRemoteObject, RemoteStorageError) as error:
                 if isinstance(error, ObjectMissing) and remote.is_read_only:
+                    if not remote.follows_owner:  # The broker reports this in the status.
+                        raise expired_copy_error(partition.topic.name, remote.uri) from error
                     await self._await_refresh(remote, timeout_s)
                 if isinstance(error, CorruptRemoteObject) and partition.remote != remote:
                     continue  # A merge or retention may have deleted the object.

@@ -335,7 +335,7 @@ class ReplicaManager:
         except RayQueueError as error:
             request.fail(index, error)
             return
-        if partition.remote is not None and partition.remote.is_read_only:
+        if partition.remote is not None and partition.remote.follows_owner:
             # The transaction has no record here, and a marker would take an offset that the owner assigns.
             request.results[index] = ProduceResult(-1, -1)
             request.complete()
@@ -807,7 +807,9 @@ def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoi
 
 def _remote_state(state: ClusterState, topic: Topic, partition: int) -> RemoteState | None:
     remote = state.remote_logs.get(topic.topic_id)
-    return None if remote is None else RemoteState(remote.uri, topic.remote_pointer(partition), remote.is_read_only)
+    if remote is None:
+        return None
+    return RemoteState(remote.uri, topic.remote_pointer(partition), remote.is_read_only, remote.follows_owner)
 
 
 def _retention_due(context: ReplicaContext, partitions: Iterable[Partition]) -> list[Partition]:

@@ -16,12 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from msgspec.structs import replace
 
 from rayqueue._internal.dependencies import ICEBERG
-from rayqueue.config.iceberg import (
-    ORIGINAL_NAMESPACE_MESSAGE,
-    CatalogLocation,
-    catalog_location,
-    missing_catalog_message,
-)
+from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RemoteStorageError
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -141,8 +136,8 @@ class TableCommitter:
         """Drops the table of an abandoned topic with this name. Raises `RemoteStorageError` for an original's name."""
         services = self._services
         restore = services.state.restore
-        if (catalog.uri, catalog.namespace) in restore.original_namespaces:
-            raise RemoteStorageError(ORIGINAL_NAMESPACE_MESSAGE)
+        if problem := restore.catalog_problem(catalog):
+            raise RemoteStorageError(problem)
         if self._snapshots:  # The name already belongs to this topic.
             return
         for abandoned in restore.abandoned:

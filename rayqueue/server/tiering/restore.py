@@ -30,10 +30,11 @@ from rayqueue.format.tiered.manifests import (
 )
 from rayqueue.format.tiered.parquet_files import FileReader
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
-from rayqueue.metadata.state import ClusterState, effective_configs
+from rayqueue.metadata.state import ClusterState, Topic, effective_configs
 from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
 from rayqueue.protocol.tiering import StoredTopicInfo
 from rayqueue.server.tiering.file_recovery import FileRecovery
+from rayqueue.server.tiering.uploader import pointer_to
 
 RETENTION_SETTINGS = ("cleanup.policy", "retention.ms", "retention.bytes", "retention.records")
 # No cluster allocates this many producer ids. A client can invent a larger one, and a restore must not reserve that.
@@ -95,6 +96,24 @@ def describe_stored(topic: RemoteTopic) -> TopicDescriptor:
 def newest_manifest(topic: RemoteTopic, partition: int) -> Manifest:
     """Returns the newest manifest of a partition, or an empty one if nothing has been uploaded."""
     return topic.manifests(partition).newest() or Manifest()
+
+
+def check_files(directory: RemoteTopic, topic: Topic, partition: int) -> None:
+    """Raises `CorruptRemoteObject` unless a directory has the manifest and the files that the metadata points to."""
+    pointer = topic.remote_pointer(partition)
+    if not pointer.sequence:
+        return
+    journal = directory.manifests(partition)
+    manifest = journal.read(pointer.sequence)
+    found = pointer_to(manifest)
+    # The owners of two copies of a directory use the same numbers for different manifests.
+    if (found.size, found.uploaded_ms) != (pointer.size, pointer.uploaded_ms):
+        raise CorruptRemoteObject(f"Another cluster has written {directory.store.uri}/{journal.key(pointer.sequence)}.")
+    stored = directory.stored_files(partition)
+    for file in manifest.files_between(pointer.start_offset, pointer.end_offset):
+        if file.name not in stored:
+            key = directory.data_key(partition, file.name)
+            raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
 
 
 def summarize(topic: RemoteTopic) -> StoredTopicInfo | None:

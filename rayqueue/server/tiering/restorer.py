@@ -26,6 +26,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.format.tiered.store import ObjectMissing
 from rayqueue.metadata.records import ReadOnlyRemoteLogRecord
 from rayqueue.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, Topic
 from rayqueue.protocol import tiering as rpc
@@ -211,12 +212,18 @@ class TopicRestorer:
     # Read-only topics
 
     async def refresh(self, topic: Topic, remote: ReadOnlyRemoteLogRecord) -> None:
-        """Moves a read-only topic on to what its owner has uploaded.
+        """Moves a read-only topic on to what its owner has uploaded. In a copy, it only checks the files.
 
         Raises:
             RayQueueError: The store or the coordinator has failed, or the owner has deleted the topic.
         """
         directory = RemoteTopic.open(remote.uri)
+        if not remote.follows_owner:
+            try:
+                await self._map(partial(restore.check_files, directory, topic), list(topic.remote_pointers))
+            except ObjectMissing as error:
+                raise rpc.expired_copy_error(topic.name, remote.uri) from error
+            return
         try:
             descriptor = await self._run(restore.describe_stored, directory)
         except UnknownTopicOrPartition:

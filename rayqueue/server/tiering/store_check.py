@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.iceberg import ORIGINAL_NAMESPACE_MESSAGE, catalog_location
+from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.format.tiered.manifests import RemoteTopic, mark_store
@@ -145,9 +145,9 @@ async def _check_catalogs(
     catalogs = {topic: catalog_location(config, state.store_uri(topic)) for topic in topics}
     for catalog in filter(None, set(catalogs.values()) or [catalog_location(config, None)]):
         subject = f"the Iceberg catalog {catalog.uri}"
-        if (catalog.uri, catalog.namespace) in state.restore.original_namespaces:
+        if problem := state.restore.catalog_problem(catalog):
             if topics:
-                raise ConfigError(ORIGINAL_NAMESPACE_MESSAGE)
+                raise ConfigError(problem)
             continue
         if catalog.directory is not None:
             await check_store(catalog.directory, subject, ask_brokers)

@@ -260,16 +260,58 @@ def test_fenced_cluster_does_not_upload(site: TieredSite) -> None:
 # Copies
 
 
-@pytest.mark.slow
-def test_copy_follows_the_original(site: TieredSite) -> None:
-    with site.run() as original:
-        create(original, WITH_TABLE, 0)
+def test_copy_has_the_committed_records_that_were_not_uploaded(site: TieredSite) -> None:
+    with site.run(is_lost=True) as original, original.producer(transactional_id="open") as producer:
+        create(original, TIERED, 0)
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.produce(TOPIC, b"100").result()
+        original.fill(TOPIC, 1, start=1)  # The open transaction keeps it from being uploaded.
         original.admin.create_backup()
-        with site.run(restore="copy") as copy:
-            upload(original, 1)
-            wait_until(lambda: copy.read_numbers(TOPIC) == [0, 1], TIMEOUT)
-            with pytest.raises(errors.InvalidTopic):
-                copy.fill(TOPIC, 1)
+        producer.commit_transaction()
+        upload(original, 101)
+    own_backup = {"backup.uri": str(site.root / "own")}
+    with site.run(restore="copy") as copy:
+        wait_until(lambda: copy.read_numbers(TOPIC) == [0, 1], TIMEOUT)
+        with pytest.raises(errors.InvalidTopic):
+            copy.fill(TOPIC, 1)
+        copy.admin.alter_cluster_config(own_backup)
+    with site.run(config=own_backup) as restored:
+        assert restored.read_numbers(TOPIC) == [0, 1]
+
+
+@pytest.mark.slow
+def test_copy_shows_its_instant_until_the_original_releases_the_files(site: TieredSite) -> None:
+    options: dict[str, Any] = {"restore": "copy", "data_dir": site.root / "copy"}
+
+    def check_copy() -> None:
+        with site.run(**options) as copy:  # A new process has cached nothing.
+            assert copy.admin.list_remote_files(TOPIC) == files
+            assert copy.read_numbers(TOPIC) == [0, 1]
+
+    with site.run(is_lost=True) as original:
+        create(original, TIERED, 0, 1)
+        files = original.admin.list_remote_files(TOPIC)
+        directory = directory_of(original, TOPIC)
+        original.admin.create_backup()
+        for value in range(10):  # The original merges these files with the first one.
+            upload(original, 100 + value)
+        original.admin.delete_records({(TOPIC, 0): 5})
+        upload(original, 200)
+        check_copy()
+    with site.run(restore="force") as original:
+        upload(original, 300)
+        original.admin.delete_topic(TOPIC)
+        wait_until(lambda: not original.admin.list_stored_topics(), TIMEOUT)
+        check_copy()
+        original.admin.alter_cluster_config({"backup.uri": None})
+        wait_until(lambda: not directory.exists(), TIMEOUT)
+    with site.run(**options) as copy:
+        wait_until(lambda: "start a new copy" in problems(copy), TIMEOUT)
+        with pytest.raises(errors.CorruptRemoteObject, match="start a new copy"):
+            copy.read_numbers(TOPIC)
+        copy.admin.delete_topic(TOPIC)
+        wait_until(lambda: not problems(copy), TIMEOUT)
 
 
 @pytest.mark.slow

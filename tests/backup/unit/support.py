@@ -91,13 +91,16 @@ class StoredCluster:
         )
         self.store.journal.append(entry)
 
-    def restore(self, mode: RestoreMode | None = None, brokers: int = 1) -> MetadataImage:
+    def restore(
+        self, mode: RestoreMode | None = None, brokers: int = 1, settings: dict[str, str] | None = None
+    ) -> MetadataImage:
         """Writes the data directories without fsync, and returns the metadata that the coordinator gets."""
+        request = StartSettings(settings or {})
         nodes = [restore.NewBroker(number, str(self.disks), f"node {number}", 1) for number in range(brokers)]
         with (
             patch.multiple(OsFiles, sync=FastFiles.sync, sync_directory=FastFiles.sync_directory),
             patch.object(restore, "_install_coordinator", wraps=restore._install_coordinator) as install,
         ):
-            chosen = restore.find_backup(self.store.uri, mode)
-            restore.ClusterRestore(StartSettings(), mode, nodes, restore.run_here).restore(chosen)
+            chosen = restore.find_backup(request.changes.get("backup.uri", self.store.uri), mode)
+            restore.ClusterRestore(request, mode, nodes, restore.run_here).restore(chosen)
         return MetadataImage.load(install.call_args.args[-1])

@@ -46,7 +46,7 @@ class TieredCluster(StoredCluster):
         self.undone = self.upload(2)
 
     def point_to(self, manifest: int) -> None:
-        self.state.replay(RemotePointerRecord(*self.key, manifest, 0, manifest, 1, -1, 0))
+        self.state.replay(RemotePointerRecord(*self.key, manifest, 0, manifest, 1, -1, 1))
 
     def upload(self, number: int, partition: int = 0) -> DataFile:
         """Adds a manifest that has only a new file with one record."""
