@@ -328,7 +328,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         """Waits until the backup lets the cluster accept writes. The brokers must have started.
 
         Args:
-            wants_copy: Whether the start has `restore="copy"`.
+            wants_copy: Whether the start has `restore="copy"` or `restore="salvage"`.
             is_fresh: Whether the start has created or restored the cluster. It then also waits for a first backup.
             timeout_s: The limit for each wait.
 
@@ -341,7 +341,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             state = self.current_state()
             if wants_copy and not state.restore.copied_from:
                 raise ConfigError(
-                    f"The cluster in {self.options.data_dir} is not a copy. For restore='copy', choose another cluster "
+                    f"The cluster in {self.options.data_dir} is not a copy. To start one, choose another cluster "
                     "name and an empty data directory."
                 )
             await self._backup_manager().wait_until_open(timeout_s)
@@ -928,7 +928,7 @@ class _ActiveBackups:
         self._coordinator = coordinator
         self._node = node
         self._peers = peers
-        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS, "backup")
+        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS + 1, "backup")  # One thread remains for the rounds.
         self.manager = BackupManager(self)
         self._task = coordinator.spawn(self.manager.run())
         self._task.add_done_callback(lambda _: self._pool.shutdown(wait=False, cancel_futures=True))

@@ -34,16 +34,16 @@ from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, StorageError
-from rayqueue.format.backup import BackupStore, Extent, StoredLog, extents_by_object
+from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, extents_by_object
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
-from rayqueue.server.backup import restore, tiered
+from rayqueue.server.backup import restore, salvage, tiered
 from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
-from rayqueue.server.controller.settings import RestoreMode, StartSettings
+from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings
 from rayqueue.server.data_files import (
     IDENTITY_FILE,
     UNUSED_FILE,
@@ -62,6 +62,7 @@ from rayqueue.server.storage.log import Log, marker_path
 log = logging.getLogger("rayqueue.cluster")
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 # The work of a node is divided into calls of about this size, between which the progress is shown.
 STEP_BYTES = 256 << 20
@@ -113,10 +114,15 @@ def discard_unused(data_dir: str) -> None:
             shutil.rmtree(marker.parent.rename(Path(data_dir, f"discarded-{uuid.uuid4().hex}")))
 
 
-def find_backup(uri: str, mode: RestoreMode | None) -> ChosenBackup | None:
+def find_backup(uri: str, mode: RestoreMode | None, at_ms: int | None = None) -> ChosenBackup | None:
     """Returns the backup to restore. It must run on a node for brokers. See `choose_backup`."""
     with _advice_for_damage(uri, mode):
-        return restore.choose_backup(BackupStore.open(uri), mode)
+        return restore.choose_backup(BackupStore.open(uri), mode, at_ms)
+
+
+def report_new_cluster(uri: str) -> None:
+    """Logs that a start has found no backup. A mistyped location would otherwise look like the loss of all data."""
+    log.warning("Found no backup in %s, so this start begins a new cluster.", uri)
 
 
 @contextlib.contextmanager
@@ -127,6 +133,9 @@ def _advice_for_damage(uri: str, mode: RestoreMode | None) -> Iterator[None]:
         advice = f"Run 'rayqueue backup verify {uri}' to check all objects."
         if mode in (None, "force"):
             advice += " If the previous backup is intact, pass restore='previous' (--restore previous)."
+        if mode != "salvage":
+            advice += " For a copy without the damaged topics, pass restore='salvage' (--restore salvage)."
+        advice += " A copy can also start from an intact older instant, with restore_at (--restore-at)."
         raise CorruptRemoteObject(f"The backup is damaged, so nothing was restored. {error} {advice}") from error
 
 
@@ -139,6 +148,7 @@ class ClusterRestore:
         brokers: The new brokers. The node of the first one also gets the coordinator.
         run: Runs functions on their nodes.
         report: Receives the progress.
+        at_ms: The argument `restore_at` of the start, in milliseconds since the epoch.
     """
 
     def __init__(
@@ -148,9 +158,13 @@ class ClusterRestore:
         brokers: Sequence[NewBroker],
         run: RunOnNodes,
         report: Callable[[str], None] = log.info,
+        at_ms: int | None = None,
     ) -> None:
         self._request = request
         self._mode = mode
+        self._at_ms = at_ms
+        self._damaged: set[PartitionKey] = set()  # The partitions that a salvage leaves out.
+        self._last_damage: tuple[set[PartitionKey], set[Extent]] | None = None
         self._brokers = brokers
         self._run = run
         self._report = report
@@ -171,29 +185,34 @@ class ClusterRestore:
         self._report(f"Restoring the backup of {utc_text(chosen.entry.backups[0].taken_ms)} from {chosen.uri}...")
         with _advice_for_damage(chosen.uri, self._mode):
             claimed = restore.next_generation(self._download_newest(chosen), self._owner)
-            if self._mode != "copy":
+            if self._mode not in COPY_MODES:
                 claimed = self._with_store(chosen.uri, restore.claim, self._mode, self._owner)
             claimed = self._relocated(claimed)
             image = self._image(claimed)
-            self._download(claimed, image.state)  # The former owner may have added a backup.
+            if self._mode not in COPY_MODES:
+                self._download(claimed, image.state)  # The former owner may have added a backup.
+            records, losses = salvage.leave_out(image.state, self._damaged)
+            image.state.replay_all(records)
         self._build_logs(claimed, image.state)
-        if self._mode != "copy":
+        if self._mode not in COPY_MODES:
             self._take_tiered_topics(claimed, image.state)
             self._with_store(chosen.uri, restore.check_claim, claimed.entry)
         self._install(image)
         _report_differences(claimed, image.state)
+        for loss in losses:
+            log.warning("%s", loss)
 
     def _with_store(self, uri: str, function: Callable[..., T], *args: Any) -> T:
         """Calls a function with the store on a broker's node, because the caller may lack the credentials."""
         return self._run([(self._brokers[0].node_id, partial(_call_with_store, uri, function, *args))])[0]
 
     def _relocated(self, chosen: ChosenBackup) -> ChosenBackup:
-        is_copy = self._mode == "copy"
+        is_copy = self._mode in COPY_MODES
         config = restore.restored_settings(chosen, self._request, is_copy).config()
         return self._run([(self._brokers[0].node_id, partial(relocate, chosen, config, is_copy))])[0]
 
     def _image(self, claimed: ChosenBackup) -> MetadataImage:
-        is_copy = self._mode == "copy"
+        is_copy = self._mode in COPY_MODES
         records = []
         for broker in self._brokers:
             record = BrokerRecord(
@@ -230,13 +249,13 @@ class ClusterRestore:
             except CorruptRemoteObject:
                 if not self._with_store(chosen.uri, _is_superseded, chosen):
                     raise
-                newer = self._with_store(chosen.uri, restore.choose_backup, self._mode)
+                newer = self._with_store(chosen.uri, restore.choose_backup, self._mode, self._at_ms)
                 if newer is None:
                     raise
                 chosen = newer
 
     def _download(self, chosen: ChosenBackup, state: ClusterState) -> None:
-        if self._mode != "copy":
+        if self._mode not in COPY_MODES:
             check = partial(tiered.check_history, chosen, state.config.remote_storage_uri)
             self._run([(self._brokers[0].node_id, check)])
         work: dict[NewBroker, list[tuple[int, list[Extent]]]] = {}
@@ -246,8 +265,25 @@ class ClusterRestore:
             for name in sorted(objects, reverse=True):  # A running owner replaces its newest objects soonest.
                 if extents := [extent for extent in objects[name] if extent not in self._downloaded[broker]]:
                     work[broker].append((sum(extent.size for extent in extents), extents))
-        for broker, done in self._run_steps("Downloaded", partial(_download_objects, chosen.uri), work):
-            self._downloaded[broker].update(*done)
+        download = partial(_download_objects, chosen.uri, self._mode == "salvage")
+        lost: set[Extent] = set()
+        for broker, done, damaged in self._run_steps("Downloaded", download, work):
+            self._downloaded[broker].update(set[Extent]().union(*done) - damaged)
+            lost |= damaged
+        if self._mode == "salvage":
+            (self._damaged,) = self._run([(self._brokers[0].node_id, partial(tiered.damaged_histories, chosen))])
+            self._damaged.update(stored.key for stored in chosen.index.logs if not lost.isdisjoint(stored.extents()))
+            # A running owner has deleted these objects, so they are no reason to give up a topic.
+            if self._has_expired_objects(chosen, lost):
+                raise CorruptRemoteObject(f"The instant has expired in {chosen.uri} during its download.")
+
+    def _has_expired_objects(self, chosen: ChosenBackup, lost: set[Extent]) -> bool:
+        if not self._damaged or not self._with_store(chosen.uri, _is_superseded, chosen):
+            return False
+        # What two instants in a row lack is really damaged. A busy owner could otherwise prolong the restore forever.
+        is_repeated = self._last_damage == (self._damaged, lost)
+        self._last_damage = self._damaged, lost
+        return not is_repeated
 
     def _build_logs(self, claimed: ChosenBackup, state: ClusterState) -> None:
         work: dict[NewBroker, list[tuple[int, _NewLog]]] = {}
@@ -255,18 +291,20 @@ class ClusterRestore:
         for broker in self._brokers:
             work[broker] = []
             for stored in _logs_of(broker, claimed, state):
+                if stored.key in self._damaged:
+                    continue
                 topic = state.topics_by_id[stored.topic_id]
                 loss_epoch = topic.partitions[stored.partition].last_loss_epoch
                 new_log = _NewLog(topic.name, topic.schema, configs[topic.topic_id], loss_epoch, stored)
                 work[broker].append((sum(extent.size for extent in stored.extents()), new_log))
         build = partial(_write_logs, state.config.log_disk_reserved_bytes)
-        for broker, done in self._run_steps("Restored", build, work):
+        for broker, done, _ in self._run_steps("Restored", build, work):
             log.debug("Broker %d has restored %d logs", broker.broker_id, len(done))
 
     def _run_steps(
-        self, verb: str, function: Callable[[NewBroker, list[T]], None], work: dict[NewBroker, list[tuple[int, T]]]
-    ) -> Iterator[tuple[NewBroker, list[T]]]:
-        """Passes the items of all brokers to a function, logs the progress, and yields what has been done.
+        self, verb: str, function: Callable[[NewBroker, list[T]], R], work: dict[NewBroker, list[tuple[int, T]]]
+    ) -> Iterator[tuple[NewBroker, list[T], R]]:
+        """Passes the items of all brokers to a function, logs the progress, and yields them with each result.
 
         Each item is given with its size in bytes.
         """
@@ -276,10 +314,10 @@ class ClusterRestore:
         next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
         for padded in zip_longest(*steps):
             concurrent = [step for step in padded if step is not None]
-            self._run([(step.broker.node_id, partial(function, step.broker, step.items)) for step in concurrent])
-            for step in concurrent:
+            calls = [(step.broker.node_id, partial(function, step.broker, step.items)) for step in concurrent]
+            for step, result in zip(concurrent, self._run(calls), strict=True):
                 done += step.size
-                yield step.broker, step.items
+                yield step.broker, step.items, result
             if time.monotonic() >= next_progress_s:
                 next_progress_s = time.monotonic() + PROGRESS_INTERVAL_S
                 self._report(f"{verb} {done >> 20:,} of {total >> 20:,} MiB of all replicas...")
@@ -318,6 +356,8 @@ def _divide(broker: NewBroker, items: Sequence[tuple[int, Any]]) -> list[_Step]:
 def _logs_of(broker: NewBroker, chosen: ChosenBackup, state: ClusterState) -> list[StoredLog]:
     logs = []
     for stored in chosen.index.logs:
+        if stored.topic_id not in state.topics_by_id:  # A salvage has left the topic out.
+            continue
         if broker.broker_id in state.partition(*stored.key).replicas and not state.follows_owner(stored.topic_id):
             logs.append(stored)
     return logs
@@ -362,7 +402,7 @@ def _is_superseded(store: BackupStore, chosen: ChosenBackup) -> bool:
     if restore.is_newest(store, chosen.entry):
         return False
     newest = store.newest()
-    return newest is not None and chosen.entry.backups[0] not in newest.backups
+    return newest is not None and chosen.entry.backups[0] not in newest.instants
 
 
 def _prepare_staging(broker: NewBroker) -> None:
@@ -387,17 +427,31 @@ def _read_piece(broker: NewBroker, extent: Extent) -> bytes | None:
     return data if data is not None and google_crc32c.value(data) == extent.crc else None
 
 
-def _download_objects(uri: str, broker: NewBroker, objects: list[list[Extent]]) -> None:
+def _download_objects(uri: str, is_salvage: bool, broker: NewBroker, objects: list[list[Extent]]) -> set[Extent]:
+    """Downloads extents of some objects. A salvage returns the damaged ones, instead of raising an error."""
     store = BackupStore.open(uri)
 
-    def download(extents: list[Extent]) -> None:
-        if missing := [extent for extent in extents if _read_piece(broker, extent) is None]:
-            for extent, data in zip(missing, store.read(missing), strict=True):
-                with storage_errors(f"Failed to write to {broker.staging}"):
-                    replace_file(OsFiles(), str(_piece_path(broker, extent)), data, durable=False)
+    def download(extents: list[Extent]) -> set[Extent]:
+        missing = [extent for extent in extents if _read_piece(broker, extent) is None]
+        try:
+            contents = store.read(missing) if missing else []
+        except CorruptRemoteObject:
+            if not is_salvage:
+                raise
+            if len(missing) == 1:
+                return set(missing)
+            # An object has pieces of many topics, and a flipped bit damages only one of them.
+            return set[Extent]().union(*(download([extent]) for extent in missing))
+        for extent, data in zip(missing, contents, strict=True):
+            with storage_errors(f"Failed to write to {broker.staging}"):
+                replace_file(OsFiles(), str(_piece_path(broker, extent)), data, durable=False)
+        return set()
 
     with ThreadPoolExecutor(THREADS, "restore") as pool:
-        list(pool.map(download, objects))
+        damaged = set[Extent]().union(*pool.map(download, objects))
+    if damaged and not store.journal.sequences():
+        raise StorageError(f"The node of broker {broker.broker_id} does not see the backup in {uri}. Mount it there.")
+    return damaged
 
 
 def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> None:

@@ -9,6 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -20,7 +21,7 @@ from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.deployment.survey import WaitLog
-from rayqueue.client.arguments import to_seconds
+from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.client.network import discovery
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.environment import BOOTSTRAP_VARIABLE
@@ -321,6 +322,7 @@ def start(
     node_selector: Mapping[str, str] | None = None,
     min_nodes: int | None = None,
     restore: RestoreMode | None = None,
+    restore_at: datetime | None = None,
     stay: bool = False,
     preferred_port: int = 0,
 ) -> Cluster:
@@ -364,7 +366,9 @@ def start(
         restore: How a start on empty disks uses the backup in `backup.uri`. By default, it continues a cluster that has
             shut down cleanly. `"force"` also continues a lost cluster, without the writes after its last backup.
             `"previous"` does that with the backup before the newest. `"copy"` creates a separate cluster that never
-            changes the backup. Existing disks always take precedence, so pass `min_nodes` if nodes can be late.
+            changes the backup. `"salvage"` creates such a copy without the damaged topics, and logs their names.
+            Existing disks always take precedence, so pass `min_nodes` if nodes can be late.
+        restore_at: Makes a copy show the backup's newest instant up to this time. A naive datetime is in local time.
         stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
         preferred_port: The port that the first broker of a new cluster uses if it is free, such as 9092. With 0, or if
             it is in use, the broker picks a free port. The broker setting `port` takes precedence.
@@ -373,7 +377,8 @@ def start(
         ConfigError: A setting is invalid, no node matches the selector, a node lacks a compatible rayqueue, the
             data directory is inside a job's `working_dir`, or the cluster is running with another directory, selector
             or token. Or `config` would shorten retention, would remove a protection, or lacks the token that you
-            supplied before. Or the backup needs another value of `restore`.
+            supplied before. Or the backup needs another value of `restore`. Or `restore_at` is before the oldest
+            instant, or the disks are not empty for it.
         StorageError: The data directory is in use, is not writable, or is shared without working locks. Or the nodes
             with the metadata of an existing cluster are absent, and `min_nodes` is not set. Or the backup is
             unreachable or damaged, or another cluster has restored it. An existing cluster keeps running then.
@@ -394,7 +399,7 @@ def start(
     selector = None if node_selector is None else dict(node_selector)
     level = os.environ.get("RAYQUEUE_LOG", "INFO")
     settings, token = StartSettings.parse(config, selector, has_broker_count=brokers is not None)
-    settings.check_restore(restore)
+    settings.check_restore(restore, restore_at)
     for loss in private.lost_guarantees():
         log.warning("%s %s", loss, private.ADVICE)
     if min_nodes is not None:
@@ -413,6 +418,7 @@ def start(
             preferred_port,
             min_nodes,
             restore=restore,
+            restore_at_ms=None if restore_at is None else epoch_ms(restore_at),
             backup_uri=settings.changes.get(BACKUP_URI) or "",
         )
         overview = lifecycle.start_cluster(request)

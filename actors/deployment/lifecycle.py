@@ -40,7 +40,13 @@ from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.planner import eligible_nodes
 from rayqueue.server.controller.recovery import QuorumRecovery
-from rayqueue.server.controller.settings import RestoreMode, StartSettings, is_loopback
+from rayqueue.server.controller.settings import (
+    COPY_MODES,
+    RestoreMode,
+    StartSettings,
+    is_loopback,
+    unused_instant_error,
+)
 from rayqueue.server.data_files import new_token
 from rayqueue.server.options import (
     ClusterOverview,
@@ -133,6 +139,7 @@ class StartRequest:
         monitored_id: The id of the cluster if its node monitor was running before this start, or "".
         backup_uri: The location of the backup that empty disks get, or "".
         last_token: The client token that the node monitor knows. It replaces a generated one that the disks have lost.
+        restore_at_ms: The argument `restore_at`, in milliseconds since the epoch.
     """
 
     name: str
@@ -147,6 +154,7 @@ class StartRequest:
     restore: RestoreMode | None = None
     backup_uri: str = ""
     last_token: str | None = field(default=None, repr=False)
+    restore_at_ms: int | None = None
 
     @property
     def is_unattended(self) -> bool:
@@ -212,6 +220,8 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
     the call that created the cluster shuts it down after a failure.
     """
     if _is_active(request.name):
+        if request.restore_at_ms is not None:
+            raise unused_instant_error()
         level = overview(request.name, START_TIMEOUT_S).controller.feature_level
         if level < THIS_RELEASE.min_level:  # A program may join the cluster of the next release, whatever its level.
             THIS_RELEASE.check_level(level)
@@ -229,6 +239,8 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     """Waits for the nodes, and starts a cluster that has no active coordinator. `on_wait` receives the reasons."""
     settings = replace(request.settings, on_network=not local_ray.is_private())
     survey, is_restored = _wait_for_disks(request, data_dir, settings, on_wait)
+    if request.restore_at_ms is not None and not is_restored:
+        raise unused_instant_error()
     if survey is None:  # Another caller has started the cluster during the wait.
         return _wait_for_start(request, None, is_new=False)
     _check_not_original(survey.settings.config(), request)
@@ -264,16 +276,17 @@ def _wait_for_disks(
         with ray_actors.restore_lock(request.name, on_wait):
             survey = take()  # The previous holder of the lock may have filled the disks.
             if survey.needs_restore and not survey.obstacle(request.min_nodes or 1, is_overdue=False):
-                is_restored = RayRestore(survey, on_wait).restore(settings, request.restore, request.brokers)
+                restore = RayRestore(survey, on_wait)
+                is_restored = restore.restore(settings, request.restore, request.brokers, request.restore_at_ms)
                 if not is_restored:  # Otherwise the loss of the restored nodes would lead to an empty cluster.
                     backup_uri = ""
 
 
 def _check_not_original(config: BrokerConfig, request: StartRequest) -> None:
     """Keeps a start that wants a copy from starting or changing the cluster that owns the backup."""
-    if request.restore == "copy" and config.backup_uri == request.backup_uri:
+    if request.restore in COPY_MODES and config.backup_uri == request.backup_uri:
         raise ConfigError(
-            f"Cluster {request.name!r} owns the backup in {request.backup_uri}. For restore='copy', choose another "
+            f"Cluster {request.name!r} owns the backup in {request.backup_uri}. To start a copy, choose another "
             "cluster name and an empty data directory."
         )
 
@@ -314,7 +327,7 @@ def _wait_for_start(
         if request.settings.changes:  # The check needs all brokers.
             call_active(name, "check_remote_storage", request.settings.changes)
         # A cluster with a backup rejects writes until it has checked its store. A copy must be confirmed as one.
-        if ready.options.config.backup_uri or request.restore == "copy":
+        if ready.options.config.backup_uri or request.restore in COPY_MODES:
             _wait_for_backup(request, is_fresh=is_new or is_restored)
         call_node_monitor(name, "problem", START_TIMEOUT_S)  # SIGTERM is a clean end once the monitor has started.
         return ready
@@ -333,7 +346,7 @@ def _wait_for_start(
 
 def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
     """Calls `Coordinator.complete_start`, and logs why the cluster does not accept writes yet."""
-    complete = partial(call_active, request.name, "complete_start", request.restore == "copy")
+    complete = partial(call_active, request.name, "complete_start", request.restore in COPY_MODES)
     try:
         final_uploads.wait_for_store(partial(complete, False), STORE_TIMEOUT_S, log.info)
     except RemoteStorageError as error:

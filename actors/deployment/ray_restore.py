@@ -10,12 +10,12 @@ import ray
 
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.survey import Survey
-from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup
+from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup, report_new_cluster
 from rayqueue.errors import ClusterMismatch
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
 from rayqueue.server.backup.restore import ChosenBackup, restored_settings
-from rayqueue.server.controller.settings import RestoreMode, StartSettings, is_loopback
+from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings, is_loopback
 
 T = TypeVar("T")
 
@@ -37,10 +37,10 @@ class RayRestore:
         self._report = report
         self._progress = "Preparing the data directories..."
 
-    def restore(self, request: StartSettings, mode: RestoreMode | None, brokers: int | None) -> bool:
+    def restore(self, request: StartSettings, mode: RestoreMode | None, brokers: int | None, at_ms: int | None) -> bool:
         """Restores the backup if there is one, and returns whether it has. See `ClusterRestore.restore`."""
         survey = self._survey
-        chosen = self._find_backup(mode) if survey.backup_uri else None
+        chosen = self._find_backup(mode, at_ms) if survey.backup_uri else None
         for node in survey.reports:
             # An earlier restore was interrupted before these brokers could start.
             if node.unused_brokers:
@@ -49,18 +49,20 @@ class RayRestore:
             return False
         survey.check_locks()
         new_brokers = self._plan_brokers(chosen, request, mode, brokers)
-        ClusterRestore(request, mode, new_brokers, self._run, self._show).restore(chosen)
+        ClusterRestore(request, mode, new_brokers, self._run, self._show, at_ms).restore(chosen)
         return True
 
-    def _find_backup(self, mode: RestoreMode | None) -> ChosenBackup | None:
+    def _find_backup(self, mode: RestoreMode | None, at_ms: int | None) -> ChosenBackup | None:
         survey = self._survey
         uri = survey.backup_uri
         broker_nodes = survey.broker_nodes()
         nodes.check_usable(node.at_feature_level(THIS_RELEASE.max_level) for node in broker_nodes)
         self._show(f"Looking for a backup in {uri}...")
-        (chosen,) = self._run([(broker_nodes[0].node_id, partial(find_backup, uri, mode))])
+        (chosen,) = self._run([(broker_nodes[0].node_id, partial(find_backup, uri, mode, at_ms))])
+        if chosen is None and not survey.cluster_id:
+            report_new_cluster(uri)
         # The node monitor remembers a cluster, whose disks can still return.
-        if chosen and survey.cluster_id and (mode == "copy" or chosen.entry.cluster_id != survey.cluster_id):
+        if chosen and survey.cluster_id and (mode in COPY_MODES or chosen.entry.cluster_id != survey.cluster_id):
             raise ClusterMismatch(
                 f"Cluster {survey.cluster_id} is waiting for its nodes, and the restore of {uri} would put another "
                 "cluster in its place. Choose another cluster name, or run 'rayqueue shutdown' first."
@@ -70,7 +72,7 @@ class RayRestore:
     def _plan_brokers(
         self, chosen: ChosenBackup, request: StartSettings, mode: RestoreMode | None, count: int | None
     ) -> list[NewBroker]:
-        settings = restored_settings(chosen, request, mode == "copy")
+        settings = restored_settings(chosen, request, mode in COPY_MODES)
         config = settings.config()
         # The original cluster had an explicit number of brokers, and the caller has chosen no other one.
         if count is None and settings.has_broker_count:

@@ -20,3 +20,8 @@ def wall_ms() -> int:
 def utc_text(time_ms: int) -> str:
     """Formats a time in milliseconds since the epoch, as in `2026-03-02 09:14:07 UTC`."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
+
+
+def iso_text(time_ms: int) -> str:
+    """Formats such a time exactly, as in `2026-03-02T09:14:07.250Z`, so that a user can pass it back."""
+    return time.strftime(f"%Y-%m-%dT%H:%M:%S.{time_ms % 1000:03d}Z", time.gmtime(time_ms // 1000))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue._internal.clock import utc_text
+from rayqueue._internal.clock import iso_text
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
@@ -41,7 +41,7 @@ def backup_commands() -> None:
 def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
     """Take a backup now, and wait until it has every acknowledged write.
 
-    The store keeps only the two newest backups, so later ones replace this one.
+    The store keeps one instant for each hour, so later backups can replace this one.
 
     Examples:
 
@@ -63,7 +63,7 @@ def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None
 @json_option
 @connection_options
 def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> None:
-    """Show the backups in a store, and whether their owner has shut down cleanly.
+    """List the instants of a backup, and show whether its owner has shut down cleanly.
 
     With a URI, the command needs no cluster. The default is the backup.uri of the running cluster.
     This machine must have access to the store.
@@ -77,8 +77,13 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
 
     store = _open_store(uri, connection)
     entry = newest_entry(store)
+    notes = dict.fromkeys(entry.history.before_deletions, "before the deletion of a topic")
+    notes.update(dict.fromkeys(entry.history.clean_ends, "clean end"))
     if as_json:
-        backups = [{"number": one.number, "taken_ms": one.taken_ms, "size": one.size} for one in entry.backups]
+        backups = [
+            {"number": one.number, "taken_ms": one.taken_ms, "size": one.size, "note": notes.get(one.number, "")}
+            for one in entry.instants
+        ]
         output.write_json(
             {"uri": store.uri, "cluster_id": entry.cluster_id, "has_shut_down": entry.has_shut_down, "backups": backups}
         )
@@ -88,8 +93,11 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
         output.write("The cluster has shut down cleanly, so a start on empty disks continues it exactly.\n")
     else:
         output.write("The cluster is running or was lost, so a restore needs '--restore force' or '--restore copy'.\n")
-    rows = [(one.number, utc_text(one.taken_ms), output.size_text(one.size)) for one in entry.backups]
-    output.table(("BACKUP", "TAKEN", "SIZE"), rows, right=("SIZE",))
+    rows = [
+        (one.number, iso_text(one.taken_ms), output.size_text(one.size), notes.get(one.number, ""))
+        for one in entry.instants
+    ]
+    output.table(("BACKUP", "TAKEN", "SIZE", "NOTE"), rows, right=("SIZE",))
 
 
 @backup_commands.command()
@@ -122,12 +130,15 @@ def verify(uri: str | None, as_json: bool, connection: ConnectionOptions) -> Non
                 output.write(f"  {problem}")
     if any(result.problems for result in results):
         advice = "If the cluster still has its disks, give it a new backup.uri."
-        if not results[-1].problems:
-            advice += " Otherwise, start it with '--restore previous'."
-        elif not results[0].problems:
+        if not results[0].problems:
             advice = "A restore uses the newest backup, which is intact."
+        elif len(results) > 1 and not results[1].problems:
+            advice += " Otherwise, start it with '--restore previous'."
         else:
-            advice += " Otherwise, put the objects back from the bucket's earlier versions or from a replica of it."
+            advice += (
+                " Otherwise, put the objects back from the bucket's earlier versions or from a replica of it. Or start "
+                "a copy without the damaged topics, with '--restore salvage'."
+            )
         raise click.ClickException(f"A backup is damaged. {advice}")
 
 

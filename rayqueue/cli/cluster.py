@@ -9,11 +9,13 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
 
 from rayqueue.cli import output
+from rayqueue.cli.offsets import parse_datetime
 from rayqueue.cli.options import (
     ConnectionOptions,
     DurationType,
@@ -22,6 +24,7 @@ from rayqueue.cli.options import (
     json_option,
     name_option,
     parse_setting,
+    parsed_by,
     unique,
 )
 from rayqueue.config.broker import default_data_dir
@@ -101,10 +104,18 @@ def show_progress() -> Iterator[None]:
 @config_option("Set a broker setting, or the default of a topic setting.")
 @click.option(
     "--restore",
-    type=click.Choice(["force", "previous", "copy"]),
+    type=click.Choice(["force", "previous", "copy", "salvage"]),
     help="How a start on empty disks uses the backup in backup.uri. 'force' continues a lost cluster, without the "
     "writes after its last backup. 'previous' does that with the backup before the newest. 'copy' creates a separate "
-    "cluster that never changes the backup. Default: continue only a cluster that has shut down cleanly.",
+    "cluster that never changes the backup. 'salvage' creates a copy without the damaged topics. Default: continue "
+    "only a cluster that has shut down cleanly.",
+)
+@click.option(
+    "--restore-at",
+    metavar="TIME",
+    callback=parsed_by(parse_datetime),
+    help="Make a copy show the newest instant up to a time such as @-1d or 2026-01-31T12:00Z. 'rayqueue backup "
+    "describe' lists the instants. Default: the newest one.",
 )
 @click.option("--block", is_flag=True, help="Stay in the foreground, and shut the cluster down on Ctrl-C or SIGTERM.")
 @json_option
@@ -116,6 +127,7 @@ def start(
     data_dir: str | None,
     config: dict[str, str],
     restore: RestoreMode | None,
+    restore_at: datetime | None,
     block: bool,
     as_json: bool,
 ) -> None:
@@ -153,6 +165,7 @@ def start(
             node_selector=node_selector or None,
             min_nodes=min_nodes,
             restore=restore,
+            restore_at=restore_at,
             stay=True,
             preferred_port=KAFKA_PORT,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Literal
 
 import click
@@ -76,6 +76,14 @@ def parse_position(text: str) -> Position:
             f"Expected start, end, an offset (42), a count from the end (-10) or a time (@-1h), got {text!r}."
         )
     return Position("last", -int(text)) if text.startswith("-") else Position("offset", int(text))
+
+
+def parse_datetime(text: str) -> datetime:
+    """Parse `@TIME`, whose `@` is optional. Raises `click.BadParameter` for any other text."""
+    try:
+        return datetime.fromtimestamp(_parse_time(text.strip().removeprefix("@")) / 1000, UTC)
+    except (ValueError, OverflowError, OSError):
+        raise click.BadParameter(f"The time {text!r} is out of range.") from None
 
 
 def _parse_time(text: str) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
@@ -15,7 +15,7 @@ from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
-from rayqueue.cli.offsets import parse_position
+from rayqueue.cli.offsets import parse_datetime
 from rayqueue.cli.options import (
     ConnectionOptions,
     DurationType,
@@ -366,12 +366,7 @@ def _apply_to_each(
 
 
 def _parse_since(text: str) -> str | datetime:
-    if text in ("start", "earliest"):
-        return text
-    try:
-        return datetime.fromtimestamp(parse_position("@" + text.removeprefix("@")).value / 1000, UTC)
-    except (ValueError, OverflowError, OSError):
-        raise click.BadParameter(f"The time {text!r} is out of range.") from None
+    return text if text in ("start", "earliest") else parse_datetime(text)
 
 
 @stage_commands.command()

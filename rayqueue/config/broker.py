@@ -457,6 +457,13 @@ class BrokerConfig(Config, kind="broker"):
         milliseconds(100),
         "Time between two backups. A sudden loss of all disks costs the writes of this time and of one upload.",
     )
+    backup_retention_ms: int = setting(
+        86_400_000,
+        milliseconds(0),
+        "Time for which the backup keeps older instants, from which `restore_at` can start a copy. Deleted records "
+        "stay in the store for at least that long. With 0, only the two newest instants stay.",
+        level=4,
+    )
     remote_storage_uri: str | None = setting(
         None,
         optional(storage_uri),

@@ -44,6 +44,7 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
     limits = deleting_changes(*(TopicConfig.parse(one.topic_defaults | both) for one in (before, after)))
     changes = {
         "offsets.retention.minutes": after.offsets_retention_minutes < before.offsets_retention_minutes,
+        "backup.retention.ms": bool(before.backup_uri) and after.backup_retention_ms < before.backup_retention_ms,
         "default.replication.factor": _default_factor(after) < _default_factor(before),
         "min.insync.replicas": any(
             _min_insync_replicas(after, factor) < _min_insync_replicas(before, factor)

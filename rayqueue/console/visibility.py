@@ -114,7 +114,9 @@ class Visibility:
             queues=[queue for queue in status.queues if self.sees_topic(queue.name) and self.sees_group(queue.name)],
             stages=list(filter(None, map(self._stage, status.stages))),
             findings=status.findings if sees_all or status.healthy else [_HIDDEN_FINDINGS],
-            backup=status.backup if sees_all or status.backup is None else replace(status.backup, cause=""),
+            backup=status.backup
+            if sees_all or status.backup is None
+            else replace(status.backup, cause="", cleanup_error=""),
             obstacles=status.obstacles if sees_all or status.ready else [str(_HIDDEN_FINDINGS)],
             rejections=[one for one in status.rejections if (self.sees_topic(one.topic) if one.topic else sees_all)],
         )

@@ -102,8 +102,15 @@ class BackupIndex(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     logs: list[StoredLog]
 
 
+class _EncodedIndex(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A `BackupIndex` whose logs are converted one at a time, because one call for all would hold the GIL too long."""
+
+    records: list[bytes]
+    logs: list[msgspec.Raw]
+
+
 class Backup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One backup in an entry.
+    """One backup in an entry. It shows one instant of the cluster.
 
     Attributes:
         number: The number of the entry that added it.
@@ -115,6 +122,20 @@ class Backup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     taken_ms: int
     size: int
     index: Extent
+
+
+class History(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What `backup.retention.ms` keeps. See `server.backup.instants`.
+
+    Attributes:
+        older: The instants before those of `BackupEntry.backups`, with the newest one first.
+        clean_ends: The numbers of the retained instants at which the cluster has shut down cleanly.
+        before_deletions: The numbers of the retained instants that were the last ones with some topic.
+    """
+
+    older: tuple[Backup, ...] = ()
+    clean_ends: tuple[int, ...] = ()
+    before_deletions: tuple[int, ...] = ()
 
 
 class Counters(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -140,8 +161,9 @@ class BackupEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     Attributes:
         generation: The number of the entry with which the owner took the store.
         owner: The id of the restore that created the owner, or the cluster id if it has never been restored.
-        backups: The retained backups, with the newest one first. There is at least one.
+        backups: The one or two backups from which an owner can continue, with the newest one first.
         has_shut_down: The clean mark. The newest backup then has every write that any owner has acknowledged.
+        stored_history: It is absent below feature level 4, because release 0.4 rejects the field.
     """
 
     sequence: int
@@ -152,11 +174,27 @@ class BackupEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     counters: Counters
     has_shut_down: bool = False
     version: int = VERSION
+    stored_history: History | msgspec.UnsetType = msgspec.field(default=msgspec.UNSET, name="history")
+
+    @property
+    def history(self) -> History:
+        return History() if self.stored_history is msgspec.UNSET else self.stored_history
+
+    @property
+    def instants(self) -> tuple[Backup, ...]:
+        """All retained backups, with the newest one first."""
+        return tuple(sorted(self.backups + self.history.older, key=lambda backup: -backup.number))
 
 
 def object_name(sequence: int, random_id: int, suffix: str) -> str:
     """Returns the name of an object that the entry with the number `sequence` will add. `random_id` has 64 bits."""
     return f"{sequence:020d}-{random_id:016x}.{suffix}"
+
+
+def sequence_of(name: str) -> int:
+    """Returns the number in the name of an object. It is 0 for an invalid name, which is therefore never garbage."""
+    match = _OBJECT_NAME.fullmatch(name)
+    return int(match["sequence"]) if match else 0
 
 
 def extents_by_object(logs: Iterable[StoredLog]) -> dict[str, list[Extent]]:
@@ -249,7 +287,8 @@ class BackupStore:
 
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
-        data = zlib.compress(msgspec.msgpack.encode(index), level=1)
+        logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
+        data = zlib.compress(msgspec.msgpack.encode(_EncodedIndex(index.records, logs)), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))
 
@@ -262,7 +301,8 @@ class BackupStore:
         """
         (data,) = self.read([backup.index])
         try:
-            return msgspec.msgpack.decode(zlib.decompress(data), type=BackupIndex)
+            encoded = msgspec.msgpack.decode(zlib.decompress(data), type=_EncodedIndex)
+            return BackupIndex(encoded.records, [msgspec.msgpack.decode(log, type=StoredLog) for log in encoded.logs])
         except (msgspec.DecodeError, zlib.error) as error:
             raise UnsupportedVersion(
                 f"Backup {backup.number} in {self.uri} has an unknown format ({error}). Upgrade rayqueue."

@@ -23,6 +23,7 @@ class BackupStatus:
         is_overdue: Whether no backup has finished for three intervals plus 30 s, or none can without an operator.
         cause: Why the last attempt has failed, or what the running one is waiting for, or "".
         rejects_writes: The reason why the cluster rejects all writes, or "".
+        cleanup_error: Why the store keeps objects that have expired, or "". The backups continue meanwhile.
     """
 
     uri: str
@@ -34,6 +35,7 @@ class BackupStatus:
     is_overdue: bool
     cause: str
     rejects_writes: str
+    cleanup_error: str = ""
 
     @property
     def summary(self) -> str:
@@ -46,6 +48,11 @@ class BackupStatus:
         """The reason why the backup needs a person, or `""`."""
         if self.rejects_writes:
             return self.rejects_writes if self.cause in self.rejects_writes else f"{self.rejects_writes} {self.cause}"
+        if self.cleanup_error and not self.is_overdue:
+            return (
+                f"The backups continue, but {self.uri} grows, because its cleanup fails. Let the coordinators read and "
+                f"delete objects there. {self.cleanup_error}"
+            )
         if not self.is_overdue:
             return ""
         if self.age_ms is None:
@@ -70,4 +77,5 @@ def describe_backup(report: BackupReport) -> BackupStatus:
         is_overdue=report.is_overdue,
         cause=report.cause,
         rejects_writes=report.rejects_writes,
+        cleanup_error=report.cleanup_error,
     )

@@ -526,9 +526,9 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         seal: While the store may have the clean mark, a random id. Otherwise "".
         sealed_by: The incarnations of the coordinators that were running during the shutdown.
         fenced: The reason why the cluster must not continue on its disks, or "".
-        oldest_manifests: By the directory of a tiered topic and by partition, the number of the oldest manifest that a
-            retained or a future backup can need. A partition that is not listed must keep all of its manifests.
-        released_deletions: The directories of deleted topics that no such backup needs.
+        oldest_manifests: By the directory of a tiered topic and by partition, the number of the oldest manifest that
+            the two newest backups or a future one can need. A partition that is not listed keeps all of its manifests.
+        released_deletions: The directories of deleted topics that no retained or future backup needs.
         former_locations: The last value of `reserved` for each earlier value of `uri`.
     """
 
@@ -567,6 +567,36 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
                 "restore would then lack the later writes."
             )
         return ""
+
+
+class OlderInstantsRecord(BaseRecord, frozen=True, tag=66):
+    """The tiered history that the backup's older instants need. It changes far less often than `BackupRecord`.
+
+    Attributes:
+        manifests: By the directory of a tiered topic and by partition, the numbers of their manifests.
+    """
+
+    required_level: ClassVar[int] = 4
+
+    manifests: dict[str, dict[int, list[int]]] = {}
+
+
+class SalvageRecord(BaseRecord, frozen=True, tag=67):
+    """Describes a salvage that has lost offsets. See `server.backup.salvage`.
+
+    Attributes:
+        group_shards: The partitions of the topic of the groups that have started empty.
+        topic_ids: The topics of the backup, which a lost group may have read.
+        lost_topics: The names of those that were left out.
+        hold_epochs: By group, the epoch of its hold in the backup.
+    """
+
+    required_level: ClassVar[int] = 4
+
+    group_shards: list[int] = []
+    topic_ids: list[bytes] = []
+    lost_topics: list[str] = []
+    hold_epochs: dict[str, int] = {}
 
 
 class Rewind(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -683,6 +713,7 @@ DeploymentRecord = (
     | ControlledShutdownRecord
     | CoordinatorRecord
     | GroupActorRecord
+    | OlderInstantsRecord
     | ReassignmentThrottleRecord
     | ReplicaActorRecord
     | RetireCoordinatorRecord
@@ -728,6 +759,8 @@ Record = (
     | ConsoleRecord
     | SettingsRecord
     | BackupRecord
+    | OlderInstantsRecord
+    | SalvageRecord
     | RestoreRecord
     | RetentionHoldRecord
     | ReleaseHoldRecord

@@ -43,6 +43,7 @@ from rayqueue.metadata.records import (
     GroupActorRecord,
     GroupConfigRecord,
     LoweredMinIsrRecord,
+    OlderInstantsRecord,
     PartitionRecord,
     ProcessKey,
     ProducerIdsRecord,
@@ -62,6 +63,7 @@ from rayqueue.metadata.records import (
     RestoreRecord,
     RetentionHoldRecord,
     RetireCoordinatorRecord,
+    SalvageRecord,
     SchemaRecord,
     SettingsRecord,
     SubjectPolicyRecord,
@@ -204,6 +206,8 @@ class ClusterState:
         self.settings = SettingsRecord()
         self.config = _DEFAULT_CONFIG
         self.backup = BackupRecord()
+        self.older_instants = OlderInstantsRecord()
+        self.salvage = SalvageRecord()
         self.restore = RestoreRecord()
         self.sessions: Counter[str] = Counter()
         self.cluster_id = ""
@@ -268,8 +272,13 @@ class ClusterState:
                 self.settings = record
                 if (uri := self.config.backup_uri or "") != self.backup.uri:
                     self.backup = self.backup.moved_to(uri)
+                    self.older_instants = OlderInstantsRecord()
             case BackupRecord():
                 self.backup = record
+            case OlderInstantsRecord():
+                self.older_instants = record
+            case SalvageRecord():
+                self.salvage = record
             case RestoreRecord():
                 self.restore = record
             case CoordinatorRecord():
@@ -469,6 +478,8 @@ class ClusterState:
         records: list[Record] = []
         records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
         records += [self.settings] if self.settings.version else []
+        records += [self.older_instants] if self.older_instants.manifests else []
+        records += [self.salvage] if self.salvage.group_shards else []
         records += [self.backup] if self.backup != BackupRecord() else []
         records += [self.restore] if self.restore.owner else []
         records += self.coordinators.values()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -176,6 +178,7 @@ class BackupReport(ApiMessage):
         is_overdue: Whether the next backup should have finished long ago, or cannot succeed.
         cause: Why the last attempt has failed, or what the running one is waiting for, or "".
         rejects_writes: The reason why the cluster rejects all writes, or "".
+        cleanup_error: Why the last cleanups of the store have failed, or "".
     """
 
     uri: str
@@ -187,6 +190,7 @@ class BackupReport(ApiMessage):
     is_overdue: bool = False
     cause: str = ""
     rejects_writes: str = ""
+    cleanup_error: Annotated[str, Since(4, ignorable=True)] = ""
 
 
 class ControllerReport(ApiMessage):

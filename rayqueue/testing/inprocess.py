@@ -11,6 +11,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -27,14 +28,14 @@ from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity, settings_for_start
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
-from rayqueue.client.arguments import to_seconds
+from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.config.settings import to_text
 from rayqueue.errors import NotController, RequestTimeout
 from rayqueue.format.ipc import PREFIX
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
-from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings
+from rayqueue.server.controller.settings import BACKUP_URI, COPY_MODES, RestoreMode, StartSettings, unused_instant_error
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
@@ -78,6 +79,7 @@ class InProcessCluster:
         coordinators: The number of coordinators. A cluster with three coordinators tolerates the loss of one.
         console: Whether to run the web console. It takes the place of the setting `console.enable`.
         restore: How a start on an empty directory uses the backup in `backup.uri`, as for `rayqueue.start`.
+        restore_at: The instant of a copy, as for `rayqueue.start`.
 
     Attributes:
         data_dir: The directory for the cluster's files.
@@ -103,14 +105,17 @@ class InProcessCluster:
         coordinators: int = 1,
         console: bool = False,
         restore: RestoreMode | None = None,
+        restore_at: datetime | None = None,
     ) -> None:
         self.data_dir = Path(data_dir)
         arguments, self.token = StartSettings.parse(config)
         changes = {**arguments.changes, "console.enable": to_text(console)}
         self._arguments = dataclasses.replace(arguments, changes=changes)
-        arguments.check_restore(restore)
+        arguments.check_restore(restore, restore_at)
         self._first_arguments = self._arguments
         self._restore = restore
+        self._restore_at_ms = None if restore_at is None else epoch_ms(restore_at)
+        self._has_restored = False
         self._settings = SettingsRecord()
         self._broker_count = brokers
         self._coordinator_count = coordinators
@@ -190,6 +195,8 @@ class InProcessCluster:
         if is_fresh:
             self._arguments = self._first_arguments
             self._restore_backup()
+        elif self._restore_at_ms is not None and not self._has_restored:
+            raise unused_instant_error()
         self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
         # A later start of this object must not undo the changes that were made in the meantime.
         self._arguments = dataclasses.replace(self._arguments, changes={})
@@ -220,17 +227,23 @@ class InProcessCluster:
             _wait_until_ready(self._consoles[0], timeout_s)
         if self._settings.config().backup_uri or self._restore:
             _poll(lambda: self.active_coordinator_id is not None, timeout_s, "No coordinator became active")
-            self._active_coordinator().complete_start(self._restore == "copy", is_fresh, timeout_s)
+            self._active_coordinator().complete_start(self._restore in COPY_MODES, is_fresh, timeout_s)
 
     def _restore_backup(self) -> None:
         uri = self._arguments.changes.get(BACKUP_URI)
-        chosen = restores.find_backup(uri, self._restore) if uri else None
+        chosen = restores.find_backup(uri, self._restore, self._restore_at_ms) if uri else None
         restores.discard_unused(str(self.data_dir))
         if chosen is not None:
             brokers = []
             for broker_id in range(self._broker_count):
                 brokers.append(restores.NewBroker(broker_id, str(self.data_dir), f"node-{broker_id}", self._pool_size))
-            restores.ClusterRestore(self._arguments, self._restore, brokers, restores.run_here).restore(chosen)
+            restore = restores.ClusterRestore(
+                self._arguments, self._restore, brokers, restores.run_here, at_ms=self._restore_at_ms
+            )
+            restore.restore(chosen)
+            self._has_restored = True
+        elif uri:
+            restores.report_new_cluster(uri)
 
     def _active_coordinator(self) -> Coordinator:
         number = self.active_coordinator_id

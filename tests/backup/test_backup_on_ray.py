@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -122,6 +123,20 @@ def test_cluster_that_waits_for_its_store_can_continue_without_it(tmp_path, conf
         with rayqueue.start(min_nodes=1) as cluster, rayqueue.AdminClient() as admin:
             admin.alter_cluster_config({"backup.uri": None})
             assert read(cluster, write(cluster)) == read(cluster, topic)
+
+
+@pytest.mark.soak
+def test_copy_of_an_older_instant_needs_empty_disks(tmp_path, config, topic):
+    arguments = {"data_dir": tmp_path / "copy", "config": config, "restore": "copy", "restore_at": datetime.now(UTC)}
+    with InProcessCluster(tmp_path / "next", config=config) as following:
+        later = write(following)
+    with rayqueue.start(**arguments) as copy, rayqueue.AdminClient() as admin:
+        assert read(copy, topic) == NUMBERS and later not in admin.list_topics()
+        with pytest.raises(errors.ConfigError, match="restore_at"):
+            rayqueue.start(**arguments)
+    with pytest.raises(errors.ConfigError, match="restore_at"):
+        rayqueue.start(**arguments)
+    assert_not_running("default")
 
 
 @pytest.mark.soak

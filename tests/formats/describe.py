@@ -108,6 +108,8 @@ def _default(kind: type, field: msgspec.structs.FieldInfo) -> str:
     if field.required:
         return ""
     value = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
+    if value is msgspec.UNSET:
+        return " = absent"
     # These defaults describe the writer's release. The writer always stores the field, so no reader uses them.
     if value is THIS_RELEASE or (kind is ClusterRecord and field.name == "feature_level"):
         return " = this release"

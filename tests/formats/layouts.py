@@ -239,7 +239,9 @@ def _object_store() -> Layouts:
     yield f"{label}: untyped Parquet columns", describe.columns(file_layout(UNTYPED_SCHEMA).schema)
     yield f"{label}: typed Parquet columns", describe.columns(file_layout(_example_schema(), has_raw_times=True).schema)
     journal = backup.BackupStore(SimpleNamespace(uri="store")).journal
-    yield f"{label}: {journal.key(1)}", encoding(journal._kind)
+    entry = encoding(journal._kind)
+    yield f"{label}: {journal.key(1)}", re.sub(r", history: .* = absent", "", entry)
+    yield f"{label}: {journal.key(1)} with older instants", f"level 4: {entry}"
     yield f"{label}: index of a backup", encoding(backup.BackupIndex)
     yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
     yield f"{label}: object of a backup", backup.object_name(2, 255, "data")

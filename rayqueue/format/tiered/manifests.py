@@ -43,6 +43,7 @@ from __future__ import annotations
 import contextlib
 import re
 from bisect import bisect_right
+from collections.abc import Container
 from operator import attrgetter
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
@@ -341,10 +342,10 @@ class Journal(Generic[Entry]):
         """Deletes an entry if it exists."""
         self._store.delete(self.key(sequence))
 
-    def prune(self, current: int) -> None:
-        """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry with the number `current`."""
+    def prune(self, current: int, kept: Container[int] = ()) -> None:
+        """Deletes the entries that are more than `KEPT_ENTRIES` older than the entry `current`, except for `kept`."""
         for name, sequence in own_objects(self._store, self._directory, _ENTRY_NAME):
-            if sequence < current - KEPT_ENTRIES:
+            if sequence < current - KEPT_ENTRIES and sequence not in kept:
                 self._store.delete(f"{self._directory}/{name}")
 
     def sequences(self) -> set[int]:

@@ -27,6 +27,7 @@ from rayqueue.protocol.backlog import ADVANCE_HOLD, RESET_HOLD, AdvanceHoldReque
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.groups import DeleteGroupRequest
 from rayqueue.protocol.stages import UpdateStageRequest
+from rayqueue.server.backup import salvage
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups import stages
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard, ReadHoldOffsets
@@ -100,6 +101,11 @@ class HoldManager:
         shard = self._groups.shard_for(group_id)
         wants_hold = request.holds_source and bool(deployment.name)
         async with self._lock(group_id):
+            if salvage.may_be_lost(self._metadata(), group_id):
+                await shard.call(UpdateStageRequest(group_id))  # This waits until the shard has been loaded.
+                group = shard.machine.state.group_or_empty(group_id)
+                if group.stage is None:
+                    salvage.check_first_deployment(self._metadata(), group_id, deployment.source, bool(group.offsets))
             if wants_hold:
                 # A deployment that the shard rejects must not replace the hold of the running one.
                 stages.updated_entry((await shard.call(UpdateStageRequest(group_id))).entry, request, 0)
@@ -145,6 +151,8 @@ class HoldManager:
         """Compares a hold with the state in memory, so that an idle stage causes no request."""
         machine = self._groups.shard_for(hold.group_id).machine
         group = machine.state.group_or_empty(hold.group_id)
+        if group.stage is None and salvage.awaits_deployment(self._metadata(), hold):
+            return False
         return machine.is_loaded and stages.hold_offsets(group, hold.topic_id) != hold.offsets
 
     async def _advance(self, group_id: str) -> None:

@@ -68,15 +68,15 @@ class Verifier:
             if previous is None:
                 raise
             damaged = VerifiedBackup(previous.sequence, None, problems=[str(error)])
-            return [damaged, self._verify_backup(previous, previous.backups[0])]
-        results = [self._verify_backup(entry, backup) for backup in entry.backups]
+            return [damaged, *(self._verify_backup(previous, backup) for backup in previous.instants)]
+        results = [self._verify_backup(entry, backup) for backup in entry.instants]
         # A running owner deletes the objects of old backups, so a problem counts only if a newer backup has it too.
         while problems := _problems_of(results):
             newer = newest_entry(self._store)
-            if newer.backups == entry.backups:
+            if newer.instants == entry.instants:
                 break
             entry = newer
-            results = [self._verify_backup(entry, backup) for backup in entry.backups]
+            results = [self._verify_backup(entry, backup) for backup in entry.instants]
             if problems & _problems_of(results):
                 break
         return results

@@ -1,7 +1,8 @@
 """`BackupManager`, which takes the backups of a cluster while its coordinator is active.
 
 One task does all the work in *rounds*, so that no two steps overlap. A request only states what it needs, and waits
-for a round that provides it. The phase of the cluster is in the metadata::
+for a round that provides it. Only the deletion of garbage runs beside the rounds, so that a store which denies or
+delays it cannot hold up a backup. The phase of the cluster is in the metadata::
 
     open --- a shutdown ---> sealed --- a start, or an abandoned shutdown ---> open
       |                        |
@@ -15,6 +16,7 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.condition import Condition
@@ -39,6 +41,8 @@ from rayqueue.server.backup.ownership import Ownership
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 # The cluster accepts writes again after this time, if the caller of a shutdown has stopped renewing its request.
 SEAL_TIMEOUT_S = 60.0
 UPLOAD_TIMEOUT_S = 600.0
@@ -57,6 +61,8 @@ OVERDUE_INTERVALS = 3
 OVERDUE_GRACE_S = 30.0
 # After this many intervals without a change, the previous backup is replaced, because it keeps deleted records.
 IDLE_INTERVALS = 30
+# The status reports the cleanup after it has failed this many times in a row.
+REPORTED_CLEANUP_FAILURES = 3
 
 # Waiting does not help after these errors.
 _PERMANENT_ERRORS = (ClusterMismatch, CorruptRemoteObject, RemoteLogFenced, UnsupportedVersion)
@@ -73,6 +79,8 @@ class _Progress:
         error: The error of the last round, or None.
         failures: The number of rounds that have failed since the last success.
         retry_s: When a failed round is repeated.
+        cleanup_failures: The number of cleanups that have failed since the last success.
+        cleanup_error: The error that the status shows for them, or "".
     """
 
     uri: str
@@ -84,6 +92,8 @@ class _Progress:
     failures: int = 0
     retry_s: float = 0.0
     has_warned: bool = False
+    cleanup_failures: int = 0
+    cleanup_error: str = ""
 
 
 @dataclass
@@ -108,6 +118,7 @@ class BackupManager:
         self._served = 0  # The number of those that a backup has satisfied.
         self._waiters = 0
         self._failing_actors: set[ActorKey] = set()  # Those whose last upload has failed.
+        self._deletion: asyncio.Task[None] | None = None
         self._is_stopped = False
         self._changed = Condition()
         if services.incarnation in self._record.sealed_by:  # The coordinators of a shutdown stop one after the other.
@@ -140,6 +151,7 @@ class BackupManager:
         if self._ownership is not None and self._ownership.entry is not None and record.has_backup:
             report.number = self._ownership.entry.backups[0].number
             report.size = self._ownership.entry.backups[0].size
+        report.cleanup_error = progress.cleanup_error
         report.is_overdue = self._is_overdue()
         is_late = self._loop.time() - progress.cut_s > self._interval_s + LATE_S
         if is_late or record.write_error or progress.error or taken_ms < 0:
@@ -230,6 +242,8 @@ class BackupManager:
                 else:
                     await self._sleep_until(due_s)
         finally:
+            if self._deletion is not None:
+                self._deletion.cancel()
             self._is_stopped = True
             self._changed.notify()
 
@@ -254,7 +268,7 @@ class BackupManager:
 
     async def _run_round(self, progress: _Progress) -> None:
         try:
-            await self._round(progress)
+            ownership = await self._round(progress)
         except RayQueueError as error:
             max_backoff_s = MAX_AWAITED_BACKOFF_S if self._waiters else MAX_BACKOFF_S
             progress.error = error.with_traceback(None)
@@ -269,9 +283,11 @@ class BackupManager:
             progress.error = None
             progress.failures = 0
             progress.has_warned = False
+            self._changed.notify()
+            await self._clean_up(ownership, progress)
         progress.activity = ""
 
-    async def _round(self, progress: _Progress) -> None:
+    async def _round(self, progress: _Progress) -> Ownership:
         if self._ownership is None or self._ownership.record != self._record:
             self._ownership = Ownership(self._services)
         ownership = self._ownership
@@ -286,8 +302,37 @@ class BackupManager:
         await self._back_up(ownership, progress)
         if shutdown is not None and ownership.record.seal:
             shutdown.is_marked = True
-        self._changed.notify()
-        await ownership.collect_garbage()
+        return ownership
+
+    async def _clean_up(self, ownership: Ownership, progress: _Progress) -> None:
+        """Reads older instants until the next round is due, and starts to delete the garbage."""
+        read_error = None
+        try:
+            while await ownership.read_older_instant():
+                if self._next_round_s() <= self._loop.time():
+                    break
+        except RayQueueError as error:
+            read_error = error
+        if self._deletion is not None:
+            if not self._deletion.done():  # The next round finds the garbage of this one too.
+                return
+            self._deletion.result()  # An error other than that of a store is a bug, which must end the process.
+        garbage = await ownership.find_garbage()
+        self._deletion = self._loop.create_task(self._delete(ownership, garbage, progress, read_error))
+
+    async def _delete(
+        self, ownership: Ownership, garbage: list[str], progress: _Progress, read_error: RayQueueError | None
+    ) -> None:
+        """Deletes garbage, and records the outcome of the whole cleanup."""
+        failure = read_error
+        try:
+            await ownership.delete_garbage(garbage)
+        except RayQueueError as error:
+            failure = error
+        progress.cleanup_failures = 0 if failure is None else progress.cleanup_failures + 1
+        progress.cleanup_error = str(failure) if progress.cleanup_failures >= REPORTED_CLEANUP_FAILURES else ""
+        if progress.cleanup_failures == 1:
+            log.warning("Failed to clean up %s. The backups continue: %s", progress.uri, failure)
 
     async def _update_seal(self, ownership: Ownership, is_wanted: bool) -> None:
         assert ownership.entry is not None
@@ -322,10 +367,10 @@ class BackupManager:
         progress.activity = f"The coordinator is waiting for {progress.uri}. Check the store and the network."
         index = BackupIndex(cut.records, list(ownership.logs.values()))
         has_shut_down = bool(seal) and all(held.is_complete for held in cut.logs.values())
-        if not ownership.is_newest(index) or self._has_outdated_backup(ownership, cut):
+        if not await ownership.is_newest(index) or await self._has_outdated_backup(ownership, cut):
             await ownership.add_backup(cut, index, has_shut_down)
-        elif has_shut_down:
-            await ownership.set_mark(True)
+        elif has_shut_down or (not seal and ownership.has_expired_instant()):
+            await ownership.set_mark(has_shut_down)
         progress.cut_s = started_s
         progress.taken_ms = cut.taken_ms
         progress.held_ms = cut.held_ms
@@ -333,11 +378,11 @@ class BackupManager:
             cut.check_complete()
         self._served = requested
 
-    def _has_outdated_backup(self, ownership: Ownership, cut: Cut) -> bool:
+    async def _has_outdated_backup(self, ownership: Ownership, cut: Cut) -> bool:
         """Returns whether an idle cluster should replace its previous backup."""
         newest = ownership.retained[0]
         is_idle = cut.taken_ms - newest.backup.taken_ms >= IDLE_INTERVALS * self._interval_s * 1000
-        return is_idle and ownership.retained[-1].index != newest.index
+        return is_idle and not await ownership.is_newest(ownership.retained[-1].index)
 
     async def _upload(self, ownership: Ownership, cut: Cut, progress: _Progress) -> None:
         """Makes `ownership.logs` the complete logs of the cut."""
@@ -349,15 +394,20 @@ class BackupManager:
             assert actor is not None
             led.setdefault(actor, []).append(key)
         uploaded_bytes = 0
+        turn = asyncio.Lock()
+
+        async def on_thread(function: Callable[..., T], *args: Any) -> T:
+            async with turn:  # With one busy thread for each actor, the loop would rarely get the GIL.
+                return await self._services.run(function, *args)
 
         async def upload_from(actor: ReplicaActorRecord, keys: list[PartitionKey]) -> None:
             nonlocal uploaded_bytes
             self._failing_actors.add((actor.broker_id, actor.slot))
-            while wanted := pieces.wanted_logs(logs, keys):
+            while wanted := await on_thread(pieces.wanted_logs, logs, keys):
                 progress.activity = f"The upload to {progress.uri} is running, and has sent {uploaded_bytes >> 20} MiB."
                 request = rpc.UploadRequest(cut.cut_id, progress.uri, ownership.next_sequence, wanted)
                 response = await self._upload_with_retries(actor, request, ownership, progress)
-                pieces.add_uploads(logs, response)
+                await on_thread(pieces.add_uploads, logs, response)
                 uploaded_bytes += sum(piece.extent.size for _, piece in response.pieces)
                 progress.error = None  # The status shows the progress of a long upload instead of an older error.
                 keys = [(one.topic_id, one.partition) for one in wanted]

@@ -3,6 +3,8 @@
 Each entry is written in the same steps, and a crash can end them at any point::
 
     reserve its number in the metadata -> append it -> record it in the metadata -> delete the garbage
+
+An index can have a million pieces. Whatever visits them runs on a thread, because the loop also serves the heartbeats.
 """
 
 from __future__ import annotations
@@ -27,15 +29,17 @@ from rayqueue.format.backup import (
     BackupEntry,
     BackupIndex,
     BackupStore,
+    History,
     extents_by_object,
     object_name,
 )
 from rayqueue.format.tiered.manifests import KEPT_ENTRIES
-from rayqueue.metadata.records import BackupRecord
+from rayqueue.metadata.records import BackupRecord, OlderInstantsRecord, TopicRecord, decode_record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.cut import BackupServices, Cut, gather_all
+from rayqueue.server.backup.instants import ObjectUsers, retain
 from rayqueue.server.backup.pieces import StoredLogs, without_objects
-from rayqueue.server.backup.tiered import TieredNeeds, combined_needs, needs_of
+from rayqueue.server.backup.tiered import TieredNeeds, combined_needs, needs_of, older_manifests
 from rayqueue.server.controller.backup import UpdateBackup
 
 log = logging.getLogger(__name__)
@@ -51,16 +55,20 @@ _CONTINUE_ADVICE = (
 
 @dataclass(frozen=True)
 class Retained:
-    """A retained backup, with its index, the names of all its objects, and its tiered history."""
+    """A backup with its index, the names of all its objects, the ids of its topics, and its tiered history."""
 
     backup: Backup
     index: BackupIndex
     objects: frozenset[str]
+    topic_ids: frozenset[bytes]
     tiered: TieredNeeds
 
 
 def _retained(backup: Backup, index: BackupIndex) -> Retained:
-    return Retained(backup, index, frozenset([backup.index.name, *extents_by_object(index.logs)]), needs_of(index))
+    objects = frozenset([backup.index.name, *extents_by_object(index.logs)])
+    records = map(decode_record, index.records)
+    topic_ids = frozenset(record.topic_id for record in records if isinstance(record, TopicRecord))
+    return Retained(backup, index, objects, topic_ids, needs_of(index))
 
 
 def check_owner(record: BackupRecord, entry: BackupEntry | None, state: ClusterState) -> None:
@@ -99,12 +107,12 @@ def check_new_location(uri: str, state: ClusterState) -> None:
 
 
 class Ownership:
-    """What the active coordinator knows about its store. Only one coroutine may use it at a time.
+    """The active coordinator's view of its store. Only one coroutine may use it at a time, beside `delete_garbage`.
 
     Attributes:
         record: The cluster's `BackupRecord`. The object must not be used after another party has changed that.
         entry: The newest entry, or None if there is none.
-        retained: The readable backups of that entry.
+        retained: The readable ones among its two newest backups.
         logs: The pieces that the next backup can use. They include those of cuts that have failed.
     """
 
@@ -117,17 +125,21 @@ class Ownership:
         self._store = services.open_store(self.record.uri)
         self._is_checked = False
         self._listed_ms: int | None = None
-        self._candidates: dict[str, int] = {}  # The objects that may be garbage once an entry with that number exists.
+        self._users = ObjectUsers()
+        self._tiered: dict[int, TieredNeeds] = {}  # By the number of each instant whose index has been read.
+        self._damaged: set[int] = set()  # The instants whose index is not read again before the next listing.
+        self._deleted: list[str] = []  # The objects that `_users` must forget.
+        self._pruned_sequence = 0
 
     @property
     def next_sequence(self) -> int:
         """The number of the next entry."""
         return 1 if self.entry is None else self.entry.sequence + 1
 
-    async def update(self, **changes: Any) -> None:
+    async def update(self, older_instants: OlderInstantsRecord | None = None, **changes: Any) -> None:
         """Changes `record`. Even without changes, it confirms that the coordinator is still active."""
         changed = replace(self.record, **changes)
-        await self._services.submit(UpdateBackup(self.record, changed))
+        await self._services.submit(UpdateBackup(self.record, changed, older_instants))
         self.record = changed
 
     # Reading the journal
@@ -168,18 +180,43 @@ class Ownership:
     async def _load(self, entry: BackupEntry) -> None:
         retained = []
         for backup in entry.backups:
-            try:
-                index = await self._services.run(self._store.read_index, backup)
-            except CorruptRemoteObject as error:
-                log.warning("Backup %d is damaged, and the next one replaces it: %s", backup.number, error)
-            else:
-                retained.append(await self._services.run(_retained, backup, index))
+            if (readable := await self._read(backup)) is not None:
+                retained.append(readable)
         self.entry = entry
         self.retained = retained
         self.logs = {}
         self._listed_ms = None
         if self.record.has_backup and retained and retained[0].backup == entry.backups[0]:
             self.logs = {stored.key: stored for stored in retained[0].index.logs}
+
+    async def _read(self, backup: Backup) -> Retained | None:
+        try:
+            index = await self._services.run(self._store.read_index, backup)
+        except CorruptRemoteObject as error:
+            log.warning("Backup %d is damaged. What it may need stays until it expires: %s", backup.number, error)
+            self._damaged.add(backup.number)
+            return None
+        retained = await self._services.run(_retained, backup, index)
+        await self._add_needs(retained)
+        return retained
+
+    async def _add_needs(self, retained: Retained) -> None:
+        await self._services.run(self._users.add, retained.objects, retained.backup.number)
+        self._tiered[retained.backup.number] = retained.tiered
+
+    def _unread(self) -> list[Backup]:
+        assert self.entry is not None
+        return [backup for backup in self.entry.instants if backup.number not in self._tiered]
+
+    async def read_older_instant(self) -> bool:
+        """Learns what one more instant needs, and returns False if none was left. No backup has to wait for this."""
+        backup = next((backup for backup in self._unread() if backup.number not in self._damaged), None)
+        if backup is None:
+            return False
+        await self._read(backup)
+        if not self._unread():
+            await self._record_entry()
+        return True
 
     def request_listing(self) -> None:
         """Makes the next call of `list_if_due` list the objects."""
@@ -191,23 +228,30 @@ class Ownership:
         if self._listed_ms is not None and abs(now_ms - self._listed_ms) < LISTING_INTERVAL_MS:
             return
         stored = await self._services.run(self._store.stored_objects)
-        used = await self._services.run(extents_by_object, self.logs.values())
-        if missing := used.keys() - stored.keys():
+        await self._services.run(self._compare_with, set(stored))
+        self._damaged.clear()
+        self._listed_ms = now_ms
+
+    def _compare_with(self, stored: set[str]) -> None:
+        if missing := extents_by_object(self.logs.values()).keys() - stored:
             log.warning("%d objects of the backup are missing, so their records are uploaded again", len(missing))
             self.logs = without_objects(self.logs, missing)
-        self.retained = [one for one in self.retained if one.objects <= stored.keys()]
-        if self.entry is not None:
-            await self._services.run(self._store.journal.prune, self.entry.sequence)
-        self._candidates = stored
-        self._listed_ms = now_ms
+        self.retained = [one for one in self.retained if one.objects <= stored]
+        self._users.add(stored)
 
     # Writing the journal
 
-    def is_newest(self, index: BackupIndex) -> bool:
+    async def is_newest(self, index: BackupIndex) -> bool:
         """Returns whether the newest backup is readable and has this content."""
         if self.entry is None or not self.retained or not self.record.has_backup:
             return False
-        return self.retained[0].backup == self.entry.backups[0] and self.retained[0].index == index
+        newest = self.retained[0]
+        return newest.backup == self.entry.backups[0] and await self._services.run(_are_equal, newest.index, index)
+
+    def has_expired_instant(self) -> bool:
+        """Returns whether the next entry would drop an older instant even without a new backup."""
+        assert self.entry is not None
+        return self._with_history(self.entry).instants != self.entry.instants
 
     async def add_backup(self, cut: Cut, index: BackupIndex, has_shut_down: bool) -> None:
         """Commits a backup whose pieces have been uploaded."""
@@ -230,21 +274,38 @@ class Ownership:
         if self.entry is not None:
             counters = cut.counters.at_least(self.entry.counters)
             entry = replace(entry, generation=self.entry.generation, counters=counters)
-        await self._append(entry)
-        for previous in self.retained:
-            self._candidates.update(dict.fromkeys(previous.objects, previous.backup.number))
+        has_lost_topic = not retained[-1].topic_ids <= retained[0].topic_ids
+        await self._append(self._with_history(entry, has_lost_topic))
+        await self._add_needs(retained[0])
         self.retained = retained
         await self._record_entry()
 
     async def set_mark(self, has_shut_down: bool) -> None:
         """Appends an entry with the same backups. Its number makes any write that is under way fail."""
         assert self.entry is not None
-        await self._append(replace(self.entry, sequence=self.next_sequence, has_shut_down=has_shut_down))
-        # The objects of failed cuts had the number of this entry, so they are garbage now.
-        uploaded = extents_by_object(self.logs.values()).keys()
-        self.logs = without_objects(self.logs, uploaded - self._needed_objects())
+        entry = replace(self.entry, sequence=self.next_sequence, has_shut_down=has_shut_down)
+        await self._append(self._with_history(entry))
+        await self._services.run(self._drop_uncommitted_pieces)
         if self.record.has_backup:
             await self._record_entry()
+
+    def _drop_uncommitted_pieces(self) -> None:
+        """Gives up the objects of failed cuts. They had the number of the new entry, so they are garbage now."""
+        uploaded = set(extents_by_object(self.logs.values()))
+        self.logs = without_objects(self.logs, uploaded.difference(*(one.objects for one in self.retained)))
+
+    def _with_history(self, entry: BackupEntry, has_lost_topic: bool = False) -> BackupEntry:
+        """Adds the older instants to the next entry. `has_lost_topic` compares its two newest backups."""
+        state = self._services.image.state
+        if state.feature_level < OlderInstantsRecord.required_level:
+            return entry
+        history = History() if self.entry is None else replace(self.entry.history, older=self.entry.instants)
+        if entry.has_shut_down:
+            history = replace(history, clean_ends=(*history.clean_ends, entry.backups[0].number))
+        if has_lost_topic:
+            history = replace(history, before_deletions=(*history.before_deletions, entry.backups[-1].number))
+        window_start_ms = self._services.wall_ms() - state.config.backup_retention_ms
+        return replace(entry, stored_history=retain(entry.backups, history, window_start_ms))
 
     async def _append(self, entry: BackupEntry) -> None:
         await self.update(reserved=entry.sequence)
@@ -252,41 +313,56 @@ class Ownership:
         self.entry = entry
 
     async def _record_entry(self) -> None:
-        assert self.entry is not None
-        is_readable = len(self.retained) == len(self.entry.backups)  # Otherwise all tiered files stay.
-        needs = combined_needs([one.tiered for one in self.retained] if is_readable else [])
-        await self.update(
-            sequence=self.entry.sequence,
-            taken_ms=self.entry.backups[0].taken_ms,
-            oldest_manifests=needs.oldest_manifests,
-            released_deletions=tuple(sorted(needs.released_deletions)),
-        )
+        entry = self.entry
+        assert entry is not None
+        for number in self._tiered.keys() - {backup.number for backup in entry.instants}:
+            del self._tiered[number]
+        # The recorded needs cover these instants too, so they can stay until every index has been read.
+        needs = {} if self._unread() else await self._services.run(self._tiered_needs, entry)
+        await self.update(sequence=entry.sequence, taken_ms=entry.backups[0].taken_ms, **needs)
+
+    def _tiered_needs(self, entry: BackupEntry) -> dict[str, Any]:
+        """Returns the arguments of `update` that protect the tiered history of all instants."""
+        needs = [self._tiered[backup.number] for backup in entry.backups + entry.history.older]
+        newest = combined_needs(needs[: len(entry.backups)])
+        older = older_manifests(needs, start=len(entry.backups))
+        return {
+            "older_instants": OlderInstantsRecord(older),
+            "oldest_manifests": newest.oldest_manifests,
+            "released_deletions": tuple(sorted(newest.released_deletions.difference(older))),
+        }
 
     # Garbage
 
-    def _needed_objects(self) -> frozenset[str]:
-        return frozenset[str]().union(*(one.objects for one in self.retained))
+    async def find_garbage(self) -> list[str]:
+        """Returns the objects that no entry from the newest one on can need."""
+        assert self.entry is not None
+        deleted, self._deleted = self._deleted, []
+        await self._services.run(self._users.remove, deleted)
+        retained = [backup.number for backup in self.entry.instants]
+        unread = [backup.number for backup in self._unread()]
+        return await self._services.run(self._users.garbage, self.entry.sequence, retained, unread)
 
-    async def collect_garbage(self) -> None:
-        """Deletes the objects that no entry from the newest one on can need."""
-        entry = self.entry
-        if entry is None or len(self.retained) < len(entry.backups) or not self._candidates:
-            return
-        run = self._services.run
-        needed = self._needed_objects()
-        garbage = []
-        later = {}
-        for name, sequence in self._candidates.items():
-            if sequence > entry.sequence:
-                later[name] = sequence
-            elif name not in needed:
-                garbage.append(name)
-        garbage.sort()
+    async def delete_garbage(self, garbage: list[str]) -> None:
+        """Deletes a result of `find_garbage`, and old entries. Garbage stays garbage, so backups can continue."""
+        assert self.entry is not None
+        sequence = self.entry.sequence
         for first in range(0, len(garbage), CONCURRENT_DELETIONS):
-            await gather_all(run(self._store.delete, name) for name in garbage[first : first + CONCURRENT_DELETIONS])
-        if entry.sequence % KEPT_ENTRIES == 0:
-            await run(self._store.journal.prune, entry.sequence)
-        self._candidates = later
+            await gather_all(map(self._delete, garbage[first : first + CONCURRENT_DELETIONS]))
+        if sequence >= self._pruned_sequence + KEPT_ENTRIES:
+            await self._services.run(self._store.journal.prune, sequence)
+            self._pruned_sequence = sequence
+
+    async def _delete(self, name: str) -> None:
+        await self._services.run(self._store.delete, name)
+        self._deleted.append(name)
+
+
+def _are_equal(first: BackupIndex, second: BackupIndex) -> bool:
+    """Compares one log at a time, so that the loop gets the GIL in between."""
+    if first.records != second.records or len(first.logs) != len(second.logs):
+        return False
+    return all(one == other for one, other in zip(first.logs, second.logs, strict=True))
 
 
 def _total_size(index: BackupIndex) -> int:

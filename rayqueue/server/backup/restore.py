@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from rayqueue._internal.clock import utc_text
+from rayqueue._internal.clock import iso_text, utc_text
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
 from rayqueue.format.backup import BackupEntry, BackupIndex, BackupStore, Counters, Extent, StoredLog, batches_of
 from rayqueue.format.ipc import LogBatch
@@ -70,8 +70,10 @@ class ChosenBackup:
 # The store
 
 
-def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup | None:
+def choose_backup(store: BackupStore, mode: RestoreMode | None, at_ms: int | None = None) -> ChosenBackup | None:
     """Returns the backup to restore, or None if a new cluster should start. It changes nothing.
+
+    `at_ms` is the argument `restore_at` of a copy, in milliseconds since the epoch.
 
     Raises:
         ConfigError: The mode does not allow the restore, or it needs a backup that does not exist.
@@ -80,9 +82,9 @@ def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup 
         UnsupportedVersion: A newer release has written the backup.
     """
     while True:
-        entry = previous_entry(store) if mode == "previous" else store.newest()
+        entry = _entry_for(store, mode, at_ms)
         if entry is None:
-            if mode in ("previous", "copy"):
+            if mode not in (None, "force"):
                 raise ConfigError(f"{store.uri} has no backup, and restore={mode!r} needs one. Check backup.uri.")
             return None
         if mode is None and not entry.has_shut_down:
@@ -97,6 +99,26 @@ def choose_backup(store: BackupStore, mode: RestoreMode | None) -> ChosenBackup 
         except ObjectMissing:
             if is_newest(store, entry):  # Otherwise a running owner has deleted the backup.
                 raise
+
+
+def _entry_for(store: BackupStore, mode: RestoreMode | None, at_ms: int | None) -> BackupEntry | None:
+    """Returns the newest entry, with the wanted instant as its first backup."""
+    if at_ms is None:
+        return previous_entry(store) if mode == "previous" else store.newest()
+    try:
+        entry = store.newest()
+    except CorruptRemoteObject:  # The entry before it lists the older instants too.
+        entry = previous_entry(store)
+    if entry is None or entry.backups[0].taken_ms <= at_ms:
+        return entry
+    for backup in entry.instants:
+        if backup.taken_ms <= at_ms:
+            return replace(entry, backups=(backup,), has_shut_down=False)
+    times = ", ".join(iso_text(backup.taken_ms) for backup in reversed(entry.instants))
+    raise ConfigError(
+        f"The backup in {store.uri} has no instant up to {iso_text(at_ms)}. Pass one of its instants as restore_at: "
+        f"{times}. The setting backup.retention.ms determines how long they stay."
+    )
 
 
 def previous_entry(store: BackupStore) -> BackupEntry | None:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from rayqueue._internal.clock import wall_ms
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import CorruptRemoteObject, StorageError, UnsupportedVersion
-from rayqueue.format.backup import BackupIndex, BackupStore
+from rayqueue.format.backup import BackupIndex, BackupStore, PartitionKey
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.tiered.manifests import (
     UNDONE_PARTITION_EPOCH,
@@ -113,6 +113,18 @@ def _at_newest_locations(newest_first: Sequence[TieredNeeds]) -> Iterator[Tiered
         yield TieredNeeds(manifests, needs.released_deletions)
 
 
+def older_manifests(newest_first: Sequence[TieredNeeds], start: int) -> dict[str, dict[int, list[int]]]:
+    """Returns the manifests of the instants from the position `start` on, as `OlderInstantsRecord` has them."""
+    manifests: dict[str, dict[int, list[int]]] = {}
+    for needs in list(_at_newest_locations(newest_first))[start:]:
+        for uri, numbers in needs.oldest_manifests.items():
+            partitions = manifests.setdefault(uri, {})
+            for partition, number in numbers.items():
+                if number not in partitions.setdefault(partition, []):
+                    partitions[partition].append(number)
+    return manifests
+
+
 # Checks
 
 
@@ -138,6 +150,22 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
                 f"The history of the tiered topic {topic.name!r} is incomplete. {error} If you cannot put the object "
                 "back, restore='copy' (--restore copy) restores the cluster with read-only tiered topics."
             ) from error
+
+
+def damaged_histories(chosen: ChosenBackup) -> set[PartitionKey]:
+    """Returns the tiered partitions that lack an object. Raises `RemoteStorageError` if a store has failed."""
+    state = chosen.state()
+    damaged = set()
+    for remote in state.owned_remote_logs():
+        topic = state.topics_by_id[remote.topic_id]
+        directory = RemoteTopic.open(remote.uri)
+        for partition in topic.remote_pointers:
+            try:
+                check_files(directory, topic, partition)
+            except CorruptRemoteObject:
+                check_marker(directory.store)  # A store that is not mounted has lost nothing.
+                damaged.add((topic.topic_id, partition))
+    return damaged
 
 
 def verify_tiered(state: ClusterState, intact: Container[str] = ()) -> Iterator[tuple[str, int, str]]:

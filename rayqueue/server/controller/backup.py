@@ -10,6 +10,7 @@ from rayqueue.metadata.records import (
     BackupRecord,
     ClusterSizeRecord,
     DeploymentRecord,
+    OlderInstantsRecord,
     PartitionRecord,
     ProducerIdsRecord,
     Record,
@@ -23,17 +24,24 @@ from rayqueue.server.controller.result import ControllerResult
 
 @dataclass(frozen=True)
 class UpdateBackup:
-    """Replaces the cluster's `BackupRecord` if it is still `expected`."""
+    """Replaces the cluster's `BackupRecord` if it is still `expected`, and with it `older_instants` if given."""
 
     expected: BackupRecord
     record: BackupRecord
+    older_instants: OlderInstantsRecord | None = None
 
 
 def update_backup(state: ClusterState, request: UpdateBackup) -> ControllerResult:
     """Handles `UpdateBackup`. Raises `BrokerNotAvailable` if the record has changed."""
     if state.backup != request.expected:
         raise BrokerNotAvailable("The settings of the backup have changed.")
-    return ControllerResult([] if request.record == state.backup else [request.record], Empty())
+    records: list[Record] = []
+    # An uploader must learn of an older instant's manifest before `oldest_manifests` passes it.
+    if request.older_instants is not None and request.older_instants != state.older_instants:
+        records.append(request.older_instants)
+    if request.record != state.backup:
+        records.append(request.record)
+    return ControllerResult(records, Empty())
 
 
 def check_writable(state: ClusterState, records: Iterable[Record]) -> None:

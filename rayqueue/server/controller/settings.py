@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Literal, get_args
 
 from msgspec.structs import replace
@@ -39,7 +40,9 @@ BACKUP_URI = "backup.uri"
 LOOPBACK_HOSTS = frozenset({"127.0.0.1", "localhost", "::1"})
 
 # The values of the argument `restore` of a start, apart from None.
-RestoreMode = Literal["force", "previous", "copy"]
+RestoreMode = Literal["force", "previous", "copy", "salvage"]
+# These modes create a separate cluster, and leave the store to its owner.
+COPY_MODES = ("copy", "salvage")
 
 
 @dataclass(frozen=True)
@@ -74,12 +77,27 @@ class StartSettings:
         token = changes.pop(TOKEN, None)
         return cls(changes, has_token, node_selector, has_broker_count), token
 
-    def check_restore(self, mode: object) -> None:
-        """Raises `ConfigError` if the argument `restore` of the start is invalid."""
+    def check_restore(self, mode: object, restore_at: object = None) -> None:
+        """Raises `ConfigError` if the argument `restore` or `restore_at` of the start is invalid."""
         if mode is not None and mode not in get_args(RestoreMode):
-            raise ConfigError(f"restore must be None, 'force', 'previous' or 'copy', not {mode!r}.")
+            raise ConfigError(f"restore must be None, 'force', 'previous', 'copy' or 'salvage', not {mode!r}.")
+        if restore_at is not None and not isinstance(restore_at, datetime):
+            raise ConfigError(f"restore_at must be a datetime or None, not {restore_at!r}.")
+        if restore_at is not None and mode not in COPY_MODES:
+            raise ConfigError(
+                "restore_at selects the instant of a copy, because a cluster continues only from its two newest "
+                "backups. Pass restore='copy' (--restore copy) with it."
+            )
         if mode is not None and not self.changes.get(BACKUP_URI):
             raise ConfigError(f"restore={mode!r} needs the setting backup.uri. Pass it with config or -c.")
+
+
+def unused_instant_error() -> ConfigError:
+    """Returns the error for a start with `restore_at` that has found a cluster, and so would restore nothing."""
+    return ConfigError(
+        "restore_at needs empty disks, but this cluster already exists. Nothing was changed. Choose another cluster "
+        "name and an empty data directory. To start the existing cluster, omit restore_at."
+    )
 
 
 def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:

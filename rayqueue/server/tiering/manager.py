@@ -299,7 +299,9 @@ class RemoteLogManager:
             oldest = state.backup.oldest_manifests.get(remote.uri, {}).get(status.partition, 0)
         descriptor = first_descriptor(state, topic)
         retention_limit = state.retention_limit(topic.topic_id, status.partition)
-        return UploadState(state.topic_config(topic), pointer, descriptor, status, is_urgent, oldest, retention_limit)
+        older_instants = state.older_instants.manifests.get(remote.uri, {}).get(status.partition, ())
+        config = state.topic_config(topic)
+        return UploadState(config, pointer, descriptor, status, is_urgent, oldest, retention_limit, older_instants)
 
     def _schedule_upload(self, status: rpc.UploadStatus, is_disk_low: bool) -> PartitionUploader | None:
         """Returns the uploader of a partition, or None if it cannot have one yet."""

@@ -99,6 +99,7 @@ class UploadState:
         is_urgent: Whether new records must not wait for the interval, because of a full disk or a shutdown.
         oldest_in_backups: The item of `BackupRecord.oldest_manifests`, or None if the backup is off.
         retention_limit: The offset from which the holds of stages keep the records.
+        older_instants: The numbers of the manifests that the older instants of the backup show.
     """
 
     config: TopicConfig
@@ -108,6 +109,7 @@ class UploadState:
     is_urgent: bool
     oldest_in_backups: int | None = None
     retention_limit: int = UNLIMITED
+    older_instants: Sequence[int] = ()
 
     @property
     def oldest_needed(self) -> int:
@@ -143,7 +145,8 @@ class PartitionUploader:
         self._config: TopicConfig | None = None
         self._table: TableState | None = None
         self._table_read_ms = 0
-        self._next_to_delete: RetiredFile | None = None  # The oldest retired file that no tagged snapshot has.
+        self._next_to_delete: RetiredFile | None = None  # The oldest retired file that is not pinned.
+        self._older_instants: Sequence[int] = ()  # Those for which that file was chosen.
         # The records of an earlier leader may have been waiting for some time, so the first upload starts immediately.
         self._waiting_since_ms: int | None = 0
 
@@ -165,6 +168,7 @@ class PartitionUploader:
             or self._is_check_due(state)
             or self._has_orphans
             or self._may_merge
+            or state.older_instants != self._older_instants
             or self._is_upload_due(manifest, state)
             or self._start_offset(manifest, state) > manifest.start_offset
             or (self._next_to_delete is not None and self._may_delete(self._next_to_delete, state))
@@ -182,7 +186,7 @@ class PartitionUploader:
         if manifest is None or (self._is_check_due(state) and not await self._is_stored(manifest)):
             manifest = await self._load(state)
         # The table outlives iceberg.enable until it has been dropped, so a deletion always checks whether there is one.
-        may_delete = any(self._may_delete(file, state) for file in manifest.retired[:1])
+        may_delete = any(self._may_delete(file, state) for file in manifest.retired)
         if self._is_table_read_due(manifest, state) or (may_delete and self._table is None):
             await self._read_table_state()
         changed = self._without_deleted(manifest, state)
@@ -201,7 +205,8 @@ class PartitionUploader:
                 await self._collect_garbage(manifest)
             self._may_merge = True
         self._manifest = manifest
-        self._next_to_delete = next((file for file in manifest.retired if not self._is_tagged(file)), None)
+        self._next_to_delete = next((file for file in manifest.retired if not self._is_pinned(file, state)), None)
+        self._older_instants = state.older_instants
 
     # The manifests
 
@@ -264,7 +269,8 @@ class PartitionUploader:
         )
 
     async def _prune(self, committed: Manifest, state: UploadState) -> None:
-        await self._services.run(self._journal.prune, min(committed.sequence, state.oldest_needed + KEPT_ENTRIES))
+        current = min(committed.sequence, state.oldest_needed + KEPT_ENTRIES)
+        await self._services.run(self._journal.prune, current, state.older_instants)
 
     async def _collect_garbage(self, committed: Manifest) -> None:
         self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
@@ -347,7 +353,7 @@ class PartitionUploader:
         return self._start_offset(manifest, dataclasses.replace(state, retention_limit=limit)) < start
 
     def _may_delete(self, file: RetiredFile, state: UploadState) -> bool:
-        if file.sequence > state.oldest_needed:
+        if file.sequence > state.oldest_needed or self._is_pinned(file, state):
             return False
         if self._table is not None:
             is_needed = self._table.needs(self._partition, file)
@@ -357,7 +363,10 @@ class PartitionUploader:
             is_needed = state.config.iceberg_enable
         return not is_needed and self._has_delay_passed(file, state)
 
-    def _is_tagged(self, file: RetiredFile) -> bool:
+    def _is_pinned(self, file: RetiredFile, state: UploadState) -> bool:
+        """Returns whether an older instant of the backup or a tagged snapshot of the table has a file."""
+        if any(map(file.was_in, state.older_instants)):
+            return True
         return self._table is not None and self._table.is_tagged(self._partition, file)
 
     def _has_delay_passed(self, file: RetiredFile, state: UploadState) -> bool:

@@ -410,7 +410,7 @@ def test_objects_do_not_grow_with_the_partitions_or_the_backups(site: Site) -> N
 
 @pytest.mark.slow
 def test_store_shrinks_with_a_compacted_topic_and_after_a_deletion(site: Site) -> None:
-    config = {"log.retention.check.interval.ms": 50}
+    config = {"log.retention.check.interval.ms": 50, "backup.retention.ms": 0}
     latest = {}
     with site.cluster(config=config) as old, admin_of(old) as admin:
         compaction = {"cleanup.policy": "compact", "segment.ms": 50, "delete.retention.ms": 0}

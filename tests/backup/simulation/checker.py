@@ -3,7 +3,8 @@
 * The ends of its partitions were their committed ends at one and the same instant.
 * Each restored log has the committed records of that instant, or their latest values if the topic is compacted.
 * It has the same open and aborted transactions.
-* No object of a retained backup is ever deleted.
+* No object of a retained backup is ever deleted, and `restore_at` finds each older instant as it was.
+* The instants reach back to the start of `backup.retention.ms`, or to the end of the cluster's first hour.
 * While the newest entry has the clean mark, nothing is committed that its backup lacks.
 """
 
@@ -11,11 +12,12 @@ from __future__ import annotations
 
 from random import Random
 
-from rayqueue.format.backup import BackupEntry, BackupStore, StoredLog, extents_by_object
-from rayqueue.server.backup.restore import fill_log
+from rayqueue.format.backup import Backup, BackupEntry, BackupStore, StoredLog, extents_by_object
+from rayqueue.server.backup import instants
+from rayqueue.server.backup.restore import choose_backup, fill_log
 from rayqueue.server.replication.unified_log import load_producers
 from rayqueue.server.storage.log import Log, marker_path
-from tests.replication.simulation.broker import DIRECTORY, log_directory
+from tests.replication.simulation.broker import DIRECTORY, WALL_CLOCK_START_MS, log_directory
 from tests.replication.simulation.checker import Outcomes, Replica, decode_records
 from tests.replication.simulation.file_system import SimulatedFiles
 from tests.replication.simulation.world import World
@@ -33,6 +35,7 @@ class BackupChecker:
         self._entry: BackupEntry | None = None
         self._ends: tuple[int, ...] = ()
         self._needed: set[str] = set()
+        self._objects_of: dict[Backup, set[str]] = {}
         self._checker.on_committed = self._committed
 
     def _committed_ends(self) -> tuple[int, ...]:
@@ -62,19 +65,36 @@ class BackupChecker:
     def _check_entry(self, entry: BackupEntry) -> None:
         self._world.trace.add("backup", str(entry))
         self._entry = entry
-        indexes = [self._store.read_index(backup) for backup in entry.backups]
-        self._needed = {backup.index.name for backup in entry.backups}
-        for index in indexes:
-            self._needed.update(extents_by_object(index.logs))
+        index = self._store.read_index(entry.backups[0])
+        self._objects_of[entry.backups[0]] = {entry.backups[0].index.name, *extents_by_object(index.logs)}
+        self._needed = set().union(*(self._objects_of[backup] for backup in entry.instants))
         self.check_store()
-        ends = {stored.partition: stored.end_offset for stored in indexes[0].logs}
+        self._check_window(entry)
+        if entry.history.older and entry.sequence % 4 == 0:
+            self._check_older_instant(Random(entry.sequence).choice(entry.history.older))
+        ends = {stored.partition: stored.end_offset for stored in index.logs}
         self._ends = tuple(ends.get(number, 0) for number in range(len(self._checker.histories)))
         self._checker.counts["backups"] += 1
         self._checker.counts["clean marks"] += entry.has_shut_down
         if self._knows_truth:
             assert self._ends in self._instants, f"torn cut: the partitions never ended at {self._ends} together."
             self._check_mark()
-            for stored in indexes[0].logs:
+            for stored in index.logs:
+                self._check_log(stored, list(self._checker.histories[stored.partition].committed))
+
+    def _check_window(self, entry: BackupEntry) -> None:
+        now_ms = WALL_CLOCK_START_MS + self._world.scheduler.now_us // 1000
+        window_start_ms = now_ms - self._world.coordinator.state.config.backup_retention_ms
+        first_hour_end_ms = min(backup.taken_ms for backup in self._objects_of) + instants.HOUR_MS
+        oldest = entry.instants[-1]
+        assert oldest.taken_ms <= max(window_start_ms, first_hour_end_ms), f"No instant is older than {oldest}."
+
+    def _check_older_instant(self, backup: Backup) -> None:
+        chosen = choose_backup(self._store, "copy", backup.taken_ms)
+        assert chosen.entry.backups[0] == backup, f"restore_at has chosen {chosen.entry.backups[0]}, not {backup}."
+        self._checker.counts["older instants"] += 1
+        if self._knows_truth:
+            for stored in chosen.index.logs:
                 self._check_log(stored, list(self._checker.histories[stored.partition].committed))
 
     def check_last_backup(self) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from rayqueue.format.backup import StoredLog
 from rayqueue.server.backup import participant, pieces
+from rayqueue.server.backup.instants import ObjectUsers
 from rayqueue.server.backup.manager import BackupManager
 from rayqueue.server.backup.ownership import Ownership
 from rayqueue.server.replication.context import ReplicaContext
@@ -18,6 +19,7 @@ from rayqueue.server.storage.pin import LogPin
 from tests.simulation.framework import Mutants
 
 _plan = pieces.plan
+_garbage = ObjectUsers.garbage
 _update_seal = BackupManager._update_seal
 
 
@@ -39,8 +41,16 @@ def ignore_tombstone_horizon(previous: Any, state: Any, held_logs: Any) -> dict[
     return _plan(previous, state, {key: replace(held, tombstone_horizon=0) for key, held in held_logs.items()})
 
 
-def need_only_the_newest(self: Ownership) -> frozenset[str]:
-    return self.retained[0].objects
+def need_only_the_newest(self: ObjectUsers, newest_entry: int, retained: list[int], unread: list[int]) -> list[str]:
+    return _garbage(self, newest_entry, retained[:1], unread)
+
+
+def need_no_older_instant(self: ObjectUsers, newest_entry: int, retained: list[int], unread: list[int]) -> list[str]:
+    return _garbage(self, newest_entry, retained[:2], unread)
+
+
+def ignore_unread_instants(self: ObjectUsers, newest_entry: int, retained: list[int], unread: list[int]) -> list[str]:
+    return _garbage(self, newest_entry, retained, [])
 
 
 async def open_before_removing_the_mark(self: BackupManager, ownership: Ownership, is_wanted: bool) -> None:
@@ -55,6 +65,8 @@ MUTANTS: Mutants = {
     "missing pin": (Log, "pin", read_the_live_log),
     "watermark below the epoch start": (participant, "_knows_high_watermark", trust_any_leader),
     "pieces combined below the tombstone horizon": (pieces, "plan", ignore_tombstone_horizon),
-    "previous backup deleted": (Ownership, "_needed_objects", need_only_the_newest),
+    "previous backup deleted": (ObjectUsers, "garbage", need_only_the_newest),
+    "cleanup ignores the older instants": (ObjectUsers, "garbage", need_no_older_instant),
+    "cleanup before the older instants are read": (ObjectUsers, "garbage", ignore_unread_instants),
     "writes before the mark is removed": (BackupManager, "_update_seal", open_before_removing_the_mark),
 }

@@ -21,7 +21,7 @@ from rayqueue.metadata.records import ReplicaActorRecord
 from rayqueue.metadata.state import MetadataImage
 from rayqueue.protocol import backup as rpc
 from rayqueue.protocol.controller import AlterClusterConfigRequest
-from rayqueue.server.backup import manager, participant, pieces
+from rayqueue.server.backup import instants, manager, participant, pieces
 from rayqueue.server.backup.manager import BackupManager
 from rayqueue.server.backup.participant import BackupParticipant
 from rayqueue.server.network.server import Server
@@ -41,6 +41,8 @@ from tests.transactions.simulation import simulation as transactions
 # A leader cannot notice that an older copy has replaced its log, so a cut can lack records until a follower reports it.
 BROKER_KINDS = [kind for kind in KINDS if kind != "shortened log"]
 REQUIRED_KINDS = ("quick restart", "delete records", "coordinator failover")
+# With such short hours, older instants are kept and expire within a run.
+HOUR_MS = 1_500
 
 
 class Backups:
@@ -62,6 +64,7 @@ class Backups:
         self._failure_rate = 0.0
         self._manager: BackupManager | None = None
         settings = {"backup.uri": MemoryStore.uri, "backup.interval.ms": str(world.random.choice((100, 100, 700)))}
+        settings["backup.retention.ms"] = str(4 * HOUR_MS)
         world.coordinator.bootstrap([AlterClusterConfigRequest(settings)])
         for broker in world.brokers.values():
             broker.on_server = self._add_participant
@@ -223,5 +226,6 @@ class Simulation:
             patch.multiple(participant, OBJECT_BYTES=self._object_bytes, READ_BYTES=1_500, PREPARE_WAIT_S=0.1),
             patch.multiple(pieces, MERGE_FACTOR=3, FULL_PIECE_BYTES=self._object_bytes // 2),
             patch.multiple(manager, MAX_BACKOFF_S=0.2),
+            patch.multiple(instants, HOUR_MS=HOUR_MS),
         ):
             return replace(self._simulation.run(), simulation="backups")

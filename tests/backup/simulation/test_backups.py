@@ -13,7 +13,11 @@ from tests.simulation.framework import planted
 pytestmark = pytest.mark.slow
 
 # These bugs are found soonest with faults that let the cluster take many cuts.
-QUICK_BUGS = {"cut without the hold": ["kill application"], "missing pin": ["kill application"]}
+QUICK_BUGS = {
+    "cut without the hold": ["kill application"],
+    "missing pin": ["kill application"],
+    "cleanup ignores the older instants": ["kill application"],
+}
 MAX_SEEDS_PER_BUG = 150
 # Starting at a seed that has caught the bug before keeps the test short.
 FIRST_SEEDS = {"cut without the hold": 22}

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from rayqueue import errors
 from rayqueue.format.backup import BackupStore, Counters, extents_by_object, object_name
+from rayqueue.health.backup import describe_backup
 from rayqueue.metadata.records import DeploymentRecord, ProducerIdsRecord, decode_record
 from rayqueue.protocol.backup import ReleaseResponse
 from rayqueue.server.backup import participant, restore
@@ -278,11 +279,14 @@ def test_metadata_keeps_the_tiered_files_of_both_backups(owner: ScriptedCluster)
     assert owner.record.oldest_manifests == {"topic": {0: 5}}
 
     ownership = Ownership(ScriptedServices(owner))
-    with patch("rayqueue.server.backup.ownership.needs_of", return_value=needs):
+    indexes = [owner.store.read_index(owner.entry.backups[0]), errors.CorruptRemoteObject("The index is damaged.")]
+    with (
+        patch("rayqueue.server.backup.ownership.needs_of", return_value=needs),
+        patch.object(owner.store, "read_index", side_effect=indexes, __name__="read_index"),
+    ):
         owner.world.complete(ownership.refresh())
-    ownership.retained.pop()  # Without the index of the previous backup, all files must stay.
-    owner.world.complete(ownership.set_mark(False))
-    assert owner.record.oldest_manifests == {}
+    owner.world.complete(ownership.set_mark(False))  # The unreadable backup may still need its files.
+    assert owner.record.oldest_manifests == {"topic": {0: 5}}
 
 
 def test_store_keeps_the_objects_of_two_backups_and_of_future_entries(owner: ScriptedCluster) -> None:
@@ -301,17 +305,50 @@ def test_store_keeps_the_objects_of_two_backups_and_of_future_entries(owner: Scr
 
 
 def test_nothing_is_deleted_while_the_index_of_a_retained_backup_is_unreadable(owner: ScriptedCluster) -> None:
-    before = dict(owner.objects)
     ownership = Ownership(ScriptedServices(owner))
 
     def read_index(backup: object) -> None:
         raise errors.CorruptRemoteObject("The index is damaged.")
 
     with patch.object(owner.store, "read_index", read_index):
-        for step in (ownership.refresh, ownership.list_if_due, ownership.collect_garbage):
+        for step in (ownership.refresh, ownership.list_if_due):
             owner.world.complete(step())
 
-    assert owner.objects == before
+    assert not owner.world.complete(ownership.find_garbage())
+
+
+def write_backups(owner: ScriptedCluster, count: int) -> None:
+    for _ in range(count):
+        owner.write()
+        owner.back_up()
+
+
+def test_backups_continue_while_deletions_hang(owner: ScriptedCluster) -> None:
+    owner.paused.add("delete")
+    write_backups(owner, 4)
+    owner.world.complete(owner.manager.finish(TIMEOUT_S))
+
+    assert "delete" in owner.waiting and owner.entry.has_shut_down
+
+
+def test_denied_deletions_are_reported_until_the_garbage_is_gone(owner: ScriptedCluster) -> None:
+    with patch.object(owner.store.store, "delete", side_effect=errors.RemoteStorageError("AccessDenied")):
+        write_backups(owner, 20)
+        report = owner.manager.report()
+    assert "AccessDenied" in describe_backup(report).problem and not report.is_overdue
+
+    write_backups(owner, 1)
+
+    assert not describe_backup(owner.manager.report()).problem
+    assert sum(name.endswith(".index") for name in owner.objects) == 2
+    assert min(owner.store.journal.sequences()) > 1
+
+
+def test_entry_has_no_history_while_release_0_4_may_read_it(owner: ScriptedCluster) -> None:
+    with patch.object(owner.world.coordinator.image.state, "feature_level", 3):
+        write_backups(owner, 1)
+
+    assert b"history" not in owner.objects[owner.store.journal.key(owner.entry.sequence)]
 
 
 def test_pieces_of_a_failed_cut_are_not_reused_after_another_entry(owner: ScriptedCluster) -> None:

@@ -48,7 +48,10 @@ def test_idle_cluster_releases_files_and_then_stops_taking_backups(site: TieredS
         assert entry is not None
         return len({backup.index.crc for backup in entry.backups}) == 1
 
-    with site.run(config={"backup.interval.ms": 100}) as env, pytest.MonkeyPatch.context() as patch:
+    with (
+        site.run(config={"backup.interval.ms": 100, "backup.retention.ms": 0}) as env,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         patch.setattr("rayqueue.server.backup.manager.IDLE_INTERVALS", 3)
         create(env, TIERED, 0)
         directory = directory_of(env, TOPIC)

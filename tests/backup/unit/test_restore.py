@@ -177,9 +177,9 @@ def test_backup_without_the_mark_needs_force(old: StoredCluster) -> None:
     old.back_up(is_clean=True)
     download = directories._download_objects
 
-    def restart_the_owner(*args: Any) -> None:
-        download(*args)
+    def restart_the_owner(*args: Any) -> Any:
         old.back_up(is_clean=False)
+        return download(*args)
 
     with patch.object(directories, "_download_objects", restart_the_owner), pytest.raises(errors.ConfigError):
         old.restore()

@@ -174,6 +174,6 @@ def test_uploader_keeps_the_manifest_of_the_oldest_backup(old: TieredCluster) ->
     uploader = Mock(_journal=journal)
     uploader._services.run = asyncio.to_thread
 
-    asyncio.run(PartitionUploader._prune(uploader, journal.newest(), Mock(oldest_needed=2)))
+    asyncio.run(PartitionUploader._prune(uploader, journal.newest(), Mock(oldest_needed=2, older_instants=())))
 
     assert min(journal.sequences()) == 2

@@ -1,0 +1,95 @@
+"""Decides which instants of a backup stay, and which objects they need. This module does no I/O.
+
+The two newest instants always stay, and an owner continues only from them. The older ones serve copies.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+
+from rayqueue.format.backup import Backup, History, sequence_of
+
+HOUR_MS = 3_600_000
+# An application with temporary topics would otherwise keep every instant.
+DELETIONS_PER_HOUR = 3
+
+
+def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) -> History:
+    """Returns the part of a history that stays.
+
+    Within the window, that is the last instant of each hour, each clean end, and the instant before the deletion of a
+    topic. The newest instant before the window stays too, because it shows the cluster at the window's start.
+
+    Args:
+        newest: The instants that stay in any case.
+        candidates: The other instants.
+        window_start_ms: The time up to which a copy must be able to go back.
+    """
+    # The numbers give the order, because the clock may have been set back.
+    instants = sorted({*newest, *candidates.older}, key=lambda backup: backup.number)
+    last_of_hour = {}
+    deletions_in_hour: Counter[int] = Counter()
+    before_window = None
+    kept = set(newest)
+    for backup in instants:
+        if backup.taken_ms <= window_start_ms:
+            before_window = backup
+            continue
+        hour = backup.taken_ms // HOUR_MS
+        last_of_hour[hour] = backup
+        if backup.number in candidates.clean_ends:
+            kept.add(backup)
+        elif backup.number in candidates.before_deletions and deletions_in_hour[hour] < DELETIONS_PER_HOUR:
+            deletions_in_hour[hour] += 1
+            kept.add(backup)
+    kept.update(last_of_hour.values())
+    if before_window is not None:
+        kept.add(before_window)
+    numbers = {backup.number for backup in kept}
+    return History(
+        older=tuple(backup for backup in reversed(instants) if backup in kept and backup not in newest),
+        clean_ends=tuple(sorted(numbers.intersection(candidates.clean_ends))),
+        before_deletions=tuple(sorted(numbers.intersection(candidates.before_deletions))),
+    )
+
+
+class ObjectUsers:
+    """Tracks the instants that use each object. Its size does not depend on the number of instants.
+
+    The name of an object has the number of the first instant that can use it. This class adds the number of the last
+    one, and assumes that all instants in between use the object too. The methods are too slow for the event loop.
+    """
+
+    def __init__(self) -> None:
+        self._last_users: dict[str, int] = {}
+
+    def add(self, names: Iterable[str], number: int = 0) -> None:
+        """Records that the instant with a number uses some objects. With 0, it records only that they exist."""
+        for name in names:
+            self._last_users[name] = max(number, self._last_users.get(name, 0))
+
+    def remove(self, names: Iterable[str]) -> None:
+        """Forgets objects that have been deleted."""
+        for name in names:
+            self._last_users.pop(name, None)
+
+    def garbage(self, newest_entry: int, retained: Collection[int], unread: Collection[int]) -> list[str]:
+        """Returns the objects that no entry from the newest one on can need, with the oldest one first.
+
+        Args:
+            newest_entry: The number of that entry. An object with a higher number belongs to a future entry.
+            retained: The numbers of its instants.
+            unread: Those among them that were not passed to `add`. They may use any object up to their number.
+        """
+        numbers = sorted(retained)
+        newest_unread = max(unread, default=0)
+        garbage = []
+        for name, last_user in self._last_users.items():
+            first_user = sequence_of(name)
+            position = bisect_left(numbers, first_user)
+            is_used = position < len(numbers) and numbers[position] <= last_user
+            if not is_used and newest_unread < first_user <= newest_entry:
+                garbage.append(name)
+        return sorted(garbage)

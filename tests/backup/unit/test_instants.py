@@ -1,0 +1,79 @@
+"""Which instants of a backup stay, and which objects they keep."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rayqueue.format.backup import Backup, Extent, History, object_name
+from rayqueue.server.backup.instants import ObjectUsers, retain
+
+MINUTE_MS = 60_000
+
+
+def kept_minutes(
+    minutes: Iterable[int], window: int, clean_ends: Collection[int] = (), before_deletions: Collection[int] = ()
+) -> list[int]:
+    """Takes a backup at each of some minutes, and returns the minutes of those that remain."""
+    newest: tuple[Backup, ...] = ()
+    history = History()
+    for number, minute in enumerate(minutes, 1):
+        backup = Backup(number=number, taken_ms=minute * MINUTE_MS, size=0, index=Extent("", 0, 0, 0, 0))
+        candidates = History(
+            older=newest + history.older,
+            clean_ends=history.clean_ends + ((number,) if minute in clean_ends else ()),
+            before_deletions=history.before_deletions + ((number,) if minute in before_deletions else ()),
+        )
+        newest = (backup, *newest[:1])
+        history = retain(newest, candidates, (minute - window) * MINUTE_MS)
+    instants = newest + history.older
+    assert {*history.clean_ends, *history.before_deletions} <= {backup.number for backup in instants}
+    return [backup.taken_ms // MINUTE_MS for backup in reversed(instants)]
+
+
+def test_last_instant_of_each_hour_and_the_newest_before_the_window_stay() -> None:
+    assert kept_minutes(range(331), window=180) == [119, 179, 239, 299, 329, 330]
+
+
+def test_without_retention_only_the_two_newest_stay() -> None:
+    assert kept_minutes(range(200), window=0, clean_ends=[100, 190], before_deletions=[195]) == [198, 199]
+
+
+def test_clean_ends_stay_until_they_leave_the_window() -> None:
+    assert kept_minutes(range(111), window=45, clean_ends=[10, 70, 80]) == [59, 70, 80, 109, 110]
+
+
+def test_end_of_the_last_run_stays_after_a_month_without_one() -> None:
+    assert kept_minutes([0, 1, 2, *range(43_200, 43_210)], window=1440) == [2, 43_208, 43_209]
+
+
+def test_temporary_topics_keep_a_bounded_number_of_instants() -> None:
+    assert kept_minutes(range(50), window=1440, before_deletions=range(10, 40)) == [10, 11, 12, 48, 49]
+
+
+def test_clock_that_is_set_back_expires_nothing() -> None:
+    assert kept_minutes([600, 660, 720, 0, 1, 2], window=1440) == [600, 660, 720, 1, 2]
+
+
+NUMBERS = st.integers(1, 10)
+
+
+@given(st.sets(NUMBERS), st.sets(NUMBERS), st.permutations(range(1, 11)))
+def test_garbage_is_what_no_retained_instant_uses(retained: set[int], skipped: set[int], order: list[int]) -> None:
+    unread = retained & skipped
+    lifetimes = {}
+    for first in range(1, 13):
+        for last in range(first - 1, 11):  # The first of these objects is that of a failed cut.
+            lifetimes[object_name(first, last, "data")] = range(first, last + 1)
+    users = ObjectUsers()
+    for number in order:
+        if number not in unread:
+            users.add([name for name, lifetime in lifetimes.items() if number in lifetime], number)
+    users.add(lifetimes)
+
+    garbage = set(users.garbage(10, retained, unread))
+
+    unused = {name for name, lifetime in lifetimes.items() if retained.isdisjoint(lifetime) and lifetime.start <= 10}
+    assert garbage <= unused if unread else garbage == unused
