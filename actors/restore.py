@@ -37,10 +37,11 @@ from rayqueue.errors import CorruptRemoteObject, StorageError
 from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, extents_by_object
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.metadata import salvage
 from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
-from rayqueue.server.backup import restore, salvage, tiered
+from rayqueue.server.backup import restore, tiered
 from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings

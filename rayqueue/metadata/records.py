@@ -582,7 +582,7 @@ class OlderInstantsRecord(BaseRecord, frozen=True, tag=66):
 
 
 class SalvageRecord(BaseRecord, frozen=True, tag=67):
-    """Describes a salvage that has lost offsets. See `server.backup.salvage`.
+    """Describes a salvage that has lost offsets. See `metadata.salvage`.
 
     Attributes:
         group_shards: The partitions of the topic of the groups that have started empty.

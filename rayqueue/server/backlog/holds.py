@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 from rayqueue._internal.retry_log import RetryLog
 from rayqueue.errors import ConfigError, NotGroupCoordinator, RayQueueError, UnknownTopicOrPartition
+from rayqueue.metadata import salvage
 from rayqueue.metadata.records import RetentionHoldRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Api
@@ -27,7 +28,6 @@ from rayqueue.protocol.backlog import ADVANCE_HOLD, RESET_HOLD, AdvanceHoldReque
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.groups import DeleteGroupRequest
 from rayqueue.protocol.stages import UpdateStageRequest
-from rayqueue.server.backup import salvage
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups import stages
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard, ReadHoldOffsets
