@@ -62,6 +62,7 @@ TEST := $(or $(wildcard $(DEV)),$(VENV)/.installed-test)
 DEMO := $(or $(wildcard $(TEST)),$(VENV)/.installed-demo)
 PROJECT := $(VENV)/.installed-project
 BENCH := $(VENV)/.installed-bench
+COMPAT := $(VENV)/.installed-compat
 DOCS := $(VENV)/.installed-docs
 FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
@@ -131,6 +132,11 @@ report_extension = $(BIN)/python -c '$(HAS_EXTENSION)' || printf '%s\n' >&2 "" \
 $(BENCH): $(DEV)
 	@echo "Installing the benchmark dependencies"
 	@$(call install_extra,bench)
+	@touch $@
+
+$(COMPAT): $(DEV)
+	@echo "Installing the dependencies of the compatibility tests"
+	@$(call install_extra,compat)
 	@touch $@
 
 $(DOCS): $(DEV)
@@ -218,7 +224,7 @@ test-as-root: test-multihost
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/deployment/test_small_disks.py
 
 # ARGS="-k franz_go" selects a suite. The first run installs the suites in ~/.cache/rayqueue-compat.
-compat: $(DEV)
+compat: $(COMPAT)
 	$(BIN)/python -m pytest $(JUNIT) -m compat --verbose --timeout 900 tests/compat $(ARGS)
 
 # pyproject.toml lists the packages that are measured.

@@ -47,7 +47,7 @@ from rayqueue.format.backup import BackupStore
 from rayqueue.format.schema.log_schema import LogSchema, evolve
 from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
 from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, parse_columns, serialize_schema
-from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord
+from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord, SettingsRecord
 from rayqueue.metadata.responses import describe_cluster
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
@@ -80,7 +80,13 @@ from rayqueue.server.controller.node import CoordinatorNode
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS
 from rayqueue.server.controller.settings import BACKUP_URI
 from rayqueue.server.controller.topics import ControllerContext
-from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, save_token
+from rayqueue.server.data_files import (
+    CLIENT_TOKEN_FILE,
+    MEMBER_TOKEN_FILE,
+    check_backup_location,
+    misplaced_stores,
+    save_token,
+)
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import (
@@ -100,7 +106,13 @@ from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.server.raft.storage import RaftStorage
 from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
 from rayqueue.server.tiering.iceberg_types import check_table_types
-from rayqueue.server.tiering.store_check import CHECK_TIMEOUT_S, check_settings, check_store, check_topic_request
+from rayqueue.server.tiering.store_check import (
+    CHECK_TIMEOUT_S,
+    check_settings,
+    check_store,
+    check_topic_request,
+    retriable_checks,
+)
 from rayqueue.server.votes import leaving_votes, stacked_votes
 
 log = logging.getLogger(__name__)
@@ -502,7 +514,8 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     async def _handle_command(self, caller: NativeSession, request: Any) -> Any:
         if self.active:
-            await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
+            with retriable_checks():
+                await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
         response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
@@ -524,12 +537,14 @@ class Coordinator(Actor[CoordinatorOptions]):
     async def check_remote_storage(self, given: Mapping[str, str | None]) -> None:
         """Raises `ConfigError` if a change of settings names an object store or a catalog that a node cannot use."""
         state = self._open_node().image.state
-        await check_settings(state, given, self._ask_brokers)
-        uri = BrokerConfig.parse_changes(given).get(BACKUP_URI)
-        is_in_use = uri == state.backup.uri and state.backup.reserved > 0
-        if uri is not None and uri != state.restore.copied_from and not is_in_use:
-            await asyncio.to_thread(check_new_location, uri, state)
-            await self.check_backup_store(uri)
+        with retriable_checks():
+            await check_settings(state, given, self._ask_brokers)
+            uri = BrokerConfig.parse_changes(given).get(BACKUP_URI)
+            is_in_use = uri == state.backup.uri and state.backup.reserved > 0
+            if uri is not None and uri != state.restore.copied_from and not is_in_use:
+                await asyncio.to_thread(check_backup_location, uri, self.options.data_dir)
+                await asyncio.to_thread(check_new_location, uri, state)
+                await self.check_backup_store(uri)
 
     async def check_backup_store(self, uri: str) -> None:
         """Raises `ConfigError` if a node cannot use a store for the backup."""
@@ -851,6 +866,8 @@ class Coordinator(Actor[CoordinatorOptions]):
                 f"Broker {number} has no eligible node of its own, although node {node} is free. It moves there "
                 "automatically once all replicas are in sync."
             )
+        if self._backups is not None:
+            problems += self._backups.location_problems()
         return ControllerReport(
             epoch=controller.epoch,
             metadata_index=controller.end,
@@ -929,12 +946,24 @@ class _ActiveBackups:
         self._node = node
         self._peers = peers
         self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS + 1, "backup")  # One thread remains for the rounds.
+        self._checked_settings: SettingsRecord | None = None
+        self._misplaced: asyncio.Future[list[str]] | None = None
         self.manager = BackupManager(self)
+        self.location_problems()
         self._task = coordinator.spawn(self.manager.run())
         self._task.add_done_callback(lambda _: self._pool.shutdown(wait=False, cancel_futures=True))
 
     def stop(self) -> None:
         self._task.cancel()
+
+    def location_problems(self) -> list[str]:
+        """Returns the result of `misplaced_stores`. A thread computes it, because a mount can hang."""
+        state = self.image.state
+        if self._misplaced is None or state.settings != self._checked_settings:
+            self._checked_settings = state.settings
+            uris = state.config.backup_uri, state.config.remote_storage_uri
+            self._misplaced = self.run(misplaced_stores, *uris, self._coordinator.options.data_dir)
+        return self._misplaced.result() if self._misplaced.done() else []
 
     @property
     def image(self) -> MetadataImage:

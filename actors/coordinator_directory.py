@@ -28,7 +28,7 @@ from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup.ownership import check_new_location
 from rayqueue.server.controller.recovery import QuorumRecovery, recover, replay_log
 from rayqueue.server.controller.settings import StartSettings, plan_start
-from rayqueue.server.data_files import read_json, write_json
+from rayqueue.server.data_files import check_backup_location, read_json, write_json
 from rayqueue.server.options import Address, MetadataReplica
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import InstallSnapshot, Membership, first_entries
@@ -176,6 +176,7 @@ def settings_for_start(data_dir: str, coordinator_id: int, request: StartSetting
     settings = plan_start(state, request)
     backup_uri = settings.config().backup_uri
     if backup_uri is not None and backup_uri != state.backup.uri:
+        check_backup_location(backup_uri, data_dir)
         check_new_location(backup_uri, state)
     return settings
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
@@ -40,8 +41,10 @@ from rayqueue.protocol.controller import (
 )
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.protocol.stages import UPDATE_STAGE
+from rayqueue.protocol.stages import UPDATE_STAGE, UpdateStageRequest
 from rayqueue.protocol.tiering import PREPARE_SHUTDOWN
+from rayqueue.security.acls import Operation, ResourceType
+from rayqueue.security.caller import Caller
 from rayqueue.server.backlog.holds import HoldManager
 from rayqueue.server.backlog.room_service import RoomService
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
@@ -121,7 +124,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(rpc.DESCRIBE_GROUP, self._describe_group)
         self.server.register(rpc.DELETE_GROUP, self._delete_group)
         self.server.register(rpc.LIST_GROUPS, self._handle_list_groups)
-        self.server.register(UPDATE_STAGE, self._holds.update_stage)
+        self.server.register_with_caller(UPDATE_STAGE, self._update_stage)
         self.server.register(CHECK_ROOM, self._room.check_room)
         self.server.register(kafka_groups.JOIN_GROUP, self._handle_group_request)
         self.server.register(kafka_groups.SYNC_GROUP, self._handle_group_request)
@@ -255,6 +258,20 @@ class GroupCoordinator(BrokerActor):
 
     def _handle_group_request(self, request: Any) -> asyncio.Future[Any]:
         return self._groups.shard_for(request.group_id).call(request)
+
+    def _update_stage(self, session: NativeSession, request: UpdateStageRequest) -> Awaitable[Any]:
+        caller = session.connection.peer.caller
+        if caller is not None and request.deployment is not None and request.deployment.name:
+            return self._deploy_named_stage(caller, request.deployment.name, request)
+        return self._holds.update_stage(request)
+
+    async def _deploy_named_stage(self, caller: Caller, name: str, request: UpdateStageRequest) -> Any:
+        """Commands find a stage by its name or its group, so the ACLs of groups also decide who may take a name."""
+        entry = (await self._handle_group_request(UpdateStageRequest(request.group_id))).entry
+        # A stage keeps the name that it has, because release 0.4 required no permission for it.
+        if entry is None or entry.deployment.name != name:
+            caller.require(Operation.READ, ResourceType.GROUP, name)
+        return await self._holds.update_stage(request)
 
     async def _describe_group(self, request: rpc.DescribeGroupRequest) -> rpc.DescribeGroupResponse:
         return self._room.with_backlog(await self._handle_group_request(request))

@@ -19,7 +19,6 @@ import shutil
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from itertools import zip_longest
@@ -37,6 +36,7 @@ from rayqueue.errors import CorruptRemoteObject, StorageError
 from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, extents_by_object
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.tiered.retries import StorePool
 from rayqueue.metadata import salvage
 from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
@@ -448,7 +448,7 @@ def _download_objects(uri: str, is_salvage: bool, broker: NewBroker, objects: li
                 replace_file(OsFiles(), str(_piece_path(broker, extent)), data, durable=False)
         return set()
 
-    with ThreadPoolExecutor(THREADS, "restore") as pool:
+    with StorePool(THREADS, "restore") as pool:
         damaged = set[Extent]().union(*pool.map(download, objects))
     if damaged and not store.journal.sequences():
         raise StorageError(f"The node of broker {broker.broker_id} does not see the backup in {uri}. Mount it there.")
@@ -475,7 +475,7 @@ def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> 
         with contextlib.closing(target):
             restore.fill_log(target, new.stored, take_piece, wall_ms())
 
-    with ThreadPoolExecutor(THREADS, "restore") as pool:
+    with StorePool(THREADS, "restore") as pool:
         list(pool.map(write, logs))
 
 

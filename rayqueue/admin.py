@@ -231,7 +231,7 @@ class AdminClient:
             timeout: The maximum time to wait, in seconds. The backup continues after it.
 
         Raises:
-            ConfigError: The cluster has no `backup.uri`.
+            ConfigError: The cluster has no `backup.uri`, or the store denies the access.
             RemoteStorageError: The backup has not finished in time. The message names the cause.
             RemoteLogFenced: Another cluster has restored the backup, or the disks are older than it.
         """

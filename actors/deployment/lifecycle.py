@@ -29,6 +29,7 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
+from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_rejected, repeat, retrying
 from rayqueue.protocol.controller import TokenSource
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.health import ProcessReport
@@ -66,7 +67,7 @@ START_TIMEOUT_S = 90.0
 MAX_WAITING_S = 15.0
 EXIT_TIMEOUT_S = 10.0
 # A start waits this long for the store of the backup.
-STORE_TIMEOUT_S = 30.0
+STORE_TIMEOUT_S = OUTAGE_TIMEOUT_S
 # The time for Ray to deliver a call of `finish_backup`. It is short, because a drain has a deadline.
 FINISH_MARGIN_S = 1.0
 
@@ -325,7 +326,8 @@ def _wait_for_start(
         # At a boot, one broken disk must not fail the start of an existing cluster.
         ready = _wait_for_majority(name) if request.is_unattended and not is_new else _wait_until_ready(name)
         if request.settings.changes:  # The check needs all brokers.
-            call_active(name, "check_remote_storage", request.settings.changes)
+            with retrying():
+                repeat(partial(call_active, name, "check_remote_storage", request.settings.changes))
         # A cluster with a backup rejects writes until it has checked its store. A copy must be confirmed as one.
         if ready.options.config.backup_uri or request.restore in COPY_MODES:
             _wait_for_backup(request, is_fresh=is_new or is_restored)
@@ -349,15 +351,15 @@ def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
     complete = partial(call_active, request.name, "complete_start", request.restore in COPY_MODES)
     try:
         final_uploads.wait_for_store(partial(complete, False), STORE_TIMEOUT_S, log.info)
-    except RemoteStorageError as error:
+    except (ConfigError, RemoteStorageError) as error:
         # At a boot, the store may come up later than the cluster, which keeps trying to reach it.
-        if not request.is_unattended:
+        if not request.is_unattended or not (error.retriable or is_rejected(error)):
             raise
         log.warning("%s", error)
         return
     # A new cluster still needs its first backup, and a restored one must spread its leaders.
     if is_fresh:
-        complete(True, STORE_TIMEOUT_S)
+        complete(True, STORE_TIMEOUT_S, timeout_s=STORE_TIMEOUT_S + START_TIMEOUT_S)
 
 
 def _is_active(name: str) -> bool:
@@ -390,7 +392,8 @@ def _apply_to_running_cluster(request: StartRequest) -> None:
     if not settings.changes and settings.has_token is not False:
         return
     try:
-        call_active(name, "apply_settings", settings)
+        with retrying():
+            repeat(partial(call_active, name, "apply_settings", settings))
     except ConfigError as error:
         if not request.is_unattended:
             raise

@@ -12,10 +12,12 @@ from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.survey import Survey
 from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup, report_new_cluster
 from rayqueue.errors import ClusterMismatch
+from rayqueue.format.tiered.retries import retrying
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
 from rayqueue.server.backup.restore import ChosenBackup, restored_settings
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings, is_loopback
+from rayqueue.server.data_files import check_backup_location
 
 T = TypeVar("T")
 
@@ -57,6 +59,8 @@ class RayRestore:
         uri = survey.backup_uri
         broker_nodes = survey.broker_nodes()
         nodes.check_usable(node.at_feature_level(THIS_RELEASE.max_level) for node in broker_nodes)
+        if "://" not in uri:
+            self._run([(node.node_id, partial(check_backup_location, uri, node.data_dir)) for node in broker_nodes])
         self._show(f"Looking for a backup in {uri}...")
         (chosen,) = self._run([(broker_nodes[0].node_id, partial(find_backup, uri, mode, at_ms))])
         if chosen is None and not survey.cluster_id:
@@ -92,7 +96,8 @@ class RayRestore:
         """Implements `RunOnNodes` without a time limit. Ray fails a task whose node is lost."""
 
         def restore_step(function: Callable[[], T]) -> T:
-            return function()
+            with retrying():
+                return function()
 
         tasks = []
         try:

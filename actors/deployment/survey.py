@@ -24,6 +24,7 @@ from functools import partial
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.errors import ConfigError, RayQueueError, StorageError
+from rayqueue.format.tiered.retries import repeat, retrying
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, first_broker_nodes, least_loaded
@@ -226,7 +227,8 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
         node = nodes.holders_of(newest, reports)[0]
         read = partial(nodes.call_on_node, node, python_path, settings_for_start, node.data_dir, newest.coordinator_id)
         try:
-            settings = read(request)
+            with retrying():  # The node reads the store if the start changes backup.uri.
+                settings = repeat(partial(read, request))
         except ConfigError as error:
             # A boot script passes the same settings at every boot. It runs unattended, so no operator corrects them.
             if not is_unattended:

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import re
 import traceback
 from collections.abc import Iterator
 from datetime import UTC, datetime
+
+# Azure's URIs have the name of the container in the place of a user. A password can contain slashes.
+_USER_INFO = re.compile(r"(?<!abfs)(?<!abfss)://[^\s/]*@|://[^\s/:]*:\S{0,512}@")
+_QUERY = re.compile(r"(://[^\s?#]{0,512}[?#])[^\s'\"]+")
+
+
+def without_secrets(text: str) -> str:
+    """Hides the user, the password and the query of each URI in a text."""
+    return _QUERY.sub(r"\1***", _USER_INFO.sub("://***@", text))
 
 
 def first_line(error: BaseException) -> str:

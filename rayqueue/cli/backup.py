@@ -12,8 +12,9 @@ from rayqueue._internal.clock import iso_text
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
-from rayqueue.config.settings import storage_uri
+from rayqueue.config.settings import check_no_secret, storage_uri
 from rayqueue.errors import ConfigError
+from rayqueue.format.tiered.retries import retrying
 
 if TYPE_CHECKING:
     from rayqueue.format.backup import BackupStore
@@ -150,6 +151,8 @@ def _open_store(uri: str | None, connection: ConnectionOptions) -> BackupStore:
             uri = admin.describe_cluster_config()["backup.uri"].value
     if not uri:
         raise ConfigError("The cluster has no backup.uri. Pass the URI of a backup.")
+    check_no_secret(uri)
+    click.get_current_context().with_resource(retrying())
     try:
         return BackupStore.open(storage_uri(uri if "://" in uri else os.path.abspath(uri)))
     except ValueError as error:

@@ -19,6 +19,7 @@ from rayqueue.config.settings import (
     boolean,
     byte_size,
     catalog_uri,
+    check_no_secret,
     integer,
     milliseconds,
     one_of,
@@ -619,6 +620,8 @@ class BrokerConfig(Config, kind="broker"):
             elif value is not None:
                 owner = cls if declared.name in cls.settings() else TopicConfig
                 value = to_text(owner.normalize({declared.name: value})[declared.attribute])
+                if declared.name.endswith((".uri", ".warehouse")):
+                    check_no_secret(value)
             value = None if value == "" and declared.default is None else value
             if changes.setdefault(declared.name, value) != value:
                 raise ConfigError(f"The setting {declared.name!r} is given twice with different values. Omit one.")

@@ -20,6 +20,7 @@ from datetime import timedelta
 from fractions import Fraction
 from typing import Any, ClassVar
 
+from rayqueue._internal.error_text import without_secrets
 from rayqueue.errors import ConfigError
 
 INT32_MAX = 2**31 - 1
@@ -176,6 +177,7 @@ class Config:
             raise ConfigError(f"The name of a setting must be a string, not {key!r}.")
         found = cls.find(key)
         if found is None:
+            key = without_secrets(key)
             raise ConfigError(f"Unknown {cls.kind} setting {key!r}. {cls._advice(key.replace('_', '.'))}")
         return found
 
@@ -197,7 +199,9 @@ class Config:
             except ConfigError:
                 raise
             except ValueError as error:
-                raise ConfigError(f"{name} must be {error}, not {value!r}.") from None
+                # An invalid location can be a connection string with a key.
+                shown = "" if name.endswith((".uri", ".url")) else f", not {without_secrets(repr(value))}"
+                raise ConfigError(f"{name} must be {error}{shown}.") from None
             first_key = keys.setdefault(declared.attribute, key)
             if values.setdefault(declared.attribute, checked) != checked:
                 raise ConfigError(
@@ -381,6 +385,19 @@ def path(value: Any) -> str:
     if not isinstance(value, (str, os.PathLike)):
         raise ValueError("a path")
     return text(os.fspath(value))
+
+
+def check_no_secret(uri: str) -> None:
+    """Raises `ConfigError` if a new URI may contain a secret, which errors, logs and the status would repeat.
+
+    The validators below are less strict, because they must accept every value that release 0.4 has stored.
+    """
+    if uri.startswith("postgresql"):  # A database needs the name of a user, and options such as sslmode.
+        has_secret = bool(re.search("://[^/]*:.*@|[?&][^=]*(password|secret|token)", uri, re.IGNORECASE))
+    else:
+        has_secret = not uri.startswith("file:///") and without_secrets(uri) != uri
+    if has_secret:
+        raise ConfigError("A URI cannot have credentials or a query. Put the credentials into the environment.")
 
 
 def storage_uri(value: Any) -> str:

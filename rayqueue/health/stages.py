@@ -221,6 +221,8 @@ def find_stage(stages: Sequence[StageStatus], name: str) -> StageStatus | None:
 
     A name can pass from one group to another, so an active stage has precedence, and then the latest one.
     """
+    # Without a deployment, the name comes from the metadata of offsets, where any consumer can write any name.
+    stages = [stage for stage in stages if stage.deployed_ms and name in (stage.name, stage.group_id)] or stages
     if named := [stage for stage in stages if name and stage.name == name]:
         return max(named, key=lambda stage: (stage.state not in INACTIVE_STATES, stage.deployed_ms))
     return next((stage for stage in stages if stage.group_id == name), None)

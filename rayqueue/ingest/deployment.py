@@ -31,7 +31,7 @@ from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.ledger import HEADER_PREFIX, LEDGER_SUFFIX, LedgerHeader
 from rayqueue.stage.api import check_arguments
 from rayqueue.stage.control.cluster_client import StageClient
-from rayqueue.stage.deployment import check_writable
+from rayqueue.stage.deployment import check_may_take_name, check_writable
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import TopicPartition
 
@@ -91,6 +91,7 @@ def find_target(spec: StageSpec, identity: str, tracks_changes: bool = False) ->
     """
     with closing(StageClient(spec.connection)) as client:
         previous = client.find(spec.group_id)
+        check_may_take_name(spec, previous, client)
     deletion = f"'rayqueue stage delete {shlex.quote(spec.group_id)}'"
     header = _read_header(spec)
     if previous is not None and previous.subscription != spec.source:

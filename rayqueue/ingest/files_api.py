@@ -17,8 +17,9 @@ import ray
 
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import check_text, column_names, duration_ms
-from rayqueue.config.settings import INT32_MAX
+from rayqueue.config.settings import INT32_MAX, check_no_secret
 from rayqueue.errors import ConfigError
+from rayqueue.format.tiered.retries import repeat, retrying
 from rayqueue.ingest import files
 from rayqueue.ingest.deployment import find_target, new_spec, prepare_ledger
 from rayqueue.ingest.files.documents import DOCUMENT_SCHEMAS
@@ -203,12 +204,12 @@ def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema 
     """
     selection = FileSelection(options.pattern, options.format)
     try:
-        with closing(open_file_store(options.origin, options.follow_links)) as store:
-            listing = selection.list_files(store, limit=MAX_LISTED_SAMPLES)
+        with closing(open_file_store(options.origin, options.follow_links)) as store, retrying():
+            listing = repeat(lambda: selection.list_files(store, limit=MAX_LISTED_SAMPLES))
             if refusal := find_enclosing_table(f"{options.origin}/{selection.prefix}"[:-1]):
                 return ConfigError(refusal)
             first = heapq.nsmallest(MAX_TRIED_SAMPLES, listing.files)
-            schema = sample_schema(store, options, first) if wants_schema else None
+            schema = repeat(lambda: sample_schema(store, options, first)) if wants_schema else None
             return bool(first), schema, listing.tables | listing.unlisted | listing.ignored
     except StoreError as error:
         if not options.is_bucket:
@@ -222,6 +223,7 @@ def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema 
 def _parse_uri(uri: Any) -> str:
     """Returns the form of a directory or a URI by which the ledger identifies it."""
     text = check_text(os.fspath(uri) if isinstance(uri, os.PathLike) else uri, "uri")
+    check_no_secret(text)
     parts = urlsplit(text) if "://" in text else None
     if parts is None or parts.scheme == "file":
         path = os.path.abspath(os.path.expanduser(text if parts is None else unquote(parts.path)))
@@ -231,8 +233,6 @@ def _parse_uri(uri: Any) -> str:
     if parts.scheme not in _SCHEMES:
         schemes = ", ".join(f"{scheme}://" for scheme in _SCHEMES)
         raise ConfigError(f"uri must be a directory or start with one of {schemes}, not with {parts.scheme}://.")
-    if parts.password is not None or parts.query:  # The error must not repeat a secret.
-        raise ConfigError("uri must contain neither a password nor a query. Put the credentials into the environment.")
     if "*" in text:
         raise ConfigError(f"{text!r} contains a wildcard. Pass the prefix, and select its files with pattern.")
     return text.rstrip("/")

@@ -31,7 +31,7 @@ from typing import TypeVar
 import msgspec
 
 from rayqueue._internal.files import OsFiles, storage_errors, sync_path
-from rayqueue.errors import StorageError, UnsupportedVersion
+from rayqueue.errors import ConfigError, StorageError, UnsupportedVersion
 from rayqueue.protocol.features import THIS_RELEASE
 
 T = TypeVar("T")
@@ -80,6 +80,28 @@ def make_private_directory(path: Path) -> None:
     if not path.parent.exists():
         make_private_directory(path.parent)
     path.mkdir(mode=0o700, exist_ok=True)
+
+
+def check_backup_location(uri: str | None, data_dir: str) -> None:
+    """Raises `ConfigError` if a new value of `backup.uri` is inside this node's data directory."""
+    if problems := misplaced_stores(uri, None, data_dir):
+        raise ConfigError(problems[0])
+
+
+def misplaced_stores(backup_uri: str | None, tiered_uri: str | None, data_dir: str) -> list[str]:
+    """Describes each store that a restore needs, and that would be lost together with the data directory."""
+    problems = []
+    for name, uri in (("backup.uri", backup_uri), ("remote.storage.uri", tiered_uri)):
+        if not backup_uri or not uri or "://" in uri:
+            continue
+        # A link in the data directory is lost too, even if it leads to another disk.
+        paths = [Path(os.path.realpath(path)) for path in (Path(uri), *Path(uri).parents)]
+        if any(path.is_relative_to(os.path.realpath(data_dir)) for path in paths):
+            problems.append(
+                f"{name}={uri} is inside the data directory {data_dir}, so the backup would not survive the loss of "
+                f"that directory. Set {name} to a location outside it."
+            )
+    return problems
 
 
 def open_private(path: str | Path, flags: int) -> int:

@@ -407,7 +407,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     # The cluster
     controller.METADATA: Permission(_nothing, _limit_auto_create, _restrict_metadata),
     health.DESCRIBE_HEALTH: Permission(_cluster(DESCRIBE)),
-    backup.CREATE_BACKUP: Permission(_cluster(ALTER)),
+    backup.CREATE_BACKUP: Permission(_cluster(ALTER), audit=_fields("timeout_ms")),
     controller.DESCRIBE_CLUSTER_CONFIG: Permission(_cluster(DESCRIBE_CONFIGS)),
     controller.ALTER_CLUSTER_CONFIG: Permission(_cluster(ALTER_CONFIGS), audit=_setting_names()),
     controller.ELECT_LEADERS: Permission(_cluster(ALTER), audit=_fields("unclean")),

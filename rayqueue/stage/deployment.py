@@ -24,6 +24,7 @@ from rayqueue.data.connection import ConnectionSettings, MetadataClient, check_r
 from rayqueue.errors import (
     ClusterAuthorizationFailed,
     ConfigError,
+    GroupAuthorizationFailed,
     RayQueueError,
     RequestTimeout,
     StageFailed,
@@ -35,7 +36,7 @@ from rayqueue.errors import (
 from rayqueue.health.stages import INACTIVE_STATES, StageStatus, resume_advice
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.stages import LetterRange
+from rayqueue.protocol.stages import LetterRange, UpdateStageRequest
 from rayqueue.ray_api import ray_session
 from rayqueue.stage.actors import StageSupervisor
 from rayqueue.stage.control import resources, stored_spec
@@ -77,6 +78,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         connect_to_ray()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
+        check_may_take_name(spec, previous, client)
         check_restored_start(metadata.topic(spec.source), spec.group_id, spec.connection)
         stored_id = client.current_deployment_id(spec.group_id)
         is_running = previous is not None and previous.state not in (*INACTIVE_STATES, "stopping")
@@ -235,7 +237,7 @@ def _find_previous(spec: StageSpec, client: StageClient) -> tuple[StageSpec, Sta
         _check_source(spec, named)
         if named.group_id == spec.group_id:  # Another process has deployed the stage since the first lookup.
             previous = named
-        elif not is_group_given:  # Any user can store a name with a group, so that group is not taken on trust.
+        elif not is_group_given:  # Several users can have the right to a name, so its group is not taken on trust.
             raise ConfigError(
                 f"The stage {spec.name!r} stores its progress in the group {named.group_id!r}. Pass that as group_id "
                 "to continue from there, or another group to start at the beginning."
@@ -256,6 +258,16 @@ def _check_source(spec: StageSpec, stage: StageStatus) -> None:
             f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and group, or "
             f"delete the stage with 'rayqueue stage delete {stage.label}'."
         )
+
+
+def check_may_take_name(spec: StageSpec, previous: StageStatus | None, client: StageClient) -> None:
+    """Anticipates the coordinator's check, so that a denied deployment ends no supervisor of the name's owner."""
+    if spec.name in ("", spec.group_id) or (previous and previous.deployed_ms and previous.name == spec.name):
+        return
+    try:
+        client.update(UpdateStageRequest(spec.name))  # An empty update needs the same permission, and changes nothing.
+    except GroupAuthorizationFailed as error:
+        raise GroupAuthorizationFailed(f"A stage's name needs the same permission as its group. {error}") from error
 
 
 def _claim_name(spec: StageSpec) -> None:

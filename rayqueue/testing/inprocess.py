@@ -32,6 +32,7 @@ from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.config.settings import to_text
 from rayqueue.errors import NotController, RequestTimeout
 from rayqueue.format.ipc import PREFIX
+from rayqueue.format.tiered.retries import retrying
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
@@ -39,6 +40,7 @@ from rayqueue.server.controller.settings import BACKUP_URI, COPY_MODES, RestoreM
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
+    check_backup_location,
     check_data_dir,
     new_token,
     read_json,
@@ -192,12 +194,13 @@ class InProcessCluster:
         timeout_s = to_seconds(timeout_s, "timeout_s")
         check_data_dir(self.data_dir)
         is_fresh = not restores.has_used_directory(self.data_dir)
-        if is_fresh:
-            self._arguments = self._first_arguments
-            self._restore_backup()
-        elif self._restore_at_ms is not None and not self._has_restored:
-            raise unused_instant_error()
-        self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
+        with retrying(timeout_s):
+            if is_fresh:
+                self._arguments = self._first_arguments
+                self._restore_backup()
+            elif self._restore_at_ms is not None and not self._has_restored:
+                raise unused_instant_error()
+            self._settings = settings_for_start(str(self.data_dir), 0, self._arguments)
         # A later start of this object must not undo the changes that were made in the meantime.
         self._arguments = dataclasses.replace(self._arguments, changes={})
         self._stopped.clear()
@@ -231,6 +234,7 @@ class InProcessCluster:
 
     def _restore_backup(self) -> None:
         uri = self._arguments.changes.get(BACKUP_URI)
+        check_backup_location(uri, str(self.data_dir))
         chosen = restores.find_backup(uri, self._restore, self._restore_at_ms) if uri else None
         restores.discard_unused(str(self.data_dir))
         if chosen is not None:

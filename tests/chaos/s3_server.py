@@ -17,7 +17,7 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.format.tiered.store import WRITE_ID, ObjectExists, ObjectMissing
 from tests.simulation.memory_store import MemoryStore
 
 # The disturbances.
@@ -25,7 +25,12 @@ ERRORS = "errors"  # Half of the requests fail, either before or after they have
 OUTAGE = "outage"  # The server closes the connection of every request.
 STALL = "stall"  # The requests wait until the disturbance ends. They then take effect even if their client has exited.
 STALLED_UPLOADS = "stalled uploads"  # Only the writes of Parquet files wait.
+THROTTLING = "throttling"  # Every request fails with SlowDown.
+LOST_RESPONSES = "lost responses"  # Every write that creates an object then fails.
+DENIAL = "denial"  # Every request fails with AccessDenied.
+DENIED_DELETIONS = "denied deletions"
 
+_WRITE_ID_HEADER = f"x-amz-meta-{WRITE_ID}"
 _LAST_MODIFIED = "2020-01-01T00:00:00Z"
 
 
@@ -33,6 +38,12 @@ class Response(NamedTuple):
     status: HTTPStatus
     body: bytes = b""
     content_range: str = ""
+    write_id: str = ""
+
+
+def _error(status: HTTPStatus, code: str) -> Response:
+    body = f'<?xml version="1.0"?>\n<Error><Code>{code}</Code><AWSAccessKeyId>chaos</AWSAccessKeyId></Error>'
+    return Response(status, body.encode())
 
 
 class S3Server:
@@ -48,6 +59,7 @@ class S3Server:
     def __init__(self, seed: int) -> None:
         self._objects: dict[str, bytes] = {}
         self._store = MemoryStore(self._objects)
+        self._write_ids: dict[str, str] = {}
         self._random = Random(seed)
         self._changed = threading.Condition()  # It also protects the objects.
         self._active: Counter[str] = Counter()
@@ -95,6 +107,12 @@ class S3Server:
             if self._active[OUTAGE]:
                 self._affected[OUTAGE] += 1
                 return None
+            if self._active[THROTTLING]:
+                self._affected[THROTTLING] += 1
+                return _error(HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown")
+            if self._active[DENIAL] or (self._active[DENIED_DELETIONS] and method in ("DELETE", "POST")):
+                self._affected[DENIAL] += 1
+                return _error(HTTPStatus.FORBIDDEN, "AccessDenied")
             if self._active[ERRORS] and self._random.random() < 0.5:
                 self._affected[ERRORS] += 1
                 if self._random.random() < 0.5:
@@ -108,7 +126,8 @@ class S3Server:
         try:
             if method == "PUT" and headers["If-None-Match"] == "*":
                 self._store.create(key, body)
-                return Response(HTTPStatus.OK)
+                self._write_ids[key] = headers.get(_WRITE_ID_HEADER, "")
+                return Response(HTTPStatus.BAD_GATEWAY if self._active[LOST_RESPONSES] else HTTPStatus.OK)
             if method == "GET":
                 return self._read(key, headers["Range"]) if key else self._list(dict(parse_qsl(url.query)))
         except ObjectExists:
@@ -125,7 +144,7 @@ class S3Server:
     def _read(self, key: str, wanted: str | None) -> Response:
         data = bytes(self._store.read(key))
         if wanted is None:
-            return Response(HTTPStatus.OK, data)
+            return Response(HTTPStatus.OK, data, write_id=self._write_ids.get(key, ""))
         first, last = map(int, wanted.removeprefix("bytes=").split("-"))
         last = min(last, len(data) - 1)
         return Response(HTTPStatus.PARTIAL_CONTENT, data[first : last + 1], f"bytes {first}-{last}/{len(data)}")
@@ -173,6 +192,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("ETag", '"unchanging"')
         if response.content_range:
             self.send_header("Content-Range", response.content_range)
+        if response.write_id:
+            self.send_header(_WRITE_ID_HEADER, response.write_id)
         self.end_headers()
         self.wfile.write(response.body)
 

@@ -46,6 +46,7 @@ PYTHON_PACKAGES = (
     "zstandard==0.26.0",
 )
 FRANZ_GO = "github.com/twmb/franz-go@v1.22.4"
+AZURITE = "azurite@3.35.0"
 KAFKAJS = "kafkajs@2.2.4"
 CONDA_KCAT = "kafkacat=1.7.1"
 CONDA_SEAWEEDFS = "seaweedfs=4.18"
@@ -124,14 +125,23 @@ def franz_go() -> Path:
 
 def node() -> list[str]:
     """Returns the command that starts Node.js with kafkajs on its module path."""
+    return ["env", f"NODE_PATH={_node_modules(KAFKAJS)}", "node"]
+
+
+def azurite() -> Path:
+    """Returns the program that emulates Azure's Blob Storage."""
+    return _node_modules(AZURITE) / ".bin" / "azurite-blob"
+
+
+def _node_modules(package: str) -> Path:
     advice = "Install Node.js and npm. On Debian or Ubuntu, run: sudo apt install nodejs npm"
     _require("node", advice)
 
     def install(directory: Path) -> None:
         _require("npm", advice)
-        _run(["npm", "install", "--prefix", ".", "--ignore-scripts", "--no-audit", KAFKAJS], directory)
+        _run(["npm", "install", "--prefix", ".", "--ignore-scripts", "--no-audit", package], directory)
 
-    return ["env", f"NODE_PATH={_cached('kafkajs', [KAFKAJS], install)}/node_modules", "node"]
+    return _cached(package.partition("@")[0], [package], install) / "node_modules"
 
 
 def kcat() -> list[str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 import rayqueue
@@ -9,6 +11,7 @@ from rayqueue import Acl, errors
 from rayqueue.testing import wait_until
 from tests.security.support import SecureEnv
 from tests.support.env import unique_name
+from tests.support.stored_stage import StoredStage
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
 
@@ -51,3 +54,15 @@ def test_stage(env: SecureEnv) -> None:
         wait_until(lambda: env.admin.describe_topic(target).records == RECORDS, 120)
     finally:
         stage.stop()
+
+
+def test_name_of_a_stopped_stage_is_denied_to_another_user(env: SecureEnv, tmp_path: Path) -> None:
+    source, target, name, group = env.topic(), env.topic(), unique_name("embed"), unique_name("group")
+    StoredStage(env.superuser, name, env.topic(), "", name).report("stopped")
+    login = create_user(env, f"stage.{group}.", f"read topic {source}", f"read group {group}", f"write topic {target}")
+    env.admin.create_acls([Acl(login["sasl_username"], "all", "topic", group, pattern_type="prefixed")])
+    with pytest.raises(errors.GroupAuthorizationFailed):
+        rayqueue.map_topic(lambda batch: batch, source, target, name=name, group_id=group, **login)
+    with pytest.raises(errors.GroupAuthorizationFailed):
+        rayqueue.ingest_files(tmp_path, f"{group}.rows", name=name, group_id=group, **login)
+    assert env.admin.describe_stage(name).group_id == name

@@ -4,8 +4,8 @@ An operation is a coroutine function in the module of its subject, and takes an 
 does no I/O itself, so both admin clients can run it. The public operations are documented on `rayqueue.AdminClient`.
 
 Every operation ends in bounded time. A lookup is limited by `request.timeout.ms`, and a change of the metadata by
-`CHANGE_TIMEOUT_MS`. An operation can be cancelled at any `await`, because the client keeps no state for it. A change
-that has already been sent may still take effect.
+`CHANGE_TIMEOUT_MS`, unless it waits for an object store. An operation can be cancelled at any `await`, because the
+client keeps no state for it. A change that has already been sent may still take effect.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment
 from rayqueue.config.names import check_topic_name, is_topic_name
 from rayqueue.config.settings import merge
-from rayqueue.errors import ConfigError, NotGroupCoordinator, RayQueueError, from_code
+from rayqueue.errors import ConfigError, NotGroupCoordinator, RayQueueError, RemoteStorageError, from_code
+from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.controller import (
     METADATA,
@@ -137,7 +138,15 @@ class AdminCore:
         # An unreachable cluster fails here after `request.timeout.ms`, instead of after the longer time for a change.
         await self.refresh([])
         timeout = CHANGE_TIMEOUT_MS / 1000 + CHANGE_MARGIN_S
-        response = await self.scheduler.with_timeout(self.metadata.call_coordinator(api, request, timeout), timeout)
+        deadline_s = self.scheduler.now() + OUTAGE_TIMEOUT_S
+        while True:
+            try:
+                call = self.metadata.call_coordinator(api, request, timeout)
+                response = await self.scheduler.with_timeout(call, timeout)
+                break
+            except RemoteStorageError as error:  # The coordinator checks an object store before it makes the change.
+                if not is_unavailable(error) or self.scheduler.now() >= deadline_s:
+                    raise
         await self.await_brokers(response.index)
         return response
 

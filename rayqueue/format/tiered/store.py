@@ -8,24 +8,42 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import re
 import secrets
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+from rayqueue._internal.error_text import without_secrets
 from rayqueue._internal.files import OsFiles
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.ipc import Bytes
+from rayqueue.format.tiered.retries import is_rejected, is_unavailable, reason_of, repeat
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 CONNECT_TIMEOUT = timedelta(seconds=5)
 REQUEST_TIMEOUT_S = 300.0
-# The callers repeat a failed operation and report it meanwhile, so the library retries only briefly.
-MAX_RETRIES = 2
+CLEANUP_WARNING_INTERVAL_S = 600
+# The name of the metadata by which a writer recognizes its object after a lost response.
+WRITE_ID = "rayqueuewrite"
 
+# The options of obstore's HTTP client. In the environment, each has the prefix of a provider, as in AZURE_PROXY_URL.
+_CLIENT_OPTION = re.compile(
+    "allow_(http|invalid_certificates)|(connect_|read_|pool_idle_)?timeout|default_content_type|http[12]_only"
+    "|http2_keep_alive_(interval|timeout|while_idle)|pool_max_idle_per_host|proxy_(url|ca_certificate|excludes)"
+    "|randomize_addresses|user_agent"
+)
+_ENDPOINT_OPTIONS = ("endpoint", "endpoint_url", "endpoint_url_s3", "storage_endpoint", "base_url")
 _TEMPORARY_NAME = re.compile(r"\.(?P<name>.+)\.[0-9a-f]{16}\.tmp")
+
+_next_cleanup_warning_s = 0.0
 
 
 class ObjectExists(RemoteStorageError):
@@ -34,6 +52,10 @@ class ObjectExists(RemoteStorageError):
 
 class ObjectMissing(CorruptRemoteObject):
     """The object does not exist. Other processes receive `CorruptRemoteObject`."""
+
+
+class DeletionDenied(RemoteStorageError):
+    """The store does not allow this process to delete an object. Other processes receive `RemoteStorageError`."""
 
 
 class ObjectStore(Protocol):
@@ -58,7 +80,7 @@ class ObjectStore(Protocol):
         """Returns the names of the directories in a directory."""
 
     def delete(self, key: str) -> None:
-        """Deletes an object if it exists."""
+        """Deletes an object if it exists. Raises `DeletionDenied` if the store does not allow that."""
 
     def delete_directory(self, directory: str) -> None:
         """Deletes a directory if it exists and is empty."""
@@ -68,6 +90,18 @@ def intended_name(name: str) -> str:
     """Returns the name that an object from `list_objects` has, or would have had if its write had finished."""
     match = _TEMPORARY_NAME.fullmatch(name)
     return match["name"] if match else name
+
+
+@contextlib.contextmanager
+def optional_cleanup() -> Iterator[None]:
+    """Turns a denied deletion into a warning. The block must only delete objects whose presence does no harm."""
+    try:
+        yield
+    except DeletionDenied as error:
+        global _next_cleanup_warning_s
+        if time.monotonic() >= _next_cleanup_warning_s:
+            _next_cleanup_warning_s = time.monotonic() + CLEANUP_WARNING_INTERVAL_S
+            log.warning("%s The store keeps growing until you allow deletions.", error)
 
 
 @lru_cache(maxsize=32)
@@ -81,10 +115,16 @@ def open_store(uri: str) -> ObjectStore:
 
 
 class DirectoryStore:
-    """Implements `ObjectStore` with a directory. `obstore` is not used for this, because it does not call fsync."""
+    """Implements `ObjectStore` with a directory. `obstore` is not used for this, because it does not call fsync.
 
-    def __init__(self, uri: str) -> None:
+    Args:
+        uri: The directory.
+        mode: Its permissions if it has to be created. The default is as private as a data directory.
+    """
+
+    def __init__(self, uri: str, mode: int = 0o700) -> None:
         self.uri = uri
+        self._mode = mode
         self._files = OsFiles()
 
     def create(self, key: str, data: Bytes) -> None:
@@ -110,7 +150,7 @@ class DirectoryStore:
             parent = os.path.dirname(path)
             self._make_directory(parent)
             with contextlib.suppress(FileExistsError):
-                os.mkdir(path)
+                os.mkdir(path, self._mode if path == self.uri else 0o777)
             self._files.sync_directory(parent)
 
     def read(self, key: str, start: int = 0, end: int | None = None) -> Bytes:
@@ -150,10 +190,13 @@ class DirectoryStore:
 
     @contextlib.contextmanager
     def _errors(self, action: str, key: str) -> Iterator[None]:
+        if os.path.isabs(key) or ".." in key.split("/") or "\0" in key:
+            raise CorruptRemoteObject(f"{key!r} is not the name of an object in {self.uri}.")
         try:
             yield
         except OSError as error:
-            raise RemoteStorageError(f"Failed to {action} {self.uri}/{key}: {error.strerror or error}.") from error
+            kind = DeletionDenied if action == "delete" and isinstance(error, PermissionError) else RemoteStorageError
+            raise kind(f"Failed to {action} {self.uri}/{key}: {error.strerror or error}.") from error
 
 
 class CloudStore:
@@ -161,64 +204,86 @@ class CloudStore:
 
     def __init__(self, uri: str) -> None:
         self.uri = uri
-        with self._errors("open", ""):
-            self._store = open_cloud_store(uri, REQUEST_TIMEOUT_S)
+        self._store = self._request("open", "", lambda: open_cloud_store(uri, REQUEST_TIMEOUT_S, max_retries=0))
 
     def create(self, key: str, data: Bytes) -> None:
-        with self._errors("write", key):
-            self._store.put(key, bytes(data), mode="create", use_multipart=False)
+        write_id = secrets.token_hex(16)
+        attempts = 0
+
+        def put() -> None:
+            nonlocal attempts
+            attempts += 1
+            self._store.put(key, bytes(data), mode="create", use_multipart=False, attributes={WRITE_ID: write_id})
+
+        try:
+            self._request("write", key, put)
+        except ObjectExists:
+            # An attempt can take effect although its response is lost. The content would not prove that, because two
+            # restores can write the same bytes.
+            if attempts == 1 or self._write_id(key) != write_id:
+                raise
+
+    def _write_id(self, key: str) -> str | None:
+        with contextlib.suppress(ObjectMissing):
+            return self._request("read", key, lambda: self._store.get(key).attributes.get(WRITE_ID))
+        return None
 
     def read(self, key: str, start: int = 0, end: int | None = None) -> Bytes:
-        with self._errors("read", key):
-            found = self._store.get(key).bytes() if end is None else self._store.get_range(key, start=start, end=end)
-            return memoryview(found)
+        def get() -> Any:
+            return self._store.get(key).bytes() if end is None else self._store.get_range(key, start=start, end=end)
+
+        return memoryview(self._request("read", key, get))
 
     def list_objects(self, directory: str) -> list[str]:
-        with self._errors("list", directory):
-            objects = self._store.list_with_delimiter(directory or None)["objects"]
-        return sorted(one["path"].rpartition("/")[2] for one in objects)
+        return sorted(one["path"].rpartition("/")[2] for one in self._list(directory)["objects"])
 
     def list_directories(self, directory: str) -> list[str]:
-        with self._errors("list", directory):
-            prefixes = self._store.list_with_delimiter(directory or None)["common_prefixes"]
-        return sorted(prefix.rstrip("/").rpartition("/")[2] for prefix in prefixes)
+        return sorted(prefix.rstrip("/").rpartition("/")[2] for prefix in self._list(directory)["common_prefixes"])
+
+    def _list(self, directory: str) -> Any:
+        return self._request("list", directory, lambda: self._store.list_with_delimiter(directory or None))
 
     def delete(self, key: str) -> None:
-        with self._errors("delete", key), contextlib.suppress(FileNotFoundError):
-            self._store.delete(key)
+        with contextlib.suppress(ObjectMissing):
+            self._request("delete", key, lambda: self._store.delete(key))
 
     def delete_directory(self, directory: str) -> None:
         """Does nothing, because a directory of a cloud store exists only while it has objects."""
 
-    @contextlib.contextmanager
-    def _errors(self, action: str, key: str) -> Iterator[None]:
+    def _request(self, action: str, key: str, send: Callable[[], T]) -> T:
+        """Sends a request, repeats it as `retries` describes, and translates its error."""
         from obstore.exceptions import AlreadyExistsError, BaseError
 
-        try:
-            yield
-        except AlreadyExistsError:
-            raise ObjectExists(f"{self.uri}/{key} already exists.") from None
-        except (BaseError, OSError, ValueError) as error:
-            if isinstance(error, FileNotFoundError) and action == "read":
-                raise _missing(self.uri, key) from None
-            raise RemoteStorageError(f"Failed to {action} {self.uri}/{key}: {reason_of(error)}.") from None
+        def attempt() -> T:
+            try:
+                return send()
+            except (BaseError, OSError, ValueError) as error:
+                reason = reason_of(error)
+                if isinstance(error, AlreadyExistsError) and action == "write" and not is_unavailable(reason):
+                    raise ObjectExists(f"{self.uri}/{key} already exists.") from None
+                if isinstance(error, FileNotFoundError) and action in ("read", "delete"):
+                    raise _missing(self.uri, key) from None
+                kind = DeletionDenied if action == "delete" and is_rejected(reason) else RemoteStorageError
+                raise kind(f"Failed to {action} {without_secrets(self.uri)}/{key}: {reason}.") from None
+
+        return repeat(attempt)
 
 
-def open_cloud_store(uri: str, timeout_s: float) -> Any:
-    """Returns obstore's client for a URI, with the credentials in the environment. It raises obstore's errors."""
+def open_cloud_store(uri: str, timeout_s: float, max_retries: int = 2) -> Any:
+    """Returns obstore's client for a URI, with the options in the environment. It raises obstore's errors."""
     import obstore.store  # Most processes never need it.
 
+    # obstore ignores the environment's options for its HTTP client as soon as it receives any as an argument.
     options: dict[str, Any] = {"connect_timeout": CONNECT_TIMEOUT, "timeout": timedelta(seconds=timeout_s)}
-    endpoint = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT") or ""
-    if uri.startswith("s3://") and endpoint.startswith("http://"):
-        options["allow_http"] = True  # The user has chosen this endpoint, and AWS's own tools accept it too.
-    keywords: dict[str, Any] = {"client_options": options, "retry_config": {"max_retries": MAX_RETRIES}}
+    prefix = {"s3": "AWS", "gs": "GOOGLE"}.get(uri.partition(":")[0], "AZURE")
+    for variable, value in os.environ.items():
+        provider, _, name = variable.partition("_")
+        if provider == prefix and _CLIENT_OPTION.fullmatch(name.lower()):
+            options[name.lower()] = value
+        elif provider == prefix and name.lower() in _ENDPOINT_OPTIONS and value.startswith("http://"):
+            options.setdefault("allow_http", True)  # The user has chosen this endpoint.
+    keywords: dict[str, Any] = {"client_options": options, "retry_config": {"max_retries": max_retries}}
     return obstore.store.from_url(uri, **keywords)
-
-
-def reason_of(error: Exception) -> str:
-    """Returns the start of obstore's message. The rest repeats the store's response, which can contain a key's id."""
-    return str(error).split("\n")[0].split("<")[0].strip(" :.")
 
 
 def _missing(uri: str, key: str) -> ObjectMissing:

@@ -13,7 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayqueue._internal.error_text import printable
-from rayqueue.format.tiered.store import open_cloud_store, reason_of
+from rayqueue.format.tiered.retries import reason_of
+from rayqueue.format.tiered.store import open_cloud_store
 
 # A file in a directory is read after it has had the same version for this time.
 SETTLE_S = 3.0

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from rayqueue.errors import ConfigError, CorruptRemoteObject
+from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, extents_by_object
+from rayqueue.format.tiered.retries import StorePool, is_unavailable
 from rayqueue.server.backup.pieces import missing_ranges
 from rayqueue.server.backup.restore import ChosenBackup, previous_entry
 from rayqueue.server.backup.tiered import verify_tiered
@@ -94,11 +94,13 @@ class Verifier:
                 name = f"{state.topic_name(stored.topic_id)}-{stored.partition}"
                 result.problems.append(f"No object has the offsets {start} to {end - 1} of partition {name}.")
         with contextlib.ExitStack() as cleanup:
-            pool = ThreadPoolExecutor(CONCURRENT_READS, "verify")
+            pool = StorePool(CONCURRENT_READS, "verify")
             cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
             for problem in pool.map(self._verify_object, extents_by_object(index.logs).values()):
                 self._count(result, problem)
         for uri, _, problem in verify_tiered(state, self._intact_tiered):
+            if is_unavailable(problem):  # An outage is no damage, and each further file would wait for it again.
+                raise RemoteStorageError(problem)
             self._count(result, problem)
             if not problem:
                 self._intact_tiered.add(uri)

@@ -32,6 +32,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.format.backup import BackupIndex, PartitionKey
+from rayqueue.format.tiered.retries import is_rejected
 from rayqueue.metadata.records import ActorKey, BackupRecord, ReplicaActorRecord
 from rayqueue.protocol import backup as rpc
 from rayqueue.protocol.health import BackupReport
@@ -215,6 +216,8 @@ class BackupManager:
                 return NotController("The coordinator is no longer active. Retry the request.")
             if self._record.fenced:
                 return RemoteLogFenced(self._record.fenced)
+            if error is not None and error is not earlier_error and is_rejected(error) and not is_done():
+                return ConfigError(f"{failure} {error} Check the bucket and the permissions of the nodes.")
             return error if error is not earlier_error and isinstance(error, _PERMANENT_ERRORS) else None
 
         self._progress.retry_s = 0.0

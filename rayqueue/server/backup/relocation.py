@@ -21,7 +21,7 @@ from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, StorageError
 from rayqueue.format.tiered.manifests import topic_directories
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
 from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, decode_record, encode_record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.restore import ChosenBackup
@@ -121,7 +121,8 @@ def _is_same_store(new: str, old: str) -> bool:
         log.debug("%s is not another name of %s: %s", new, old, error)
         return False
     finally:
-        open_store(new).delete(key)
+        with optional_cleanup():
+            open_store(new).delete(key)
     return True
 
 

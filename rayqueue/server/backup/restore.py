@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import iso_text, utc_text
+from rayqueue._internal.error_text import without_secrets
+from rayqueue.config.names import is_topic_name
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
 from rayqueue.format.backup import BackupEntry, BackupIndex, BackupStore, Counters, Extent, StoredLog, batches_of
 from rayqueue.format.ipc import LogBatch
@@ -64,7 +66,20 @@ class ChosenBackup:
         """Returns the metadata of the cut. Raises `UnsupportedVersion` if a newer release has written it."""
         state = ClusterState()
         state.replay_all(map(decode_record, self.index.records))
+        self._check_names(state)
         return state
+
+    def _check_names(self, state: ClusterState) -> None:
+        """Raises `CorruptRemoteObject` for a name that must not become a path. A writer to the store can forge one."""
+        names = [topic.name for topic in state.topics_by_id.values()]
+        names += filter(None, [self.entry.cluster_id, self.entry.owner])
+        invalid = [name for name in names if not is_topic_name(name)]
+        uris = [remote.uri for remote in state.remote_logs.values()]
+        for uri in (*uris, *state.remote_deletions, *(topic.uri for topic in state.restore.abandoned)):
+            if "\0" in uri or ".." in uri.split("/") or not (uri.startswith("/") or "://" in uri):
+                invalid.append(without_secrets(uri))
+        if invalid:
+            raise CorruptRemoteObject(f"The backup in {self.uri} has the invalid name {invalid[0]!r:.300}.")
 
 
 # The store

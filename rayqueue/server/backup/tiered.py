@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Container, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
@@ -31,7 +30,8 @@ from rayqueue.format.tiered.manifests import (
     topic_directories,
 )
 from rayqueue.format.tiered.parquet_files import FileReader
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.format.tiered.retries import StorePool
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
 from rayqueue.metadata.records import (
     FIRST_GENERATION,
     NO_GENERATION,
@@ -143,7 +143,7 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
         directory = RemoteTopic.open(remote.uri)
         try:
             if _is_still_owned(state, remote, directory):
-                with ThreadPoolExecutor(THREADS, "restore") as pool:
+                with StorePool(THREADS, "restore") as pool:
                     list(pool.map(partial(check_files, directory, topic), topic.remote_pointers))
         except CorruptRemoteObject as error:
             raise CorruptRemoteObject(
@@ -381,11 +381,12 @@ class _Takeover:
         if started is None:
             return None
         generation, replaced = started
-        self._directory.shutdown_marks.delete(replaced.generation)
+        with optional_cleanup():
+            self._directory.shutdown_marks.delete(replaced.generation)
         topic = self._topic
         cut = tuple(topic.remote_pointer(number).sequence for number in range(len(topic.partitions)))
         count = max(len(cut), replaced.partitions, max(self._directory.stored_partitions(), default=0) + 1)
-        with ThreadPoolExecutor(THREADS, "restore") as pool:
+        with StorePool(THREADS, "restore") as pool:
             published = tuple(pool.map(partial(self._publish, generation, leader_epoch), range(count)))
         return generation, Rewind(cut, published, topic.schema.version)
 

@@ -21,7 +21,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import RemoteStorageError
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TableState
-from rayqueue.format.tiered.store import ObjectExists
+from rayqueue.format.tiered.store import ObjectExists, optional_cleanup
 from rayqueue.metadata.records import RemoteLogRecord
 from rayqueue.metadata.state import Topic
 from rayqueue.protocol.tiering import CheckCatalogRequest
@@ -171,7 +171,8 @@ class TableCommitter:
         if needed != recorded:
             following = replace(needed, sequence=recorded.sequence + 1)
             await services.run(directory.table_states.append, following)
-            await services.run(directory.table_states.prune, following.sequence)
+            with optional_cleanup():
+                await services.run(directory.table_states.prune, following.sequence)
         return outcome
 
     def _topic(self) -> Topic:

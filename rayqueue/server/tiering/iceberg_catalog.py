@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import logging
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -20,11 +21,11 @@ from pyiceberg.table import Table
 from pyiceberg.utils.config import Config
 from sqlalchemy.exc import DatabaseError
 
-from rayqueue._internal.error_text import first_line
+from rayqueue._internal.error_text import first_line, without_secrets
 from rayqueue.config.iceberg import CatalogLocation, default_catalog_uri
 from rayqueue.config.names import split_topic_uri
-from rayqueue.errors import RayQueueError, RemoteStorageError
-from rayqueue.format.tiered.manifests import check_marker
+from rayqueue.errors import CorruptRemoteObject, RayQueueError, RemoteStorageError
+from rayqueue.format.tiered.manifests import TABLE_VERSION_NAME, check_marker
 from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,7 @@ def open_catalog(location: CatalogLocation) -> Iterator[Catalog]:
         raise ObjectExists(f"Another writer has changed the table in {location.uri}: {error}") from error
     except Exception as error:  # pyiceberg passes on the errors of its HTTP client and of any database driver.
         log.debug("The Iceberg catalog %s failed", location.uri, exc_info=True)
-        reason = first_line(error).strip(" .")
+        reason = without_secrets(first_line(error)).strip(" .")
         raise RemoteStorageError(
             f"The Iceberg catalog {location.uri} failed with {type(error).__name__}: {reason}."
         ) from error
@@ -139,7 +140,12 @@ def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequ
     else:
         location = table.properties.get(LOCATION_PROPERTY, "")
         if location.startswith(prefixes):
+            _check_metadata(table, prefixes)
             return table
+    if location.startswith(tuple(f"{uri}/" for uri in own_uris)):
+        log.warning("Replacing the Iceberg table %s, which has the az:// locations of 0.4", ".".join(identifier))
+        catalog.drop_table(identifier)
+        return None
     for store_uri, directory in map(split_topic_uri, own_uris):
         if catalog.properties["uri"] == default_catalog_uri(store_uri) and f"/{directory}/" in location:
             log.info("Dropping the Iceberg table %s from the copy of a catalog", ".".join(identifier))
@@ -151,6 +157,19 @@ def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequ
     )
 
 
+def _check_metadata(table: Table, prefixes: tuple[str, ...]) -> None:
+    """Raises `CorruptRemoteObject` if a table's metadata would make this process change files outside its topic."""
+    locations = [table.properties[LOCATION_PROPERTY]]
+    if isinstance(table.catalog, SqlCatalog):  # A REST catalog writes the metadata files, and chooses their place.
+        locations.append(table.location_provider().new_metadata_location("next"))
+    for location in locations:
+        if not location.startswith(prefixes) or ".." in location.split("/"):
+            raise CorruptRemoteObject(
+                f"The Iceberg table {'.'.join(table.name())} has a location outside its topic's directory. Drop the "
+                "table from the catalog, and rayqueue creates it again."
+            )
+
+
 def drop_own_table(location: CatalogLocation, identifier: tuple[str, str], topic_uri: str) -> None:
     """Removes a topic's table from the catalog. It deletes no file, and leaves any other table with the name alone."""
     with open_catalog(location) as catalog, suppress(ForeignTable, NoSuchTableError):
@@ -160,6 +179,10 @@ def drop_own_table(location: CatalogLocation, identifier: tuple[str, str], topic
 
 def to_location(uri: str) -> str:
     """Returns the URI of an object as Iceberg's metadata has it. Some engines look for a plain path in HDFS."""
+    if uri.startswith("az://"):  # Iceberg's libraries support only Hadoop's schemes for Azure.
+        container, _, key = uri.removeprefix("az://").partition("/")
+        account = os.environ.get("AZURE_STORAGE_ACCOUNT_NAME")
+        return f"abfss://{container}@{account}.dfs.core.windows.net/{key}" if account else f"abfss://{container}/{key}"
     return uri if "://" in uri else f"file://{uri}"
 
 
@@ -174,14 +197,16 @@ class StoreFileIO(FileIO):
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
         store, key = _resolve(location if isinstance(location, str) else location.location)
-        store.delete(key)
+        # pyiceberg takes the locations of old metadata files from the table, where they can be forged.
+        if TABLE_VERSION_NAME.fullmatch(key.rpartition("/")[2]):
+            store.delete(key)
 
 
 def _resolve(location: str) -> tuple[ObjectStore, str]:
     scheme, _, path = to_location(location).partition("://")
     if scheme == "file":
         directory, _, name = path.rpartition("/")
-        return DirectoryStore(directory), name
+        return DirectoryStore(directory, mode=0o777), name
     bucket, _, key = path.partition("/")
     return open_store(f"{scheme}://{bucket}"), key
 

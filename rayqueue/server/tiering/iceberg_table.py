@@ -43,7 +43,7 @@ from rayqueue.format.tiered.manifests import (
 )
 from rayqueue.format.tiered.parquet_columns import file_layout, system_field_id
 from rayqueue.format.tiered.parquet_files import FileFooter
-from rayqueue.format.tiered.store import ObjectExists, intended_name
+from rayqueue.format.tiered.store import ObjectExists, intended_name, optional_cleanup
 from rayqueue.metadata.records import Rewind
 from rayqueue.server.tiering.iceberg_catalog import (
     LOCATION_PROPERTY,
@@ -147,11 +147,13 @@ class IcebergTable:
             _update_schema(table, content.schema)
             stored_names = set(self._topic.store.list_objects(self._metadata_directory(table)))
             self._update_snapshots(table, content, stored_names)
-            self._delete_unused_metadata(table, stored_names)
+            with optional_cleanup():
+                self._delete_unused_metadata(table, stored_names)
             oldest, tagged = self._needed_manifests(table)
         self._avro.forget_unused()
         for table_id in set(earlier_tables) - {_table_id(table)}:
-            self._topic.delete_table(table_id)
+            with optional_cleanup():
+                self._topic.delete_table(table_id)
         next_expiry_ms = min(_expiry_times(table, content.snapshot_retention_ms).values(), default=None)
         return TableOutcome(oldest, tagged, next_expiry_ms, len(table.snapshots()))
 

@@ -36,6 +36,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark
+from rayqueue.format.tiered.retries import StorePool, is_rejected, retrying
 from rayqueue.format.tiered.store import ObjectExists
 from rayqueue.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
@@ -57,7 +58,7 @@ from rayqueue.server.tiering.publisher import DescriptorPublisher, first_descrip
 from rayqueue.server.tiering.remote_files import list_remote_files
 from rayqueue.server.tiering.restorer import TopicRestorer
 from rayqueue.server.tiering.shutdown import ShutdownUploader, delete_mark
-from rayqueue.server.tiering.store_check import check_on_broker
+from rayqueue.server.tiering.store_check import CHECK_RETRY_S, check_on_broker
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
 
 log = logging.getLogger(__name__)
@@ -118,7 +119,7 @@ class RemoteLogManager:
         self._restorer = TopicRestorer(process, self.run)
         self._publisher = DescriptorPublisher(process, self._subjects, self.run)
         self.shutdown = ShutdownUploader(process, self._peers, self._publisher, self.run, self._note_mark)
-        self._pool = ThreadPoolExecutor(THREADS, "tiering", initializer=lower_thread_priority)
+        self._pool = StorePool(THREADS, "tiering", initializer=lower_thread_priority)
         self._catalog_pool = ThreadPoolExecutor(CATALOG_THREADS, "iceberg", initializer=lower_thread_priority)
         self._upload_slots = asyncio.Semaphore(MAX_CONCURRENT_UPLOADS)
         self._uploaders: dict[tuple[bytes, int], PartitionUploader] = {}
@@ -212,7 +213,7 @@ class RemoteLogManager:
             log.log(logging.WARNING if is_reported and not previous.problem else logging.DEBUG, "%s", problem)
             retry_s = self._process.loop.time() + doubled(MIN_BACKOFF_S, previous.count, MAX_BACKOFF_S)
             problem = problem if is_reported else previous.problem
-            is_permanent = isinstance(error, _PERMANENT_ERRORS)
+            is_permanent = isinstance(error, _PERMANENT_ERRORS) or is_rejected(error)
             self._failures[key] = _Failure(previous.count + 1, retry_s, problem, str(error), is_permanent)
         else:
             self._failures.pop(key, None)
@@ -511,7 +512,8 @@ class RemoteLogManager:
     # Requests
 
     async def _check_store(self, request: rpc.CheckStoreRequest) -> Empty:
-        await self.run(check_on_broker, request)
+        with retrying(CHECK_RETRY_S):
+            await self.run(check_on_broker, request)
         return Empty()
 
     async def _list_remote_files(self, request: rpc.ListRemoteFilesRequest) -> rpc.ListRemoteFilesResponse:
@@ -538,7 +540,9 @@ class RemoteLogManager:
                 topic, remote = found
                 uploader = PartitionUploader(self, RemoteTopic.open(remote.uri), remote.generation, status)
                 async with self._upload_slots:
-                    rebuilt[status.partition] = await uploader.rebuild(self._upload_state(topic, remote, status, True))
+                    state = self._upload_state(topic, remote, status, True)
+                    with retrying():
+                        rebuilt[status.partition] = await uploader.rebuild(state)
                 self._failures.pop((status.topic_id, status.partition), None)
         return rpc.RebuildManifestsResponse(rebuilt)
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor
+from rayqueue.format.tiered.store import optional_cleanup
 from rayqueue.metadata.records import FIRST_GENERATION, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.server.process import ServerProcess
@@ -65,7 +66,8 @@ class DescriptorPublisher:
             descriptor = replace(descriptor, sequence=stored.sequence + 1)
             await self._run(directory.descriptors.append, descriptor)
         if descriptor != stored or not self.has_published(remote):  # Each restore has added entries too.
-            await self._run(directory.descriptors.prune, descriptor.sequence)
+            with optional_cleanup():
+                await self._run(directory.descriptors.prune, descriptor.sequence)
         if remote in self._publications:
             self._publications[remote] = _Publication(described, self._process.loop.time() + interval_s)
         return descriptor

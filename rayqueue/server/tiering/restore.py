@@ -29,7 +29,7 @@ from rayqueue.format.tiered.manifests import (
     topic_directories,
 )
 from rayqueue.format.tiered.parquet_files import FileReader
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
 from rayqueue.metadata.state import ClusterState, Topic, effective_configs
 from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
 from rayqueue.protocol.tiering import StoredTopicInfo
@@ -282,7 +282,8 @@ def take_topic(topic: RemoteTopic, stored: TopicDescriptor, force: bool) -> Topi
                 return None
             stored = describe_stored(topic)
         else:
-            topic.shutdown_marks.delete(stored.generation)
+            with optional_cleanup():
+                topic.shutdown_marks.delete(stored.generation)
             return descriptor
 
 

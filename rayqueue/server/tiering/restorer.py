@@ -15,17 +15,19 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from rayqueue.config.settings import storage_uri
+from rayqueue.config.settings import check_no_secret, storage_uri
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
     CorruptRemoteObject,
     RayQueueError,
+    RemoteStorageError,
     SchemaRegistryError,
     UnknownTopicOrPartition,
     from_code,
 )
 from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable, retrying
 from rayqueue.format.tiered.store import ObjectMissing
 from rayqueue.metadata.records import ReadOnlyRemoteLogRecord
 from rayqueue.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, Topic
@@ -73,8 +75,9 @@ class TopicRestorer:
 
     async def _list_topics(self, request: rpc.ListStoredTopicsRequest) -> rpc.ListStoredTopicsResponse:
         self._check_registered()
-        directories = await self._run(restore.directories_at, self._store_uri(request.uri))
-        topics = filter(None, await self._map(restore.summarize, directories))
+        with retrying():
+            directories = await self._run(restore.directories_at, self._store_uri(request.uri))
+            topics = filter(None, await self._map(restore.summarize, directories))
         return rpc.ListStoredTopicsResponse(sorted(topics, key=lambda topic: (topic.name, topic.uri)))
 
     # Restores
@@ -92,7 +95,8 @@ class TopicRestorer:
             async with self._restoring:
                 if request.topic_id in self._metadata.state.remote_logs:
                     return self._describe(request.topic_id)  # The client is retrying its request.
-                return await self._attach(request)
+                with retrying():
+                    return await self._attach(request)
         except RayQueueError as error:
             return error
 
@@ -260,6 +264,7 @@ class TopicRestorer:
             raise BrokerNotAvailable(f"Broker {self._process.options.broker_id} is starting. Retry later.")
 
     def _store_uri(self, requested: str) -> str:
+        check_no_secret(requested)
         uri = requested or self._metadata.state.config.remote_storage_uri
         if not uri:
             raise ConfigError("This cluster has no remote.storage.uri. Pass the URI of the store.")
@@ -269,7 +274,14 @@ class TopicRestorer:
             raise ConfigError(f"The URI must be {error}.") from None
 
     async def _change(self, api: Api[Any, Change], request: Any) -> Change:
-        response = await self._process.coordinator.call(api, request, CHANGE_TIMEOUT_S)
+        deadline_s = self._process.loop.time() + OUTAGE_TIMEOUT_S
+        while True:
+            try:
+                response = await self._process.coordinator.call(api, request, CHANGE_TIMEOUT_S)
+                break
+            except RemoteStorageError as error:  # The coordinator's check of the store waits only a few seconds.
+                if not is_unavailable(error) or self._process.loop.time() >= deadline_s:
+                    raise
         await self._metadata.wait_for(response.index, METADATA_WAIT_S)
         return response
 

@@ -23,6 +23,7 @@ from typing import Any
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.errors import RayQueueError, RemoteStorageError
 from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
+from rayqueue.format.tiered.retries import is_rejected
 from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord
 from rayqueue.metadata.state import Topic
 from rayqueue.protocol import tiering as rpc
@@ -208,7 +209,9 @@ class ShutdownUploader:
             writing.add_done_callback(lambda _: self._on_mark(remote))
             await asyncio.shield(writing)  # The thread continues if the round is cancelled.
         except RayQueueError as error:
-            return MissingUpload(topic.name, None, None, str(error), is_permanent=not error.retriable)
+            return MissingUpload(
+                topic.name, None, None, str(error), is_permanent=not error.retriable or is_rejected(error)
+            )
         return None
 
 
@@ -224,7 +227,8 @@ def _write_mark(remote: RemoteLogRecord, descriptor: int, pointers: list[RemoteP
         if manifest.end_offset != pointer.end_offset or manifest.start_offset < pointer.start_offset:
             raise RemoteStorageError(f"The newest manifest of partition {number} in {directory.uri} is not up to date.")
     end_offsets = tuple(pointer.end_offset for pointer in pointers)
-    directory.shutdown_marks.delete(remote.generation)  # An earlier round may have written one.
+    if remote.generation in directory.shutdown_marks.sequences():  # An earlier round has written one.
+        directory.shutdown_marks.delete(remote.generation)
     directory.shutdown_marks.create(
         ShutdownMark(sequence=remote.generation, descriptor=descriptor, end_offsets=end_offsets)
     )
@@ -239,4 +243,5 @@ def delete_mark(remote: RemoteLogRecord) -> None:
     directory = RemoteTopic.open(remote.uri)
     if not directory.descriptors.sequences():
         check_marker(directory.store)
-    directory.shutdown_marks.delete(remote.generation)
+    if remote.generation in directory.shutdown_marks.sequences():  # A store can deny even a deletion without effect.
+        directory.shutdown_marks.delete(remote.generation)

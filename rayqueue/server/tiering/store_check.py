@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
@@ -12,7 +13,8 @@ from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.format.tiered.manifests import RemoteTopic, mark_store
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store
+from rayqueue.format.tiered.retries import UNAVAILABLE, is_unavailable, retrying
+from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
@@ -28,6 +30,8 @@ from rayqueue.server.tiering.stored_names import check_names_are_free
 CHECK_TIMEOUT_S = 15.0
 # The admin client waits slightly longer than this for a change.
 TOTAL_TIMEOUT_S = 30.0
+# The client repeats a change during a longer outage, so no change takes effect long after its client has left.
+CHECK_RETRY_S = 4.0
 
 _CATALOG_SETTINGS = {"iceberg.catalog.uri", "iceberg.catalog.warehouse", "iceberg.namespace"}
 _CONTENT = b"rayqueue checks its access to this store. This object can be deleted.\n"
@@ -35,6 +39,18 @@ _CONTENT = b"rayqueue checks its access to this store. This object can be delete
 
 # Sends a request to all brokers that are running. Returns the first failure as a sentence, or "".
 AskBrokers = Callable[[Api[Any, Empty], Any], Awaitable[str]]
+
+
+@contextmanager
+def retriable_checks() -> Iterator[None]:
+    """Turns the `ConfigError` of a check into a retriable error if the store was unavailable."""
+    try:
+        with retrying(CHECK_RETRY_S):
+            yield
+    except ConfigError as error:
+        if is_unavailable(error):
+            raise RemoteStorageError(str(error)) from error
+        raise
 
 
 async def check_settings(state: ClusterState, given: Mapping[str, str | None], ask_brokers: AskBrokers) -> None:
@@ -76,7 +92,7 @@ async def check_topic_request(state: ClusterState, request: Any, ask_brokers: As
             try:
                 await asyncio.wait_for(check_names_are_free(state, uri, new), CHECK_TIMEOUT_S)
             except (StorageError, TimeoutError) as error:
-                problem = str(error) or f"It did not respond within {CHECK_TIMEOUT_S:g} s."
+                problem = str(error) or f"{UNAVAILABLE}. It did not respond within {CHECK_TIMEOUT_S:g} s."
                 raise ConfigError(f"Cannot list the topics in remote.storage.uri={uri}. {problem}") from error
     if topics := _topics_that_enable(state, request, ICEBERG_ENABLE):
         await _check_catalogs(state, state.config, topics, ask_brokers)
@@ -122,13 +138,14 @@ async def check_store(uri: str, subject: str, ask_brokers: AskBrokers) -> None:
         async with asyncio.timeout(TOTAL_TIMEOUT_S):
             await asyncio.to_thread(_create, uri, key)
             problem = await ask_brokers(CHECK_STORE, CheckStoreRequest(uri, key))
-            await asyncio.to_thread(open_store(uri).delete, key)
+            with optional_cleanup():
+                await asyncio.to_thread(open_store(uri).delete, key)
             if not problem:
                 await asyncio.to_thread(mark_store, open_store(uri))
     except StorageError as error:
         problem = f"{error} Check the URI, and the credentials in the environment of Ray's nodes."
     except TimeoutError:
-        problem = f"It did not respond within {TOTAL_TIMEOUT_S:g} s."
+        problem = f"{UNAVAILABLE}. It did not respond within {TOTAL_TIMEOUT_S:g} s."
     if problem:
         raise ConfigError(f"Cannot use {subject}. {problem}")
 
@@ -178,7 +195,8 @@ def check_on_broker(request: CheckStoreRequest) -> None:
         raise invisible from None
     store.create(key, _CONTENT)
     store.list_objects("")
-    store.delete(key)
+    with optional_cleanup():
+        store.delete(key)
 
 
 def _new_key() -> str:

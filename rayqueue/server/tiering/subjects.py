@@ -21,7 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayqueue.format.tiered.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
-from rayqueue.format.tiered.store import ObjectExists
+from rayqueue.format.tiered.store import ObjectExists, optional_cleanup
 from rayqueue.metadata.records import RemoteLogRecord
 from rayqueue.metadata.state import Topic
 from rayqueue.schema_registry.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
@@ -103,7 +103,8 @@ def _append(directory: RemoteTopic, entry: StoredSubjects, descriptor: TopicDesc
         sequence = 1 if newest is None else newest.sequence + 1
         with contextlib.suppress(ObjectExists):  # Another broker has written an entry, which may be older or newer.
             directory.subjects.append(replace(entry, sequence=sequence))
-            directory.subjects.prune(sequence)
+            with optional_cleanup():
+                directory.subjects.prune(sequence)
             return
 
 

@@ -41,6 +41,7 @@ from rayqueue.format.tiered.manifests import (
     data_file_name,
 )
 from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
+from rayqueue.format.tiered.store import optional_cleanup
 from rayqueue.protocol import tiering as rpc
 from rayqueue.protocol.backlog import UNLIMITED
 from rayqueue.protocol.controller import RemotePointer
@@ -270,10 +271,13 @@ class PartitionUploader:
 
     async def _prune(self, committed: Manifest, state: UploadState) -> None:
         current = min(committed.sequence, state.oldest_needed + KEPT_ENTRIES)
-        await self._services.run(self._journal.prune, current, state.older_instants)
+        with optional_cleanup():
+            await self._services.run(self._journal.prune, current, state.older_instants)
 
     async def _collect_garbage(self, committed: Manifest) -> None:
-        self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
+        self._has_orphans = False  # Another manifest would not help against a denied deletion.
+        with optional_cleanup():
+            self._has_orphans = await self._services.run(self.topic.collect_garbage, self._partition, committed)
 
     # Lost manifests
 

@@ -1,0 +1,130 @@
+"""Classifies the errors of cloud stores, and decides how long a failed request is repeated.
+
+A background job gets a few attempts, because it reports its error and starts again. An operation for which a caller
+waits runs in a `retrying` block, where each request outlasts an outage. The end of the block also ends the retries of
+its threads, so a timeout or Ctrl-C leaves no thread waiting.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import random
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from rayqueue._internal.backoff import doubled
+from rayqueue._internal.error_text import first_line, without_secrets
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+OUTAGE_TIMEOUT_S = 120.0
+MIN_ATTEMPTS = 3
+MIN_BACKOFF_S = 0.1
+MAX_BACKOFF_S = 2.0
+WARNING_DELAY_S = 5.0
+
+# The kind of a failure is a part of its message, because only that survives the RPCs and the errors that wrap it.
+UNAVAILABLE = "The store is unavailable"
+_REJECTED = "The store has rejected the request"
+
+_STATUS = re.compile(r"status code: (\d{3})")
+_CODE = re.compile(r'(?:<Code>|\(code: |"(?:reason|error)": ?")([\w.]{1,80})[<)"]')
+_TEMPORARY_STATUS = re.compile("408|429|5(?!01)..")
+# S3 sends these codes with the status 400 or 409, or in the successful response to a deletion.
+_TEMPORARY_CODES = {"ConditionalRequestConflict", "InternalError", "OperationAborted", "RequestTimeout", "SlowDown"}
+# The client refuses plain HTTP or a certificate, or it has no credentials and finds no metadata service of a cloud.
+_MISCONFIGURED = re.compile(r"builder error|InvalidData|169\.254\.169\.254|metadata\.google\.internal")
+
+
+def reason_of(error: Exception) -> str:
+    """Describes an error of obstore. Of a response it keeps the status and the code, as the rest can name a key."""
+    text = str(error)
+    status = "".join(_STATUS.findall(text)[:1])
+    code = "".join(_CODE.findall(text)[:1])
+    if status or code:
+        kind = UNAVAILABLE if _TEMPORARY_STATUS.fullmatch(status) or code in _TEMPORARY_CODES else _REJECTED
+        return f"{kind} ({' '.join(filter(None, [status, code]))})"
+    reason = without_secrets(first_line(error).partition("<")[0]).strip(" :.")
+    if "HTTP error" in reason and not _MISCONFIGURED.search(text):
+        return f"{UNAVAILABLE} ({reason})"
+    return reason
+
+
+def is_unavailable(error: Exception | str) -> bool:
+    """Returns whether the cause of an error is a cloud store that throttles, fails or cannot be reached."""
+    return UNAVAILABLE in str(error)
+
+
+def is_rejected(error: Exception | str) -> bool:
+    """Returns whether the cause of an error is a lasting refusal of a cloud store, such as 403 or a missing bucket."""
+    return _REJECTED in str(error)
+
+
+@dataclass
+class _RetryScope:
+    """The state of one `retrying` block."""
+
+    timeout_s: float
+    ended: threading.Event = field(default_factory=threading.Event)
+    has_warned: bool = False
+
+
+_scope: contextvars.ContextVar[_RetryScope] = contextvars.ContextVar("retry_scope")
+
+
+@contextmanager
+def retrying(timeout_s: float = OUTAGE_TIMEOUT_S) -> Iterator[None]:
+    """Repeats each request of the block for up to `timeout_s`, also in a `StorePool` and in `asyncio.to_thread`."""
+    scope = _RetryScope(timeout_s)
+    token = _scope.set(scope)
+    try:
+        yield
+    finally:
+        scope.ended.set()
+        _scope.reset(token)
+
+
+def repeat(request: Callable[[], T]) -> T:
+    """Calls a function again while the store is unavailable and time remains. It raises the last error."""
+    scope = _scope.get(_RetryScope(0.0))
+    started_s = time.monotonic()
+    failures = 0
+    while True:
+        try:
+            return request()
+        except Exception as error:
+            if not is_unavailable(error):
+                raise
+            delay_s = doubled(MIN_BACKOFF_S, failures, MAX_BACKOFF_S) * random.uniform(0.5, 1.0)
+            failures += 1
+            if failures >= MIN_ATTEMPTS:
+                waited_s = time.monotonic() - started_s
+                delay_s = min(delay_s, scope.timeout_s - waited_s)
+                if delay_s <= 0 or scope.ended.is_set():
+                    raise
+                if waited_s >= WARNING_DELAY_S and not scope.has_warned:
+                    scope.has_warned = True
+                    log.warning("Retrying for up to %g s. %s", scope.timeout_s, error)
+            scope.ended.wait(delay_s)
+
+
+class StorePool(ThreadPoolExecutor):
+    """A thread pool whose functions belong to the `retrying` block that has submitted them."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **keywords: Any) -> Future[T]:
+        return super().submit(contextvars.copy_context().run, lambda: function(*args, **keywords))
+
+    def __exit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
+        # The pool waits for its threads, which would otherwise keep retrying after Ctrl-C or after one has given up.
+        if error is not None and (not isinstance(error, Exception) or is_unavailable(error)):
+            _scope.get(_RetryScope(0.0)).ended.set()
+        self.shutdown()
