@@ -103,9 +103,10 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
 
 @backup_commands.command()
 @click.argument("uri", required=False)
+@click.option("--remote-storage-uri", metavar="URI", help="Location of the tiered topics of a copied or moved backup.")
 @json_option
 @connection_options
-def verify(uri: str | None, as_json: bool, connection: ConnectionOptions) -> None:
+def verify(uri: str | None, remote_storage_uri: str | None, as_json: bool, connection: ConnectionOptions) -> None:
     """Read every object that the backups need, and check its checksums.
 
     This includes the files of tiered topics. With a URI, the command needs no cluster. The default
@@ -119,8 +120,9 @@ def verify(uri: str | None, as_json: bool, connection: ConnectionOptions) -> Non
     from rayqueue.server.backup.inspection import Verifier
 
     store = _open_store(uri, connection)
+    tiered_uri = _location(remote_storage_uri, "--remote-storage-uri") if remote_storage_uri else None
     with progress_bar("Verifying objects", None) as advance:
-        results = Verifier(store, lambda: advance(1)).verify()
+        results = Verifier(store, lambda: advance(1), tiered_uri).verify()
     if as_json:
         output.write_json([asdict(result) for result in results])
     else:
@@ -151,9 +153,13 @@ def _open_store(uri: str | None, connection: ConnectionOptions) -> BackupStore:
             uri = admin.describe_cluster_config()["backup.uri"].value
     if not uri:
         raise ConfigError("The cluster has no backup.uri. Pass the URI of a backup.")
-    check_no_secret(uri)
     click.get_current_context().with_resource(retrying())
+    return BackupStore.open(_location(uri, "URI"))
+
+
+def _location(uri: str, parameter: str) -> str:
+    check_no_secret(uri)
     try:
-        return BackupStore.open(storage_uri(uri if "://" in uri else os.path.abspath(uri)))
+        return storage_uri(uri if "://" in uri else os.path.abspath(uri))
     except ValueError as error:
-        raise click.BadParameter(f"It must be {error}.", param_hint="URI") from None
+        raise click.BadParameter(f"It must be {error}.", param_hint=parameter) from None

@@ -278,6 +278,17 @@ def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
     assert_has_subject(env_from_backup)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [None, "copy"])
+def test_backup_is_restored_at_a_new_location(mode, tmp_path):
+    for name in BUCKETS.values():
+        shutil.copytree(SAMPLE_0_4 / name, tmp_path / name)
+    config = {"backup.uri": str(tmp_path / "backup"), "remote.storage.uri": str(tmp_path / "store")}
+    with InProcessCluster(tmp_path / "cluster", config=config, restore=mode) as cluster, closing(Env(cluster)) as env:
+        assert Path(env.admin.describe_topic("history").remote_uri).parent == tmp_path / "store"
+        assert contents(env.read("history")) == RECORDS["history"]
+
+
 def assert_has_subject(env: Env) -> None:
     versions = env.admin.describe_subject("history-value").versions
     assert [(version.version, version.schema_id) for version in versions] == [(1, 1), (2, 2)]

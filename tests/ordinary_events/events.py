@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -21,7 +22,7 @@ import rayqueue
 from rayqueue import Acl, errors
 from rayqueue.actors import group_coordinator, partition_replica
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.testing import wait_until
+from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.dependency import SLOW_CALL_S
 from tests.ordinary_events.feature import Feature
 from tests.ordinary_events.world import (
@@ -37,6 +38,7 @@ from tests.ordinary_events.world import (
     World,
 )
 from tests.stage.ordinary_events import Stage
+from tests.support.tiering_support import copy_stores
 
 # An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
 OUTAGE_S = 3.5
@@ -514,6 +516,29 @@ def copy_is_started(app: Feature) -> None:
         for topic in (SOURCE, TARGET):
             admin.delete_topic(topic)
     copy.stop()
+    cluster_is_restored_after_a_clean_end(app)
+
+
+@event(has_backup=True, is_tiered=True)
+def bucket_is_copied_for_a_staging_cluster(app: Feature) -> None:
+    """The staging cluster owns the copy, and deletes its topics. The original can still be restored."""
+    world = app.world
+    for topic in (SOURCE, TARGET):
+        world.admin.alter_topic_config(topic, {"local.retention.bytes": 0})
+        wait_for_upload(world, topic)
+    world.admin.create_backup()
+    copied = sorted(world.read(SOURCE))
+    config = copy_stores(world.directory / "backup", Path(world.store), world.directory / "staging")
+    app.keep_working()
+    with (
+        InProcessCluster(world.directory / "staging-disks", config={**config, "port": 0}, restore="force") as staging,
+        rayqueue.AdminClient(staging.bootstrap_servers) as admin,
+    ):
+        assert sorted(world.read(SOURCE, bootstrap_servers=staging.bootstrap_servers)) == copied
+        for topic in (SOURCE, TARGET):
+            admin.delete_topic(topic)
+        wait_until(lambda: not admin.list_stored_topics(), TIMEOUT)
+    assert len(world.admin.list_stored_topics()) == 2
     cluster_is_restored_after_a_clean_end(app)
 
 

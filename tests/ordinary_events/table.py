@@ -199,7 +199,7 @@ _SOAK |= set(itertools.product(TABLE, ["data_has_nulls_and_large_records"]))
 # The other features treat one failing record like an outage, and pass tombstones to the user's code.
 _SOAK |= set(itertools.product(TABLE, ["dependency_is_down_for_one_record", "data_has_tombstones_and_a_hot_key"]))
 _BACKUP_EVENTS = ("cluster_is_restored_after_a_clean_end", "cluster_is_lost_and_restored_with_force", "copy_is_started")
-_SOAK |= set(itertools.product(TABLE, _BACKUP_EVENTS))
+_SOAK |= set(itertools.product(TABLE, [*_BACKUP_EVENTS, "bucket_is_copied_for_a_staging_cluster"]))
 _SOAK -= {
     (WorkQueue, "cluster_is_restored_after_a_clean_end"),
     (TransactionalLoop, "cluster_is_lost_and_restored_with_force"),

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import contextlib
+import os
+import shutil
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
@@ -78,3 +81,25 @@ def contents(store: Path) -> dict[Path, bytes | int]:
     """Returns all objects, and the times of the directories, which show an object that was deleted again."""
     paths = [store, *store.rglob("*")]
     return {path: path.read_bytes() if path.is_file() else path.stat().st_mtime_ns for path in paths}
+
+
+def copy_stores(
+    backup: Path, history: Path, bucket: Path, meanwhile: Callable[[], None] = lambda: None
+) -> dict[str, str]:
+    """Makes one pass of the guide's procedure, and returns the settings for the copy.
+
+    `meanwhile` runs between each listing and the copying of its objects.
+    """
+    for source, target, excluded in [
+        (backup / "backups", bucket / "backup/backups", ()),
+        (backup, bucket / "backup", ("backups/",)),
+        (history, bucket / "history", ("_iceberg.db",)),
+    ]:
+        keys = [Path(parent, name).relative_to(source) for parent, _, names in os.walk(source) for name in names]
+        meanwhile()
+        for key in keys:
+            if not str(key).startswith(excluded) and not (target / key).exists():
+                (target / key).parent.mkdir(parents=True, exist_ok=True)
+                with contextlib.suppress(FileNotFoundError):  # The cluster has deleted the object since the listing.
+                    shutil.copyfile(source / key, target / key)
+    return {"backup.uri": str(bucket / "backup"), "remote.storage.uri": str(bucket / "history")}

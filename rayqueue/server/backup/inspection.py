@@ -10,6 +10,7 @@ from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, extents_by_object
 from rayqueue.format.tiered.retries import StorePool, is_unavailable
 from rayqueue.server.backup.pieces import missing_ranges
+from rayqueue.server.backup.relocation import state_to_verify
 from rayqueue.server.backup.restore import ChosenBackup, previous_entry
 from rayqueue.server.backup.tiered import verify_tiered
 
@@ -45,9 +46,11 @@ class Verifier:
     Args:
         store: The store.
         on_object: Called after each object that has been read.
+        tiered_uri: The `remote.storage.uri` that a start would get. The default is that of the newest backup.
     """
 
-    def __init__(self, store: BackupStore, on_object: Callable[[], None]) -> None:
+    def __init__(self, store: BackupStore, on_object: Callable[[], None], tiered_uri: str | None = None) -> None:
+        self._tiered_uri = tiered_uri
         self._store = store
         self._on_object = on_object
         self._intact: set[Extent] = set()
@@ -57,7 +60,7 @@ class Verifier:
         """Returns the result for each retained backup, with the newest one first.
 
         Raises:
-            ConfigError: The store has no backup.
+            ConfigError: The store has no backup, or it has a moved backup that needs `tiered_uri`.
             RemoteStorageError: The store has failed.
             UnsupportedVersion: A newer release has written the backup.
         """
@@ -88,7 +91,10 @@ class Verifier:
         except CorruptRemoteObject as error:
             result.problems.append(str(error))
             return result
-        state = ChosenBackup(self._store.uri, entry, index).state()
+        chosen = ChosenBackup(self._store.uri, entry, index)
+        state = state_to_verify(chosen, self._tiered_uri)
+        if state.config.backup_uri == chosen.uri:  # The older backups can be from before a move.
+            self._tiered_uri = self._tiered_uri or state.config.remote_storage_uri
         for stored in index.logs:
             for start, end in missing_ranges(stored):
                 name = f"{state.topic_name(stored.topic_id)}-{stored.partition}"

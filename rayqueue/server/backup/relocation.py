@@ -66,6 +66,26 @@ def relocate(chosen: ChosenBackup, config: BrokerConfig, is_copy: bool) -> Chose
     return dataclasses.replace(chosen, index=index, relocated=frozenset(new_uris.values()))
 
 
+def state_to_verify(chosen: ChosenBackup, store_uri: str | None) -> ClusterState:
+    """Returns the metadata with the tiered directories that a new owner with this `remote.storage.uri` would need.
+
+    Raises:
+        ConfigError: The backup is moved and has tiered topics, and `store_uri` is None.
+    """
+    state = chosen.state()
+    is_moved = state.config.backup_uri != chosen.uri
+    copied = {} if store_uri == state.config.remote_storage_uri else _copied_directories(state, store_uri)
+    for remote in state.owned_remote_logs():
+        if is_moved or remote.uri in copied:
+            if store_uri is None:  # The files of the original would make an incomplete copy look intact.
+                raise ConfigError(
+                    f"The backup in {chosen.uri} was copied or moved from {state.config.backup_uri}. Pass the location "
+                    f"of its tiered topics as --remote-storage-uri. The original had them in {remote.store_uri}."
+                )
+            state.remote_logs[remote.topic_id] = replace(remote, uri=_below(store_uri, remote.uri))
+    return state
+
+
 def _copied_directories(state: ClusterState, store_uri: str | None) -> dict[str, str]:
     """Returns the new URI of each directory of the metadata that a store has a copy of, by its old URI."""
     uris = [*(remote.uri for remote in state.remote_logs.values()), *state.remote_deletions]
