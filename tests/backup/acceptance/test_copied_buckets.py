@@ -6,6 +6,7 @@ import contextlib
 import shutil
 import threading
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -124,3 +125,21 @@ def test_running_cluster_moves_its_backup_and_keeps_its_tiered_files(site: Tiere
         upload(new, 1)
         assert new.read_numbers(TOPIC) == [0, 1]
         assert directory_of(new, TOPIC).parent == site.history
+
+
+def test_instant_from_before_a_move_stays_readable(site: TieredSite) -> None:
+    with run_original(site) as original:
+        create(original, TIERED, 0, 1)
+    before_the_move = datetime.now(UTC)
+    config = copy_stores(site.store, site.history, site.root / "new")
+    shutil.rmtree(site.history)
+    with site.run(config=config) as new:
+        new.admin.delete_records({(TOPIC, 0): 2})
+        for value in range(10):  # An uploader keeps eight older manifests in any case.
+            upload(new, 100 + value)
+            new.admin.create_backup()
+        new.admin.delete_topic(TOPIC)
+        new.admin.create_backup()
+    with site.run(config=config, restore="copy", restore_at=before_the_move) as copy:
+        assert copy.read_numbers(TOPIC) == [0, 1]
+        Cli(copy.cluster.bootstrap_servers)("backup", "verify", config["backup.uri"])
