@@ -56,6 +56,9 @@ class Piece(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     end_offset: int
     extent: Extent
 
+    def __post_init__(self) -> None:
+        """Lets other threads take the GIL. The decoder of a large index would otherwise hold it for a second."""
+
 
 class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One partition in a backup.
@@ -100,13 +103,6 @@ class BackupIndex(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     records: list[bytes]
     logs: list[StoredLog]
-
-
-class _EncodedIndex(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A `BackupIndex` whose logs are converted one at a time, because one call for all would hold the GIL too long."""
-
-    records: list[bytes]
-    logs: list[msgspec.Raw]
 
 
 class Backup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -287,8 +283,9 @@ class BackupStore:
 
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
+        # One call for all logs would hold the GIL for too long.
         logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
-        data = zlib.compress(msgspec.msgpack.encode(_EncodedIndex(index.records, logs)), level=1)
+        data = zlib.compress(msgspec.msgpack.encode({"records": index.records, "logs": logs}), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))
 
@@ -301,8 +298,7 @@ class BackupStore:
         """
         (data,) = self.read([backup.index])
         try:
-            encoded = msgspec.msgpack.decode(zlib.decompress(data), type=_EncodedIndex)
-            return BackupIndex(encoded.records, [msgspec.msgpack.decode(log, type=StoredLog) for log in encoded.logs])
+            return msgspec.msgpack.decode(zlib.decompress(data), type=BackupIndex)
         except (msgspec.DecodeError, zlib.error) as error:
             raise UnsupportedVersion(
                 f"Backup {backup.number} in {self.uri} has an unknown format ({error}). Upgrade rayqueue."

@@ -6,6 +6,7 @@ and the leaders upload every range that the remaining ones do not cover.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
 
@@ -86,17 +87,18 @@ def _first_to_merge(pieces: Sequence[Piece]) -> int:
 
 def _sparse_objects(logs: StoredLogs) -> set[str]:
     """Returns the objects to give up so that the store stays within its bound. The emptiest ones are chosen first."""
-    objects = []
+    # One call that sorts the objects of 2 TB would hold the GIL for longer than the timeout of an election.
+    emptiest: list[tuple[float, int, str]] = []
     excess = 0
     for name, extents in extents_by_object(logs.values()).items():
         size = extents[0].object_size
         used = sum(extent.size for extent in extents)
         excess += size - MAX_AMPLIFICATION * used
-        objects.append((used / size, size - used, name))
+        if used < size:
+            heapq.heappush(emptiest, (used / size, size - used, name))
     sparse = set()
-    for _, garbage, name in sorted(objects):
-        if excess <= 0:
-            break
+    while excess > 0:
+        _, garbage, name = heapq.heappop(emptiest)
         sparse.add(name)
         excess -= garbage
     return sparse

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from random import Random
@@ -12,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue import errors
-from rayqueue.format.backup import BackupStore, Counters, extents_by_object, object_name
+from rayqueue.format.backup import BackupStore, Counters, StoredLog, extents_by_object, object_name
 from rayqueue.health.backup import describe_backup
 from rayqueue.metadata.records import DeploymentRecord, ProducerIdsRecord, decode_record
 from rayqueue.protocol.backup import ReleaseResponse
@@ -342,6 +344,23 @@ def test_denied_deletions_are_reported_until_the_garbage_is_gone(owner: Scripted
     assert not describe_backup(owner.manager.report()).problem
     assert sum(name.endswith(".index") for name in owner.objects) == 2
     assert min(owner.store.journal.sequences()) > 1
+
+
+def test_loop_of_the_coordinator_never_visits_the_pieces(owner: ScriptedCluster) -> None:
+    field = StoredLog.pieces
+    visits = []
+
+    def read_pieces(log: StoredLog) -> object:
+        stack = [frame.f_code for frame, _ in traceback.walk_stack(sys._getframe())]
+        visits.append("thread" if ScriptedServices.run.__code__ in stack else stack[1].co_name)
+        return field.__get__(log)
+
+    with patch.object(StoredLog, "pieces", property(read_pieces)):
+        owner.start_manager()
+        write_backups(owner, 3)
+        owner.world.complete(owner.manager.finish(TIMEOUT_S))
+
+    assert set(visits) == {"thread"}
 
 
 def test_entry_has_no_history_while_release_0_4_may_read_it(owner: ScriptedCluster) -> None:
