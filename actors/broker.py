@@ -196,7 +196,7 @@ class Broker(BrokerActor):
         Raises:
             RayQueueError: This broker is not running, or the round did not end in time.
         """
-        return self.call_coroutine(lambda: self._shutdown_uploader().run_round(is_last), timeout_s)
+        return self.call_coroutine(lambda: self._shutdown_uploader().run_round(is_last, timeout_s), timeout_s)
 
     def cancel_shutdown(self) -> None:
         """Lets the cluster accept the writes again that `upload_remaining` has stopped."""

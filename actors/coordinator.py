@@ -65,6 +65,7 @@ from rayqueue.server.backup.manager import BackupManager
 from rayqueue.server.backup.ownership import CONCURRENT_DELETIONS, check_new_location
 from rayqueue.server.cluster_service import describe_or_create
 from rayqueue.server.controller import node as effects
+from rayqueue.server.controller.backup import describe_missing_replicas
 from rayqueue.server.controller.controller import (
     COMMAND_BYTES_MAX,
     MAX_WAIT_MS,
@@ -854,6 +855,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         ]
         voters = sorted(voter.coordinator_id for voter in quorum.membership.voters)
         problems = placement.problems + unregistered + quorum.unresponsive_voters(UNRESPONSIVE_MS)
+        problems += describe_missing_replicas(state)
         obstacles = [f"{actor} {reason}" for actor, reason in self._missing_actors(controller, quorum).items()]
         obstacles += [description for _, description, _ in quorum.lagging_voters(UNRESPONSIVE_MS)]
         obstacles += leaving_votes(voters, placement)

@@ -42,7 +42,7 @@ from rayqueue.protocol.controller import (
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.stages import UPDATE_STAGE, UpdateStageRequest
-from rayqueue.protocol.tiering import PREPARE_SHUTDOWN
+from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
 from rayqueue.server.backlog.holds import HoldManager
@@ -50,7 +50,7 @@ from rayqueue.server.backlog.room_service import RoomService
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
-from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, Request
+from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, DeleteExpired, Request
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic, Topics
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
@@ -152,7 +152,7 @@ class GroupCoordinator(BrokerActor):
         self.server.register(transactions.CHECK_TRANSACTIONS, self._transactions.query_shard)
         self.server.register(transactions.LIST_HANGING, self._hanging.list_hanging)
         self.server.register(transactions.ABORT_HANGING, self._hanging.abort_hanging)
-        self.server.register(PREPARE_SHUTDOWN, self._transactions.prepare_shutdown)
+        self.server.register(PREPARE_SHUTDOWN, self._prepare_shutdown)
         self.start()
 
     async def run(self) -> None:
@@ -275,6 +275,13 @@ class GroupCoordinator(BrokerActor):
 
     async def _describe_group(self, request: rpc.DescribeGroupRequest) -> rpc.DescribeGroupResponse:
         return self._room.with_backlog(await self._handle_group_request(request))
+
+    async def _prepare_shutdown(self, request: PrepareShutdownRequest) -> PrepareShutdownResponse:
+        if request.cleans_up:
+            calls = [shard.call(DeleteExpired()) for shard in self._groups.shards]
+            calls += [shard.call(DeleteExpired()) for shard in self._transactions.runtime.shards]
+            await asyncio.gather(*calls, return_exceptions=True)  # The shards of other brokers reject the call.
+        return await self._transactions.prepare_shutdown(request)
 
     def _handle_share_state_request(self, request: Any) -> asyncio.Future[Any]:
         return self._shares.shard_for(request.group_id).call(request)

@@ -375,11 +375,16 @@ def _report_differences(claimed: ChosenBackup, state: ClusterState) -> None:
         if value not in (None, state.settings.values.get(name)):
             log.warning("The setting %s=%s named an old node, and was not restored.", name, value)
     reduced = [name for name, topic in state.topics.items() if topic.smallest_factor < old.topics[name].smallest_factor]
-    if (state.config.default_replication_factor or 0) > state.size:
+    if (state.config.default_replication_factor or 0) > state.size and not state.intended_factors:
         log.warning("default.replication.factor exceeds the number of brokers. Lower it before you create a topic.")
     if reduced:
         log.warning(
-            "The replication factor of %d topics is now %d, which is the number of brokers.", len(reduced), state.size
+            "The replication factor of %d topics is now %d, which is the number of brokers. %s",
+            len(reduced),
+            state.size,
+            "A restore on more brokers raises it again."
+            if state.intended_factors
+            else "Only a reassignment raises it.",
         )
 
 

@@ -107,6 +107,9 @@ class FileSystem(Protocol):
     def modified_ms(self, path: str) -> int:
         """Returns the modification time of a file, in milliseconds since the epoch."""
 
+    def set_modified_ms(self, path: str, time_ms: int) -> None:
+        """Changes the modification time of a file."""
+
     def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
         """Returns `length` bytes from a position, or fewer at the end of the file. A length of -1 reads to the end."""
 
@@ -200,6 +203,9 @@ class OsFiles:
 
     def modified_ms(self, path: str) -> int:
         return os.stat(path).st_mtime_ns // 1_000_000
+
+    def set_modified_ms(self, path: str, time_ms: int) -> None:
+        os.utime(path, ns=(time_ms * 1_000_000, time_ms * 1_000_000))
 
     def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
         fd = os.open(path, os.O_RDONLY)

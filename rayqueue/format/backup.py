@@ -34,6 +34,7 @@ from rayqueue.format.tiered.store import DirectoryStore, ObjectMissing, ObjectSt
 RETAINED_BACKUPS = 2
 SLICE_HEADER = struct.Struct("<II")
 
+_FIELDS_OF_RELEASE_0_4 = 8
 _OBJECT_NAME = re.compile(r"(?P<sequence>\d{20})-[0-9a-f]{16}\.(data|index)")
 
 PartitionKey = tuple[bytes, int]
@@ -60,8 +61,16 @@ class Piece(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
         """Lets other threads take the GIL. The decoder of a large index would otherwise hold it for a second."""
 
 
+class SegmentTimes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
+    """The attributes of a `Segment` on which retention and compaction depend."""
+
+    base_offset: int
+    created_ms: int
+    appended_ms: int
+
+
 class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One partition in a backup.
+    """One partition in a backup. The fields from `segments` on are stored only from feature level 4 on.
 
     Attributes:
         leader_epoch: The leader epoch of the cut.
@@ -70,6 +79,9 @@ class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
         tombstone_horizon: The highest horizon of the logs from which the pieces were read.
         pieces: The pieces in ascending order. In a committed backup, they cover all offsets of the log.
         producers: The snapshot of the producer states below `start_offset`, or None if that offset is 0.
+        segments: The leader's segments.
+        compacted_offset: All pieces were read from logs that had been compacted below this offset.
+        refreshed_ms: The time of the last cut that has replaced the pieces because of a compaction.
     """
 
     topic_id: bytes
@@ -80,10 +92,18 @@ class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     tombstone_horizon: int = 0
     pieces: tuple[Piece, ...] = ()
     producers: Extent | None = None
+    segments: tuple[SegmentTimes, ...] = ()
+    compacted_offset: int = 0
+    refreshed_ms: int = 0
 
     @property
     def key(self) -> PartitionKey:
         return self.topic_id, self.partition
+
+    def encode(self) -> msgspec.Raw:
+        """Returns the stored form. Without `segments`, it has only the fields that release 0.4 accepts."""
+        values = msgspec.structs.astuple(self)
+        return msgspec.Raw(msgspec.msgpack.encode(values if self.segments else values[:_FIELDS_OF_RELEASE_0_4]))
 
     def extents(self) -> list[Extent]:
         """Returns everything that a restore of the log reads."""
@@ -284,7 +304,7 @@ class BackupStore:
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
         # One call for all logs would hold the GIL for too long.
-        logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
+        logs = [log.encode() for log in index.logs]
         data = zlib.compress(msgspec.msgpack.encode({"records": index.records, "logs": logs}), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))

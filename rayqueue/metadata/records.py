@@ -29,6 +29,7 @@ from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.security.scram import ScramCredential
 
 NO_LEADER = -1
+NEW_TOPICS = b""
 # The generation in which a cluster owns a directory that it has created. A restore starts a later one.
 FIRST_GENERATION = 1
 NO_GENERATION = 0
@@ -670,6 +671,19 @@ class RestoreRecord(BaseRecord, frozen=True, tag=61):
         return ""
 
 
+class IntendedFactorRecord(BaseRecord, frozen=True, tag=62):
+    """Keeps a replication factor for which the last restore had too few brokers, until the topic is reassigned to it.
+
+    Attributes:
+        topic_id: The topic, or `NEW_TOPICS` for the default factor.
+    """
+
+    required_level: ClassVar[int] = 4
+
+    topic_id: bytes
+    factor: int
+
+
 class RetentionHoldRecord(BaseRecord, frozen=True, tag=70):
     """Keeps retention from deleting the records that a named stage has not committed. See `server.backlog.holds`.
 
@@ -762,6 +776,7 @@ Record = (
     | OlderInstantsRecord
     | SalvageRecord
     | RestoreRecord
+    | IntendedFactorRecord
     | RetentionHoldRecord
     | ReleaseHoldRecord
 )

@@ -9,6 +9,7 @@ from rayqueue.metadata.records import (
     NO_LEADER,
     BrokerRecord,
     PartitionRecord,
+    RemoteLogRecord,
 )
 from rayqueue.metadata.state import (
     ICEBERG_ENABLE,
@@ -93,8 +94,15 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         "" if catalog is None else ".".join(catalog.identifier(topic.name)),
         state.is_read_only(topic.topic_id),
         state.queue_format(topic.name),
-        remote is not None and remote.generation != FIRST_GENERATION and remote.uri not in state.restore.rewinds,
+        remote is not None and _has_lost_groups(state, remote),
     )
+
+
+def _has_lost_groups(state: ClusterState, remote: RemoteLogRecord) -> bool:
+    """Returns whether `restore_topic` has attached a directory. The restore of a backup also starts a generation."""
+    if remote.is_read_only:
+        return remote.follows_owner
+    return remote.generation != FIRST_GENERATION and remote.uri not in state.restore.rewinds
 
 
 def _describe_partition(state: ClusterState, partition: PartitionRecord) -> PartitionInfo:

@@ -42,6 +42,7 @@ from rayqueue.metadata.records import (
     CoordinatorRecord,
     GroupActorRecord,
     GroupConfigRecord,
+    IntendedFactorRecord,
     LoweredMinIsrRecord,
     OlderInstantsRecord,
     PartitionRecord,
@@ -196,6 +197,7 @@ class ClusterState:
         min_new_producer_id: The ids below this one may appear in a restored topic, so a process must no longer give
             them out. After a snapshot, it can be higher than necessary.
         remote_deletions: The directories whose files have not been deleted yet, by their location.
+        intended_factors: The factor of each `IntendedFactorRecord`, by topic id.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
@@ -239,6 +241,7 @@ class ClusterState:
         self.registry = Registry()
         self.remote_logs: dict[bytes, RemoteLogRecord] = {}
         self.remote_deletions: dict[str, RemoteDeletionRecord] = {}
+        self.intended_factors: dict[bytes, int] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
         self.reassigning: set[tuple[bytes, int]] = set()
         self.leaderless: set[tuple[bytes, int]] = set()
@@ -375,6 +378,8 @@ class ClusterState:
                 self.remote_deletions.pop(record.uri, None)
                 if not record.is_finished:
                     self.remote_deletions[record.uri] = record
+            case IntendedFactorRecord():
+                self.intended_factors[record.topic_id] = record.factor
             case LoweredMinIsrRecord():
                 self.lowered_min_isr[record.topic_id] = record
             case RemoveTopicRecord():
@@ -427,6 +432,7 @@ class ClusterState:
                 self.reassigning.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
         self.lowered_min_isr.pop(topic_id, None)
+        self.intended_factors.pop(topic_id, None)
         self._flushed_topics.discard(topic_id)
         self.remote_logs.pop(topic_id, None)
         self.deleted[topic_id] = None
@@ -459,6 +465,8 @@ class ClusterState:
             if old_factor is not None:
                 counts[old_factor] -= 1
             topic.factors = {factor: count for factor, count in sorted(counts.items()) if count}
+            if topic.smallest_factor >= self.intended_factors.get(record.topic_id, 0):
+                self.intended_factors.pop(record.topic_id, None)
         _set_member(self.reassigning, (record.topic_id, record.partition), bool(record.target))
         self._update_leaderless(record)
 
@@ -516,6 +524,7 @@ class ClusterState:
         if self.registry.next_id > 1:
             records.append(RegistryIdsRecord(self.registry.next_id))
         records += self.lowered_min_isr.values()
+        records += [IntendedFactorRecord(*item) for item in self.intended_factors.items()]
         if self.size:
             records.append(ClusterSizeRecord(self.size))
         if self.reassignment_throttle:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from rayqueue.format.backup import Extent, PartitionKey, Piece
+from typing import Annotated
+
+from rayqueue.format.backup import Extent, PartitionKey, Piece, SegmentTimes
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import BackupReport
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # From the active coordinator to the replica actors
 
@@ -53,6 +55,8 @@ class HeldLog(ApiMessage):
     tombstone_horizon: int
     size: int
     is_complete: bool
+    segments: Annotated[tuple[SegmentTimes, ...], Since(4, ignorable=True)] = ()
+    compacted_offset: Annotated[int, Since(4, ignorable=True)] = 0
 
 
 class ReleaseResponse(ApiMessage):

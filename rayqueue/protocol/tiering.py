@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.errors import CorruptRemoteObject, InvalidTopic
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 
 def read_only_error(topic: str, action: str) -> InvalidTopic:
@@ -90,10 +92,12 @@ class PrepareShutdownRequest(ApiMessage):
 
     Attributes:
         rejects_commits: Only release 0.4 uses this field.
+        cleans_up: Whether the process first finishes the periodic work that is due, such as retention.
     """
 
     duration_ms: int
     rejects_commits: bool = False
+    cleans_up: Annotated[bool, Since(4, ignorable=True)] = False
 
 
 class PartitionEnd(ApiMessage):
@@ -114,6 +118,14 @@ class UploadFailure(ApiMessage):
     is_permanent: bool
 
 
+class TableProgress(ApiMessage):
+    """The sum of the end offsets that an Iceberg table is known to show, and the failure of its last update."""
+
+    offsets: int
+    message: str = ""
+    is_permanent: bool = False
+
+
 class PrepareShutdownResponse(ApiMessage):
     """What a process knows about the work that remains.
 
@@ -122,11 +134,13 @@ class PrepareShutdownResponse(ApiMessage):
         transactions: From a group coordinator, one unfinished transaction of each tiered topic that has any, by
             topic id.
         failures: From a broker, the partitions whose uploads are failing.
+        tables: From a broker, the tables that it updates, by topic id.
     """
 
     ends: list[PartitionEnd] = []
     transactions: dict[bytes, str] = {}
     failures: list[UploadFailure] = []
+    tables: Annotated[dict[bytes, TableProgress], Since(4, ignorable=True)] = {}
 
 
 PREPARE_SHUTDOWN = Api(10_602, "PrepareShutdown", PrepareShutdownRequest, PrepareShutdownResponse, members_only=True)
@@ -138,7 +152,8 @@ class MissingUpload(ApiMessage):
     Attributes:
         topic: The name of the topic.
         partition: The partition whose records are missing, or None if the problem concerns the whole topic.
-        offsets: The number of offsets that are not uploaded, or None if it is unknown.
+        offsets: The number of offsets that are not uploaded, or None if it is unknown. It is 0 if only the Iceberg
+            table is behind.
         reason: The cause, in full sentences.
         is_permanent: Whether waiting does not help.
     """

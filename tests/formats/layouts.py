@@ -242,7 +242,9 @@ def _object_store() -> Layouts:
     entry = encoding(journal._kind)
     yield f"{label}: {journal.key(1)}", re.sub(r", history: .* = absent", "", entry)
     yield f"{label}: {journal.key(1)} with older instants", f"level 4: {entry}"
-    yield f"{label}: index of a backup", encoding(backup.BackupIndex)
+    index = encoding(backup.BackupIndex)
+    yield f"{label}: index of a backup", re.sub(r", segments: .*, refreshed_ms: int = 0", "", index)
+    yield f"{label}: index of a backup with the times of segments", f"level 4: {index}"
     yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
     yield f"{label}: object of a backup", backup.object_name(2, 255, "data")
     yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")

@@ -49,8 +49,8 @@ def test_node_monitor_restores_a_drained_cluster_on_empty_disks(network: Network
 
 
 def test_node_of_an_earlier_generation_does_no_harm_and_keeps_its_logs(network: Network, tmp_path: Path) -> None:
-    config = backup_config(tmp_path)
-    original = InProcessCluster(tmp_path / "old", brokers=3, coordinators=3, config=config)
+    config = backup_config(tmp_path) | {"default.replication.factor": 1}  # The restored cluster stays small.
+    original = InProcessCluster(tmp_path / "old", brokers=3, coordinators=3, config=backup_config(tmp_path))
     with original, rayqueue.AdminClient(original.bootstrap_servers) as admin:
         admin.create_topic("events", 3, 3)
         admin.create_backup()

@@ -114,6 +114,7 @@ class Segment:
         size: The position after the last batch in the data file.
         layout: The layout of all batches.
         created_ms: The time of the first append. After a restart it can be the time of the last append instead.
+        appended_ms: The time of the last append. After a restart it can be the time of a later rewrite instead.
         index: The number of entries in the index file, and the entries that have not been written yet.
         synced_size: The value that `size` had before the last fsync of the data file.
         checkpointed: Whether the file names and the index were durable at the last checkpoint, and have not changed.
@@ -126,6 +127,7 @@ class Segment:
         "_files",
         "_index_file",
         "_next_read",
+        "appended_ms",
         "base_offset",
         "checkpointed",
         "created_ms",
@@ -151,6 +153,7 @@ class Segment:
         self.size = self.synced_size = 0
         self.layout = layout
         self.created_ms = NO_TIMESTAMP
+        self.appended_ms = NO_TIMESTAMP
         self.index = (0, b"")
         self.checkpointed = False
         self.timestamps = Timestamps()

@@ -368,7 +368,7 @@ class BackupManager:
         await self._cuts.end()
 
         progress.activity = f"The coordinator is waiting for {progress.uri}. Check the store and the network."
-        index = BackupIndex(cut.records, list(ownership.logs.values()))
+        index = BackupIndex(cut.records, pieces.for_index(ownership.logs, cut.state.feature_level))
         has_shut_down = bool(seal) and all(held.is_complete for held in cut.logs.values())
         if not await ownership.is_newest(index) or await self._has_outdated_backup(ownership, cut):
             await ownership.add_backup(cut, index, has_shut_down)
@@ -389,7 +389,7 @@ class BackupManager:
 
     async def _upload(self, ownership: Ownership, cut: Cut, progress: _Progress) -> None:
         """Makes `ownership.logs` the complete logs of the cut."""
-        logs = await self._services.run(pieces.plan, ownership.logs, cut.state, cut.logs)
+        logs = await self._services.run(pieces.plan, ownership.logs, cut.state, cut.logs, cut.taken_ms)
         ownership.logs = logs
         led: dict[ReplicaActorRecord, list[PartitionKey]] = {}
         for key in logs:

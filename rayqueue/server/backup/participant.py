@@ -14,7 +14,7 @@ import google_crc32c
 
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RequestTimeout, StorageError
 from rayqueue.format import codec
-from rayqueue.format.backup import SLICE_HEADER, BackupStore, Extent, PartitionKey, Piece, object_name
+from rayqueue.format.backup import SLICE_HEADER, BackupStore, Extent, PartitionKey, Piece, SegmentTimes, object_name
 from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.tiered.manifests import check_marker
@@ -178,6 +178,7 @@ class BackupParticipant:
     def _pin(self, cut: _Cut, partition: Partition, slots: threading.Semaphore) -> rpc.HeldLog:
         log = partition.log
         assert log is not None
+        compacted_offset = log.compacted_offset  # It rises after segments are replaced, so it is read before the pin.
         pin = log.pin(slots)
         cut.logs[partition.key] = _PinnedLog(partition, pin, partition.unified_log.producers)
         # The start and the horizon rise before segments disappear, so they must be read after the pin has begun.
@@ -189,6 +190,8 @@ class BackupParticipant:
             tombstone_horizon=log.tombstone_horizon,
             size=sum(segment.size + segment.batch_count * ENTRY_SIZE for segment in pin.segments),
             is_complete=self._is_complete(cut, partition),
+            segments=tuple(SegmentTimes(one.base_offset, one.created_ms, one.appended_ms) for one in pin.segments),
+            compacted_offset=compacted_offset,
         )
 
     def release(self, request: rpc.CutRequest) -> rpc.ReleaseResponse:

@@ -22,22 +22,30 @@ MERGE_FACTOR = 8
 FULL_PIECE_BYTES = 4 << 20
 # The pieces may be this many times larger than their log, and the objects this many times larger than their pieces.
 MAX_AMPLIFICATION = 2
+# A log is uploaded again after a compaction, but on average at no more than this rate. That is 22 GB in a day.
+REFRESH_BYTES_PER_MS = 256
+# The last backup of a shutdown has a timeout, so it does not do that for a larger log.
+MAX_SEALED_REFRESH_BYTES = 64 << 20
+SEGMENT_TIMES_LEVEL = 4
 
 StoredLogs = dict[PartitionKey, StoredLog]
 
 
-def plan(previous: StoredLogs, state: ClusterState, held_logs: Mapping[PartitionKey, HeldLog]) -> StoredLogs:
+def plan(
+    previous: StoredLogs, state: ClusterState, held_logs: Mapping[PartitionKey, HeldLog], now_ms: int
+) -> StoredLogs:
     """Returns the logs of a cut, with the pieces that need no upload.
 
     Args:
         previous: What the store has from earlier cuts, including ones that were not committed.
         state: The metadata of the cut.
         held_logs: The logs of the cut.
+        now_ms: The time of the cut.
     """
     logs = {}
     for key, held in sorted(held_logs.items()):
         if held.high_watermark:
-            logs[key] = _continue_log(previous.get(key), state, held)
+            logs[key] = _continue_log(previous.get(key), state, held, now_ms)
     logs = without_objects(logs, _sparse_objects(logs))
     for key, log in logs.items():
         horizon = held_logs[key].tombstone_horizon
@@ -45,16 +53,23 @@ def plan(previous: StoredLogs, state: ClusterState, held_logs: Mapping[Partition
         if ranges and ranges[0][0] < max(horizon, log.tombstone_horizon):
             # One copy of the log may have a record whose tombstone or abort marker the other copy has removed.
             logs[key] = replace(log, tombstone_horizon=horizon, pieces=(), producers=None)
+        if not logs[key].pieces:
+            logs[key] = replace(logs[key], compacted_offset=held_logs[key].compacted_offset)
     return logs
 
 
-def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog) -> StoredLog:
+def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog, now_ms: int) -> StoredLog:
     tiered_end = state.topics_by_id[held.topic_id].remote_pointer(held.partition).end_offset
     start = max(held.start_offset, tiered_end)
     end = max(start, held.high_watermark)
-    log = StoredLog(held.topic_id, held.partition, held.leader_epoch, start, end, held.tombstone_horizon)
+    segments = held.segments if start < end else ()
+    log = StoredLog(
+        held.topic_id, held.partition, held.leader_epoch, start, end, held.tombstone_horizon, segments=segments
+    )
     if previous is None or previous.end_offset > end or _may_have_diverged(previous, state):
         return log
+    if _is_refresh_due(previous, state, held, now_ms):
+        return replace(log, refreshed_ms=now_ms)
     pieces = [piece for piece in previous.pieces if piece.end_offset > start]
     # The first piece does not count if it is partly deleted. Retention would otherwise cause a rewrite in every cut.
     if sum(piece.extent.size for piece in pieces if piece.start_offset >= start) > MAX_AMPLIFICATION * held.size:
@@ -62,7 +77,30 @@ def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog
     if end > previous.end_offset:
         pieces = pieces[: _first_to_merge(pieces)]
     producers = previous.producers if start == previous.start_offset else None
-    return replace(log, tombstone_horizon=previous.tombstone_horizon, pieces=tuple(pieces), producers=producers)
+    return replace(
+        log,
+        tombstone_horizon=previous.tombstone_horizon,
+        pieces=tuple(pieces),
+        producers=producers,
+        compacted_offset=min(previous.compacted_offset, held.compacted_offset),
+        refreshed_ms=previous.refreshed_ms,
+    )
+
+
+def _is_refresh_due(previous: StoredLog, state: ClusterState, held: HeldLog, now_ms: int) -> bool:
+    """Returns whether to store the result of a compaction, which each restore would otherwise undo."""
+    if held.compacted_offset <= previous.compacted_offset and held.tombstone_horizon <= previous.tombstone_horizon:
+        return False
+    if state.backup.seal:
+        return held.size <= MAX_SEALED_REFRESH_BYTES
+    return held.size <= abs(now_ms - previous.refreshed_ms) * REFRESH_BYTES_PER_MS
+
+
+def for_index(logs: StoredLogs, feature_level: int) -> list[StoredLog]:
+    """Returns the logs without the fields that a release with this feature level cannot read."""
+    if feature_level >= SEGMENT_TIMES_LEVEL:
+        return list(logs.values())
+    return [replace(log, segments=(), compacted_offset=0, refreshed_ms=0) for log in logs.values()]
 
 
 def _may_have_diverged(previous: StoredLog, state: ClusterState) -> bool:

@@ -7,25 +7,41 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import iso_text, utc_text
 from rayqueue._internal.error_text import without_secrets
+from rayqueue._internal.files import storage_errors
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.names import is_topic_name
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
-from rayqueue.format.backup import BackupEntry, BackupIndex, BackupStore, Counters, Extent, StoredLog, batches_of
+from rayqueue.format.backup import (
+    BackupEntry,
+    BackupIndex,
+    BackupStore,
+    Counters,
+    Extent,
+    SegmentTimes,
+    StoredLog,
+    batches_of,
+)
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import gap_batch, is_gap
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
 from rayqueue.metadata.records import (
+    NEW_TOPICS,
     BackupRecord,
     BrokerFencingRecord,
     BrokerRecord,
     ClusterSizeRecord,
     ConfigRecord,
+    IntendedFactorRecord,
     LoweredMinIsrRecord,
     PartitionRecord,
     ProducerIdsRecord,
@@ -261,14 +277,24 @@ def restored_image(
     state = image.state
     state.replay_all(brokers)
     placer = ReplicaPlacer(state)
+    reduced: dict[bytes, int] = {}
     for record in old.snapshot_records():
         if isinstance(record, PartitionRecord):
             topic = old.topics_by_id[record.topic_id]
             if record.partition == 0:
                 placer.begin_topic(topic.overrides, len(topic.partitions))
-            state.replay(_placed(record, placer, len(brokers), restore))
-        else:
+            factor = max(len(record.target or record.replicas), old.intended_factors.get(record.topic_id, 0))
+            if factor > len(brokers):
+                reduced[record.topic_id] = max(factor, reduced.get(record.topic_id, 0))
+            state.replay(_placed(record, placer, min(factor, len(brokers)), restore))
+        elif isinstance(record, LoweredMinIsrRecord):  # It is lowered again below if the brokers are still too few.
+            state.replay(ConfigRecord(record.topic_id, MIN_INSYNC_REPLICAS, record.previous))
+        elif not isinstance(record, IntendedFactorRecord):
             state.replay(record)
+    if (default_factor := _default_factor(old)) > len(brokers):
+        reduced[NEW_TOPICS] = default_factor
+    if not is_copy and state.feature_level >= IntendedFactorRecord.required_level:
+        state.replay_all(IntendedFactorRecord(*item) for item in reduced.items())
     state.replay_all([settings, restore, ClusterSizeRecord(len(brokers))])
     state.replay_all([ProducerIdsRecord(counters.producer_id), RegistryIdsRecord(counters.schema_id)])
     state.replay_all(BrokerFencingRecord(broker.broker_id, True) for broker in brokers)
@@ -280,9 +306,15 @@ def restored_image(
     return image
 
 
-def _placed(old: PartitionRecord, placer: ReplicaPlacer, brokers: int, restore: RestoreRecord) -> PartitionRecord:
+def _default_factor(old: ClusterState) -> int:
+    """Returns the default replication factor of the cluster at its full size. A backup has no records of brokers."""
+    by_size = min(DEFAULT_REPLICAS_MAX, max(old.size, len(old.replica_counts)))
+    return old.intended_factors.get(NEW_TOPICS) or old.config.default_replication_factor or by_size
+
+
+def _placed(old: PartitionRecord, placer: ReplicaPlacer, factor: int, restore: RestoreRecord) -> PartitionRecord:
     """Returns a partition on the new brokers. All its replicas are in sync, because each one gets the whole log."""
-    replicas, slot = placer.place(min(len(old.target or old.replicas), brokers))
+    replicas, slot = placer.place(factor)
     return PartitionRecord(
         topic_id=old.topic_id,
         partition=old.partition,
@@ -305,7 +337,7 @@ def _lowered_min_isr(state: ClusterState) -> list[Record]:
         if state.min_insync_replicas(topic_id) > topic.smallest_factor:
             lowered = LoweredMinIsrRecord(topic_id, topic.overrides.get(MIN_INSYNC_REPLICAS))
             records.append(ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, str(topic.smallest_factor)))
-            records.append(state.lowered_min_isr.get(topic_id, lowered))
+            records.append(lowered)
     return records
 
 
@@ -315,7 +347,7 @@ def _lowered_min_isr(state: ClusterState) -> list[Record]:
 def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_ms: int) -> None:
     """Writes a partition of a backup to a new log. The caller must close the log, which makes it durable.
 
-    The log counts as never compacted, because an old piece can have aborted records that the original has removed.
+    The segments get the boundaries and the ages of the original ones, so that retention and compaction continue.
 
     Raises:
         StorageError: The disk is full or has failed, or the pieces do not form the log.
@@ -332,7 +364,10 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
             _start_at(log, batches[0].header.base_offset, stored)
             is_empty = False
         batches[0] = _continuing(log, batches[0])
-        log.append(batches, now_ms)
+        if stored.segments:
+            _append_in_segments(log, batches, stored.segments)
+        else:
+            _append_by_timestamps(log, batches, now_ms)
     if is_empty:
         _start_at(log, stored.start_offset, stored)
     if log.start_offset > stored.start_offset or log.end_offset != stored.end_offset:
@@ -342,6 +377,38 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
         log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
     log.high_watermark = stored.end_offset
     log.delete_before(stored.start_offset)
+    if log.segments and stored.compacted_offset:
+        with log.lock:
+            log.mark_compacted(min(stored.compacted_offset, log.flush()))
+    with storage_errors(f"Failed to set the times of the segments in {log.directory}"):
+        for segment in log.segments:
+            if stored.segments:
+                original = _segment_at(stored.segments, segment.next_offset - 1)
+                log.files.set_modified_ms(segment.data_path, original.appended_ms)
+            # The last segment stays new, or the state of a running producer with old timestamps would expire.
+            elif segment is not log.segments[-1] and segment.load_timestamps().largest >= 0:
+                log.files.set_modified_ms(segment.data_path, segment.appended_ms)
+
+
+def _segment_at(segments: Sequence[SegmentTimes], offset: int) -> SegmentTimes:
+    return segments[bisect_right(segments, offset, lo=1, key=attrgetter("base_offset")) - 1]
+
+
+def _append_in_segments(log: Log, batches: list[LogBatch], segments: Sequence[SegmentTimes]) -> None:
+    for segment, group in groupby(batches, lambda batch: _segment_at(segments, batch.header.last_offset)):
+        if log.end_offset <= segment.base_offset:
+            log.roll()
+        log.append(list(group), segment.created_ms)
+
+
+def _append_by_timestamps(log: Log, batches: list[LogBatch], now_ms: int) -> None:
+    """Takes the timestamps as the times of the appends, for a backup that lacks the times of the segments."""
+    for second, group in groupby(batches, lambda batch: batch.header.max_timestamp // 1000):
+        time_ms = log.segments[-1].appended_ms if log.segments else 0
+        if second * 1000 <= now_ms:  # One timestamp in the future must not keep all later records young.
+            time_ms = max(time_ms, second * 1000)
+        log.roll_if_due(time_ms)
+        log.append(list(group), time_ms)
 
 
 def _start_at(log: Log, offset: int, stored: StoredLog) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rayqueue.errors import BrokerNotAvailable, RemoteLogFenced
 from rayqueue.metadata.records import (
+    NEW_TOPICS,
     BackupRecord,
     ClusterSizeRecord,
     DeploymentRecord,
@@ -59,3 +60,18 @@ def _passes_seal(state: ClusterState, record: Record) -> bool:
         topic = state.topics_by_id.get(record.topic_id)
         return topic is not None and record.partition < len(topic.partitions)
     return isinstance(record, DeploymentRecord | ClusterSizeRecord | ProducerIdsRecord | RemotePointerRecord)
+
+
+def describe_missing_replicas(state: ClusterState) -> list[str]:
+    """Returns the status of the topics that lack replicas since a restore, unless the operator has accepted that."""
+    factors = {state.topics_by_id[key].name: one for key, one in state.intended_factors.items() if key != NEW_TOPICS}
+    can_accept = state.size < state.intended_factors.get(NEW_TOPICS, 0)
+    if not factors or (can_accept and state.config.default_replication_factor == state.size):
+        return []
+    problem = (
+        f"A restore had too few brokers, so {len(factors)} topics lack replicas, such as {max(factors)}. They return "
+        f"with the next restore on {max(factors.values())} brokers. Or add brokers and run 'rayqueue topic reassign'."
+    )
+    if can_accept:
+        problem += f" To accept the smaller cluster, set default.replication.factor={state.size}."
+    return [problem]

@@ -44,9 +44,12 @@ from rayqueue.format.schema.schema_changes import (
 )
 from rayqueue.metadata.records import (
     FIRST_GENERATION,
+    NEW_TOPICS,
     ActorKey,
     ConfigRecord,
     GroupConfigRecord,
+    IntendedFactorRecord,
+    LoweredMinIsrRecord,
     PartitionRecord,
     Record,
     RemoteDeletionRecord,
@@ -251,7 +254,8 @@ class TopicCreator:
         if overrides.get("queue.enable") == "true" and (count != 1 or spec.schema):
             raise ConfigError("A queue has one partition and no schema. Create it with rayqueue.Queue instead.")
         configs = {**config.topic_defaults, **overrides}
-        check_min_insync(configs.get(MIN_INSYNC_REPLICAS), factor, f"topic {spec.name!r}")
+        intended_factor = max(factor, _intended_factor(self._state, spec))
+        check_min_insync(configs.get(MIN_INSYNC_REPLICAS), intended_factor, f"topic {spec.name!r}")
         if self._schema_bytes + len(spec.schema) > MAX_SCHEMA_BYTES:
             raise SchemaMismatch(
                 f"The schema of topic {spec.name!r} has {len(spec.schema)} bytes, but the schemas of one request can "
@@ -278,6 +282,11 @@ class TopicCreator:
         self.records += [remote] if remote else []
         self.records += [ConfigRecord(topic_id, name, value) for name, value in sorted(overrides.items())]
         self.records += partitions
+        if intended_factor > factor:
+            self.records.append(IntendedFactorRecord(topic_id, intended_factor))
+            if int(configs.get(MIN_INSYNC_REPLICAS, 1)) > factor:
+                self.records.append(ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, str(factor)))
+                self.records.append(LoweredMinIsrRecord(topic_id, overrides.get(MIN_INSYNC_REPLICAS)))
         self.waits[spec.name] = partial(_leader_actors, self._state, topic_id)
         self._ids.add(topic_id)
         self._names.add(spec.name)
@@ -337,13 +346,25 @@ def topic_size(state: ClusterState, spec: TopicSpec) -> tuple[int, int]:
         return len(spec.assignments), len(spec.assignments[0].replicas)
     config = state.config
     count = config.num_partitions if spec.partitions == -1 else spec.partitions
-    if spec.replication_factor != -1:
+    intended_factor = _intended_factor(state, spec)
+    if spec.replication_factor != -1 and not intended_factor:
         return count, spec.replication_factor
     # Fenced brokers count too. Otherwise a topic created during an outage would keep fewer replicas permanently.
     in_service = len(state.brokers_in_service())
     draining = sum(drain.reason is DrainReason.NODE_DRAIN for drain in state.drains.values())
     brokers = max(in_service, min(in_service + draining, state.size))
+    if intended_factor:
+        return count, max(1, min(intended_factor, brokers))
     return count, config.default_replication_factor or max(1, min(DEFAULT_REPLICAS_MAX, brokers))
+
+
+def _intended_factor(state: ClusterState, spec: TopicSpec) -> int:
+    """Returns the factor that the settings give a new topic after a restore on too few brokers, or else 0."""
+    if NEW_TOPICS not in state.intended_factors or spec.assignments:
+        return 0
+    if spec.replication_factor == -1:
+        return state.config.default_replication_factor or state.intended_factors[NEW_TOPICS]
+    return spec.replication_factor if spec.name in INTERNAL_TOPICS else 0
 
 
 def _new_partitions(

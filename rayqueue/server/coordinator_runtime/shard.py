@@ -104,6 +104,10 @@ class Committed:
     number: int
 
 
+class DeleteExpired:
+    """The message of a `Request` that runs the periodic check for expired state now."""
+
+
 @dataclass(frozen=True, slots=True)
 class Tick:
     """The time of `next_deadline_ms` has been reached."""

@@ -88,7 +88,7 @@ from rayqueue.protocol.transactions import (
     has_ended,
 )
 from rayqueue.server.coordinator_runtime.records import encoded_size
-from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, Request
+from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, DeleteExpired, Request
 from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.groups import consumer_protocol, offsets, stages
 from rayqueue.server.groups.assignors import Topics
@@ -575,6 +575,9 @@ class GroupCoordinatorShard(CoordinatorShard):
                 return self._describe_group(self._existing_group(request.group_id))
             case UpdateStageRequest():
                 return self._update_stage(request)
+            case DeleteExpired():
+                self._expire_offsets()
+                return Empty()
             case ListGroupsRequest():
                 listings = [
                     *map(_listing, self.state.groups.values()),

@@ -125,7 +125,7 @@ class ReplicaContext:
         config: BrokerConfig,
         files: FileSystem,
         directory: str,
-        wall_clock: Callable[[], float] = time.time,
+        wall_clock: Callable[[], float] | None = None,
         on_write_failure: Callable[[int, str], None] = lambda size, reason: None,
         clock: Callable[[], float] = time.perf_counter,
         verify_transaction: VerifyTransaction | None = None,
@@ -140,7 +140,7 @@ class ReplicaContext:
         self.files = files
         self.directory = directory
         self.disk_space = DiskSpace(files, directory, lambda: self.config.log_disk_reserved_bytes)
-        self.wall_clock = wall_clock
+        self.wall_clock = wall_clock or time.time
         self.on_write_failure = on_write_failure
         self.loop = asyncio.get_running_loop()
         self.throttle: TokenBucket | None = None

@@ -102,7 +102,7 @@ class LogRetention:
             try:
                 expiry, is_low = await self._disk.run(self._find_expired, log)
                 if expiry.offset > log.start_offset and self._may_be_held(expiry.offset) and not knows_holds:
-                    self._context.spawn(self._catch_up_and_enforce())
+                    self._context.spawn(self.catch_up_and_enforce())
                     expiry = Deletion(log.start_offset, "")
                 leader_start = min(self._leader_log_start(), self._unified.high_watermark)
                 if leader_start > expiry.offset:
@@ -124,7 +124,7 @@ class LogRetention:
         is_uploaded = remote is not None and offset <= remote.pointer.end_offset
         return self._partition.config.retention_wait_for_stages and not is_uploaded
 
-    async def _catch_up_and_enforce(self) -> None:
+    async def catch_up_and_enforce(self) -> None:
         """Waits without the disk's lock, so flushes and other deletions continue while no coordinator is active."""
         if self._is_catching_up:
             return

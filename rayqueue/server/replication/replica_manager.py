@@ -661,15 +661,34 @@ class ReplicaManager:
             await asyncio.sleep(context.config.log_retention_check_interval_ms / 1000)
             while self._undeleted and not self._stopping:
                 self._start_deleting(*self._undeleted.popitem())
-            partitions = list(self.partitions.values())
-            for start in range(0, len(partitions), PARTITIONS_PER_STEP):
-                step = partitions[start : start + PARTITIONS_PER_STEP]
-                for partition in step:
-                    partition.run_periodic_tasks()
-                for partition in await context.loop.run_in_executor(context.read_pool, _retention_due, context, step):
-                    partition.retention.schedule()
-            if self._cleaning is None or self._cleaning.done():
-                self._cleaning = context.spawn(self._clean_logs(partitions))
+            for partition in await self._check_partitions():
+                partition.retention.schedule()
+            self._start_cleaning()
+
+    async def clean_up(self) -> None:
+        """Runs retention and compaction without waiting for the interval, and returns when they have finished."""
+        due = await self._check_partitions()
+        await asyncio.gather(*(partition.retention.catch_up_and_enforce() for partition in due))
+        if self._cleaning is not None:  # That pass may have missed the segments that were closed just now.
+            await self._cleaning
+        await self._start_cleaning()
+
+    async def _check_partitions(self) -> list[Partition]:
+        """Runs the periodic tasks of all partitions, and returns those that may have records to delete."""
+        context = self.context
+        partitions = list(self.partitions.values())
+        due = []
+        for start in range(0, len(partitions), PARTITIONS_PER_STEP):
+            step = partitions[start : start + PARTITIONS_PER_STEP]
+            for partition in step:
+                partition.run_periodic_tasks()
+            due += await context.loop.run_in_executor(context.read_pool, _retention_due, context, step)
+        return due
+
+    def _start_cleaning(self) -> asyncio.Task[None]:
+        if self._cleaning is None or self._cleaning.done():
+            self._cleaning = self.context.spawn(self._clean_logs(list(self.partitions.values())))
+        return self._cleaning
 
     async def _clean_logs(self, partitions: list[Partition]) -> None:
         context = self.context

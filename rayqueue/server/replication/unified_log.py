@@ -7,6 +7,7 @@ import logging
 import time
 from bisect import bisect_right
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -284,8 +285,8 @@ def end_of_epoch(log: Log, epoch: int) -> tuple[int, int]:
 def load_producers(log: Log, wall_ms: int) -> ProducerStateManager:
     """Rebuilds the producer states from the latest snapshot and the index entries after it.
 
-    A snapshot from before the log's start is not used, because it lacks the batches that were deleted since. All
-    producers count as recently active, because record timestamps do not show when a batch was appended.
+    A snapshot from before the log's start is not used, because it lacks the batches that were deleted since. A
+    batch is as old as the last append to its segment, because record timestamps do not show when a batch was appended.
     """
     producers = ProducerStateManager()
     offset = log.start_offset
@@ -297,7 +298,8 @@ def load_producers(log: Log, wall_ms: int) -> ProducerStateManager:
         except CorruptRecord as error:
             logger.warning("Ignored a producer snapshot in %s: %s", log.directory, error)
     for entries in log.entries_from(offset):
+        appended_ms = min(wall_ms, log.with_segment(int(entries["last_offset"][-1]), attrgetter("appended_ms")))
         for entry in parse_entries(entries.tobytes()):
             header = entry.header()
-            producers.append(header, wall_ms, header.last_offset + 1)
+            producers.append(header, appended_ms, header.last_offset + 1)
     return producers

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable
+
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import codec
 from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
@@ -18,7 +21,8 @@ from rayqueue.server.storage.retention import size_between
 class UploadApis:
     """Handles these requests for one replica actor."""
 
-    def __init__(self, manager: ReplicaManager) -> None:
+    def __init__(self, manager: ReplicaManager, clean_up_queues: Callable[[], Awaitable[None]]) -> None:
+        self._clean_up_queues = clean_up_queues
         self._manager = manager
 
     def register(self, server: Server) -> None:
@@ -51,6 +55,8 @@ class UploadApis:
         context = self._manager.context
         ends = []
         context.shutdown_until_s = context.loop.time() + request.duration_ms / 1000
+        if request.cleans_up:  # The end of the request must not interrupt an operation on the disk.
+            await asyncio.shield(asyncio.gather(self._manager.clean_up(), self._clean_up_queues()))
         async for partition in in_steps(self._manager.partitions.values()):
             if partition.remote is not None and partition.leader is not None and (log := partition.log) is not None:
                 ends.append(rpc.PartitionEnd(*partition.key, partition.leader_epoch, log.end_offset))

@@ -435,6 +435,10 @@ class SharePartitionManager:
 
     # Queues
 
+    async def clean_up_queues(self) -> None:
+        """Deletes the finished items of all queues without waiting for the interval."""
+        await asyncio.gather(*(queue.clean_up() for queue in self._queues.values()))
+
     def queue(self, topic_id: bytes) -> QueueLeader:
         """Returns a queue that this process leads.
 

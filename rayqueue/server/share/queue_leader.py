@@ -48,7 +48,7 @@ class QueueLeader:
         self._used_at_s = context.loop.time()  # A new leader does not know the last use, so it starts to count again.
         self._room_lock = asyncio.Lock()
         self._blocked_ms: int | None = None  # The last time at which the queue had no room for a producer.
-        self._task = context.spawn(self._clean_up())
+        self._task = context.spawn(self._clean_up_periodically())
 
     def close(self) -> None:
         self._task.cancel()
@@ -199,13 +199,17 @@ class QueueLeader:
             log.info("Deleting the queue %r, which has been unused for queue.expiration.ms", self._partition.topic.name)
             await self._delete_queue()
 
-    async def _clean_up(self) -> None:
+    async def _clean_up_periodically(self) -> None:
         while True:
             await asyncio.sleep(CLEANUP_INTERVAL_S)
-            for duty in (self._delete_finished_prefix, self._free_finished_segments, self._delete_if_expired):
-                try:
-                    if self.share.is_serving:
-                        await duty()
-                except RayQueueError as error:
-                    level = logging.DEBUG if error.retriable else logging.WARNING
-                    log.log(level, "Failed to clean up the queue %r. Retrying: %s", self._partition.topic.name, error)
+            await self.clean_up()
+
+    async def clean_up(self) -> None:
+        """Deletes the finished items, or the queue if it has expired."""
+        for duty in (self._delete_finished_prefix, self._free_finished_segments, self._delete_if_expired):
+            try:
+                if self.share.is_serving:
+                    await duty()
+            except RayQueueError as error:
+                level = logging.DEBUG if error.retriable else logging.WARNING
+                log.log(level, "Failed to clean up the queue %r. Retrying: %s", self._partition.topic.name, error)

@@ -578,6 +578,7 @@ class _Cleaning:
             writer = SegmentWriter(log.files, log.directory, first.base_offset, log.schemas.stored(layout), layout)
         try:
             writer.segment.created_ms = max(segment.created_ms for segment in group)
+            writer.segment.appended_ms = max(segment.appended_ms for segment in group)
             horizon = self._write_group(group, writer)
             writer.finish()
             with self._locked(group):

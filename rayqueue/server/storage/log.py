@@ -333,6 +333,7 @@ class Log:
                 written, buffered = target.index
                 target.index = (written, buffered + new_entries)
                 target.size = size
+                target.appended_ms = now_ms
                 target.next_offset = next_offset
                 if target is not self.active_segment:
                     self._close_active_segment()
@@ -400,6 +401,11 @@ class Log:
             self.active_segment.checkpointed = False
             self.active_segment = None
             self.rolled = True
+
+    def roll(self) -> None:
+        """Makes the next append start a segment. Raises `StorageError` if the disk has failed."""
+        with self._append_lock:
+            self._close_active_segment()
 
     def roll_if_due(self, now_ms: int) -> None:
         """Closes the active segment if it is old or if retention or compaction is waiting for it.
@@ -1074,6 +1080,7 @@ class Log:
                 writer = SegmentWriter(self.files, self.directory, base_offset, schema, segment.layout)
                 on_error.callback(writer.discard)
                 writer.segment.created_ms = segment.created_ms
+                writer.segment.appended_ms = segment.appended_ms
                 for scanned in segment.scanner(segment.size).valid_batches(position, base_offset):
                     writer.add(scanned.batch)
                 if writer.segment.next_offset != segment.next_offset:
@@ -1236,6 +1243,7 @@ class Log:
         new.size = new.synced_size = len(data)
         new.next_offset = batches[-1].header.last_offset + 1
         new.created_ms = old[-1].created_ms
+        new.appended_ms = old[-1].appended_ms
         new.replace_index(bytes(entries))
         with self.lock:
             self.check_open()

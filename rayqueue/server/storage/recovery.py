@@ -329,7 +329,7 @@ class _Recovery:
 
     def _repair_segment(self, scanned: _ScannedSegment) -> None:
         segment = scanned.segment
-        segment.created_ms = self._files.modified_ms(segment.data_path)
+        segment.created_ms = segment.appended_ms = self._files.modified_ms(segment.data_path)
         if segment.next_offset <= self._checkpoint.recovery_point:
             segment.synced_size = segment.size
             segment.checkpointed = True

@@ -55,9 +55,13 @@ class TableCommitter:
     """The committer of one tiered topic. Only one call of `step` may run at a time.
 
     A topic without `iceberg.enable` has a committer too, which drops the table that the topic may have had.
+
+    Attributes:
+        shown_offsets: The sum of the partitions' end offsets in the last update of the table.
     """
 
     def __init__(self, services: CommitServices, remote: RemoteLogRecord) -> None:
+        self.shown_offsets = 0
         self._services = services
         self._remote = remote
         self._schemas = SchemaHistory()
@@ -70,13 +74,15 @@ class TableCommitter:
         self._next_check_ms = 0
         self._snapshots = 0
 
-    def has_work(self) -> bool:
-        """Returns whether `step` should run."""
+    def has_work(self, is_urgent: bool) -> bool:
+        """Returns whether `step` should run. An urgent update does not wait for the interval."""
         settings, versions = self._inputs()
         now_ms = self._services.wall_ms()
         interval_ms = self._topic_config().remote_upload_interval_ms
         if settings != self._settings or now_ms < self._started_ms:
             return True
+        if is_urgent:
+            return versions != self._versions
         is_due = versions != self._versions or now_ms >= self._next_check_ms
         return is_due and now_ms - self._started_ms >= max(interval_ms, self._snapshots * INTERVAL_PER_SNAPSHOT_MS)
 
@@ -125,6 +131,7 @@ class TableCommitter:
             if descriptor.partitions < len(manifests) or descriptor.schema.version < self._topic().schema.version:
                 return
             outcome = await self._update(directory, catalog, recorded, manifests)
+            self.shown_offsets = sum(manifest.end_offset for manifest in manifests)
             self._snapshots = outcome.snapshots
             if outcome.next_expiry_ms is not None:
                 next_check_ms = min(next_check_ms, outcome.next_expiry_ms)

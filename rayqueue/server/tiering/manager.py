@@ -134,6 +134,7 @@ class RemoteLogManager:
         self._operations: dict[asyncio.Future[Any], float] = {}  # What the pool is doing, with the start times.
         self._failures: dict[Hashable, _Failure] = {}
         self._wake = asyncio.Event()
+        self._idle_polls = 0  # The number of polls in a row that have ended without a running job.
         process.server.register(rpc.CHECK_STORE, self._check_store)
         process.server.register(rpc.CHECK_CATALOG, self._check_catalog)
         process.server.register(rpc.PREPARE_SHUTDOWN, self._prepare_shutdown)
@@ -180,6 +181,7 @@ class RemoteLogManager:
                 jobs.update(self._schedule_tables(), self._schedule_deletions())
                 jobs.update(self._schedule_refreshes(), self._schedule_mark_deletions())
                 self._failures = {key: failure for key, failure in self._failures.items() if key in jobs}
+                self._idle_polls = 0 if self._running else self._idle_polls + 1
                 self._subjects.forget_other_topics()
                 self._restorer.forget_other_topics()
                 timer = self._process.loop.call_later(POLL_INTERVAL_S, self._wake.set)
@@ -213,7 +215,7 @@ class RemoteLogManager:
             log.log(logging.WARNING if is_reported and not previous.problem else logging.DEBUG, "%s", problem)
             retry_s = self._process.loop.time() + doubled(MIN_BACKOFF_S, previous.count, MAX_BACKOFF_S)
             problem = problem if is_reported else previous.problem
-            is_permanent = isinstance(error, _PERMANENT_ERRORS) or is_rejected(error)
+            is_permanent = isinstance(error, (MissingDependency, *_PERMANENT_ERRORS)) or is_rejected(error)
             self._failures[key] = _Failure(previous.count + 1, retry_s, problem, str(error), is_permanent)
         else:
             self._failures.pop(key, None)
@@ -408,11 +410,33 @@ class RemoteLogManager:
         self._shutdown_until_s = self._process.loop.time() + request.duration_ms / 1000
         self._marked.update(self._metadata.state.owned_remote_logs())
         self._wake.set()
+        if request.cleans_up:
+            await self._wait_until_idle()
         failures = []
         for key in self._uploaders:
             if (failure := self._failures.get(key)) is not None:
                 failures.append(rpc.UploadFailure(*key, failure.message, failure.is_permanent))
-        return rpc.PrepareShutdownResponse(failures=failures)
+        return rpc.PrepareShutdownResponse(failures=failures, tables=self._describe_tables())
+
+    async def _wait_until_idle(self) -> None:
+        """Waits for two idle polls, because a job that ends during the first one can leave work for another job."""
+        self._idle_polls = 0
+        while (
+            self._idle_polls < 2
+            and self._is_shutting_down()
+            and (self.state.remote_logs or self.state.remote_deletions)
+        ):
+            self._wake.set()
+            await asyncio.sleep(POLL_INTERVAL_S / 10)
+
+    def _describe_tables(self) -> dict[bytes, rpc.TableProgress]:
+        tables = {}
+        for remote in filter(self._leads_first_partition, self.state.owned_remote_logs()):
+            committer = self._committers.get(remote)
+            failure = self._failures.get(committer or remote) or _Failure(0, 0.0, "")
+            offsets = 0 if committer is None else committer.shown_offsets
+            tables[remote.topic_id] = rpc.TableProgress(offsets, failure.message, failure.is_permanent)
+        return tables
 
     def _schedule_mark_deletions(self) -> list[Hashable]:
         state = self._metadata.state
@@ -447,7 +471,7 @@ class RemoteLogManager:
             if not self._publisher.has_published(remote) or remote in self._failures:
                 continue
             committer = committers[remote] = self._committers.get(remote) or TableCommitter(self, remote)
-            if committer.has_work():
+            if committer.has_work(self._is_shutting_down()):
                 catalog = catalog_location(state.config, remote.store_uri)
                 table = catalog.identifier(topic.name) if catalog and state.topic_config(topic).iceberg_enable else None
                 job = partial(self._write_to, remote, committer.step, table)

@@ -68,6 +68,7 @@ class DescriptorPublisher:
         if descriptor != stored or not self.has_published(remote):  # Each restore has added entries too.
             with optional_cleanup():
                 await self._run(directory.descriptors.prune, descriptor.sequence)
+                await self._run(directory.restore_marks.prune, descriptor.generation)
         if remote in self._publications:
             self._publications[remote] = _Publication(described, self._process.loop.time() + interval_s)
         return descriptor

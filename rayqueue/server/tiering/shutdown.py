@@ -4,7 +4,9 @@ One broker does this for the whole cluster, in rounds. Each round sends `Prepare
 
 1. The group coordinators let no further transaction write to a tiered topic. Those that have done so can finish.
 2. The replica actors reject all other records for tiered partitions with a retriable error, and return their ends.
-3. The brokers upload without waiting for the interval.
+3. The brokers upload and update the Iceberg tables without waiting for the interval.
+
+The first round also lets all processes do their periodic work, which a job of a few seconds would never reach.
 
 When the uploads have reached the ends, the broker writes the `ShutdownMark` of each topic whose records are all in the
 store.
@@ -37,6 +39,10 @@ from rayqueue.server.tiering.restore import newest_manifest
 PREPARATION_S = 60.0
 PEER_TIMEOUT_S = 5.0
 CONCURRENT_TOPICS = 4
+# The part of its timeout for which the first round waits for the periodic work.
+CLEANUP_SHARE = 0.25
+# Below this feature level, a broker may run a release that does not report its tables.
+TABLE_PROGRESS_LEVEL = 4
 
 PartitionKey = tuple[bytes, int]
 _Responses = dict[str, rpc.PrepareShutdownResponse | RayQueueError]  # By the incarnation of the process.
@@ -50,9 +56,11 @@ class _Round:
     transactions: dict[bytes, str] = field(default_factory=dict)
     ends: dict[PartitionKey, rpc.PartitionEnd] = field(default_factory=dict)
     failures: dict[PartitionKey, rpc.UploadFailure] = field(default_factory=dict)
+    tables: dict[bytes, rpc.TableProgress] = field(default_factory=dict)
 
     def add(self, response: rpc.PrepareShutdownResponse) -> None:
         self.transactions.update(response.transactions)
+        self.tables.update(response.tables)
         for end in response.ends:
             known = self.ends.setdefault((end.topic_id, end.partition), end)
             if end.leader_epoch > known.leader_epoch:
@@ -86,8 +94,9 @@ class ShutdownUploader:
         self._run = run
         self._on_mark = on_mark
         self._rounds: set[asyncio.Task[Any]] = set()
+        self._has_cleaned_up = False
 
-    async def run_round(self, is_last: bool) -> list[MissingUpload]:
+    async def run_round(self, is_last: bool, timeout_s: float) -> list[MissingUpload]:
         """Returns what the store lacks. It also writes the marks, unless it is worth waiting for another round."""
         state = self._metadata.state
         task = asyncio.current_task()
@@ -95,21 +104,35 @@ class ShutdownUploader:
         self._rounds.add(task)
         task.add_done_callback(self._rounds.discard)
         remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
+        if (remotes or state.backup.uri) and not (is_last or self._has_cleaned_up or state.backup.write_error):
+            await self._clean_up(timeout_s * CLEANUP_SHARE)
         if not remotes or state.backup.fenced:
             return []
         reports = await self._prepare(PREPARATION_S)
         missing = [upload for topic, _ in remotes for upload in self._missing_records(topic, reports)]
+        incomplete = {upload.topic for upload in missing}
+        uploaded = [(topic, remote) for topic, remote in remotes if topic.name not in incomplete]
+        missing += filter(None, (self._check_table(topic, reports) for topic, _ in uploaded))
         if not is_last and not all(upload.is_permanent for upload in missing):
             return missing
-        incomplete = {upload.topic for upload in missing}
-        return missing + await self._mark_all(
-            [(topic, remote) for topic, remote in remotes if topic.name not in incomplete]
+        return missing + await self._mark_all(uploaded)
+
+    async def _clean_up(self, timeout_s: float) -> None:
+        """Waits for the periodic work. The next start repeats any part that fails or takes too long."""
+        self._has_cleaned_up = True
+        state = self._metadata.state
+        peers: list[Peer] = [*state.group_actors.values(), *state.replica_actors.values(), *state.brokers.values()]
+        await self._call_all(
+            peers,
+            rpc.PrepareShutdownRequest(round(PREPARATION_S * 1000), cleans_up=True),
+            min(timeout_s, PREPARATION_S / 2),
         )
 
     async def cancel(self) -> None:
         """Ends the round that is running, and lets the cluster accept writes again."""
         for task in self._rounds:
             task.cancel()
+        self._has_cleaned_up = False
         await self._prepare(0.0)
 
     async def _prepare(self, duration_s: float) -> _Round:
@@ -125,10 +148,12 @@ class ShutdownUploader:
                 reports.add(response)
         return reports
 
-    async def _call_all(self, peers: Iterable[Peer], request: rpc.PrepareShutdownRequest) -> _Responses:
+    async def _call_all(
+        self, peers: Iterable[Peer], request: rpc.PrepareShutdownRequest, timeout_s: float = PEER_TIMEOUT_S
+    ) -> _Responses:
         async def call(peer: Peer) -> rpc.PrepareShutdownResponse | RayQueueError:
             try:
-                return await self._peers.call(peer, rpc.PREPARE_SHUTDOWN, request, PEER_TIMEOUT_S)
+                return await self._peers.call(peer, rpc.PREPARE_SHUTDOWN, request, timeout_s)
             except RayQueueError as error:
                 return error.with_traceback(None)
 
@@ -177,6 +202,17 @@ class ShutdownUploader:
             if not isinstance(response, rpc.PrepareShutdownResponse):
                 return MissingUpload(topic.name, None, None, "A transaction coordinator is not available.")
         return None
+
+    def _check_table(self, topic: Topic, reports: _Round) -> MissingUpload | None:
+        """Checks that the Iceberg table of a topic shows all uploaded records."""
+        state = self._metadata.state
+        is_unknown = topic.topic_id not in reports.tables and state.feature_level < TABLE_PROGRESS_LEVEL
+        table = reports.tables.get(topic.topic_id, rpc.TableProgress(0, "Its broker is not available."))
+        uploaded = sum(pointer.end_offset for pointer in topic.remote_pointers.values())
+        if not state.topic_config(topic).iceberg_enable or is_unknown or table.offsets >= uploaded:
+            return None
+        reason = f"Its Iceberg table may lack the last rows. {state.backup.write_error or table.message}".rstrip()
+        return MissingUpload(topic.name, None, 0, reason, table.is_permanent or bool(state.backup.write_error))
 
     # The marks
 

@@ -65,7 +65,7 @@ from rayqueue.protocol.transactions import (
     TransactionRequest,
     TransactionState,
 )
-from rayqueue.server.coordinator_runtime.shard import CoordinatorShard, Request
+from rayqueue.server.coordinator_runtime.shard import CoordinatorShard, DeleteExpired, Request
 from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.transactions.records import (
     CODEC,
@@ -273,6 +273,9 @@ class TransactionCoordinatorShard(CoordinatorShard):
                 return self._abort_for_operator(request.transactional_id)
             case TransactionRequest():
                 return self._describe(request.transactional_id)
+            case DeleteExpired():
+                self._delete_expired_ids()
+                return Empty()
             case ListTransactionsRequest():
                 return ListTransactionsResponse(self._list(set(request.producer_ids), request.include_idle))
             case CheckTransactionsRequest():

@@ -138,6 +138,7 @@ class BackupChecker:
         for offset, record in enumerate(expected.records[: expected.end]):
             outcomes.add(offset, record)
         transactions = load_producers(log, 0).transactions
+        transactions.forget_before(log.compacted_offset)  # A replica does this at its first periodic check.
         with_records = {producer for producer, offsets in outcomes.open.items() if offsets[-1] >= expected.start}
         assert with_records <= transactions.open.keys() <= outcomes.open.keys(), (
             f"torn transaction: {expected} has the open transactions {list(transactions.open)}, not {outcomes.open}."

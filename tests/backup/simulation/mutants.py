@@ -37,8 +37,13 @@ def trust_any_leader(partition: Partition) -> bool:
     return partition.leader is not None
 
 
-def ignore_tombstone_horizon(previous: Any, state: Any, held_logs: Any) -> dict[Any, StoredLog]:
-    return _plan(previous, state, {key: replace(held, tombstone_horizon=0) for key, held in held_logs.items()})
+def ignore_tombstone_horizon(previous: Any, state: Any, held_logs: Any, now_ms: int) -> dict[Any, StoredLog]:
+    return _plan(
+        previous,
+        state,
+        {key: replace(held, tombstone_horizon=0, compacted_offset=0) for key, held in held_logs.items()},
+        now_ms,
+    )
 
 
 def need_only_the_newest(self: ObjectUsers, newest_entry: int, retained: list[int], unread: list[int]) -> list[str]:

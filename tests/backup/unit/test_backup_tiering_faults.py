@@ -70,7 +70,7 @@ def test_table_that_is_behind_the_cut_never_shows_the_undone_records(site: Tiere
         with site.run(is_lost=True) as old:
             create(old, WITH_TABLE, 0)
             reader = IncrementalReader(wait_for_table(old, TOPIC, 1))
-            patch.setattr(TableCommitter, "has_work", lambda _: False)
+            patch.setattr(TableCommitter, "has_work", lambda *_: False)
             upload(old, 1)
             old.admin.create_backup()
             upload(old, 100)
@@ -92,7 +92,7 @@ def test_column_that_was_added_after_the_cut_can_get_another_type(site: TieredSi
         wait_for_table(old, TOPIC, 3)
     with pytest.MonkeyPatch.context() as patch:
         if is_table_late:
-            patch.setattr(TableCommitter, "has_work", lambda _: False)
+            patch.setattr(TableCommitter, "has_work", lambda *_: False)
         with site.run(restore="force") as new:
             if not is_table_late:
                 assert "extra" not in scan(wait_for_table(new, TOPIC, 1)).column_names

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from rayqueue.format.backup import Extent, Piece, StoredLog
+from rayqueue.format.backup import Extent, Piece, SegmentTimes, StoredLog
 from rayqueue.metadata.records import RemoteLogRecord, RemotePointerRecord
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
 from rayqueue.server.backup import pieces
@@ -32,7 +33,7 @@ class Partition:
 
     def plan(self, **changes: Any) -> StoredLog:
         held = replace(HeldLog(*self.key, 5, 10, 40, 0, 1000, True), **changes)
-        return pieces.plan({self.key: self.previous}, self.state, {self.key: held})[self.key]
+        return pieces.plan({self.key: self.previous}, self.state, {self.key: held}, 1000)[self.key]
 
     def upload(self, **changes: Any) -> tuple[list[tuple[int, int]], int | None]:
         """Returns the ranges that the leader must upload, and the offset of the wanted producer snapshot."""
@@ -91,6 +92,7 @@ def test_log_starts_at_the_end_of_the_tiered_history(partition: Partition) -> No
 
 
 def test_pieces_are_not_continued_below_the_tombstone_horizon_of_the_log(partition: Partition) -> None:
+    partition.previous = replace(partition.previous, refreshed_ms=1000)  # No refresh is due.
     assert partition.upload(tombstone_horizon=30) == ONLY_NEW
     assert partition.upload(tombstone_horizon=31) == EVERYTHING
     assert partition.plan(tombstone_horizon=31).tombstone_horizon == 31
@@ -122,3 +124,28 @@ def test_small_pieces_are_merged(partition: Partition) -> None:
     partition.previous = replace(partition.previous, pieces=tuple(piece(n, n + 2) for n in range(10, 30, 2)))
 
     assert partition.upload() == ([(10, 40)], None)
+
+
+@pytest.mark.parametrize("change", ["compacted_offset", "tombstone_horizon"])
+def test_result_of_a_compaction_is_uploaded_at_a_limited_rate(partition: Partition, change: str) -> None:
+    assert partition.upload(**{change: 20}) == EVERYTHING
+    partition.previous = replace(partition.previous, refreshed_ms=partition.plan(**{change: 20}).refreshed_ms)
+    assert partition.upload(**{change: 20}) == ONLY_NEW
+    partition.state.replay(replace(partition.state.backup, seal="shutdown"))
+    assert partition.upload(**{change: 20}) == EVERYTHING
+    assert partition.upload(**{change: 20}, size=1 << 30) == ONLY_NEW
+
+
+def test_log_counts_as_compacted_only_as_far_as_all_its_pieces_are(partition: Partition) -> None:
+    partition.previous = replace(partition.previous, compacted_offset=20)
+    assert partition.plan(compacted_offset=30).compacted_offset == 30
+    assert partition.plan(compacted_offset=30, size=1 << 30).compacted_offset == 20
+    assert partition.plan(compacted_offset=15).compacted_offset == 15
+
+
+@pytest.mark.parametrize(("level", "fields"), [(3, 8), (4, 11)])
+def test_times_of_segments_need_the_feature_level(partition: Partition, level: int, fields: int) -> None:
+    planned = partition.plan(segments=(SegmentTimes(0, 1, 2),), compacted_offset=20)
+    (stored,) = pieces.for_index({partition.key: planned}, level)
+    assert len(msgspec.msgpack.decode(stored.encode())) == fields
+    assert msgspec.msgpack.decode(stored.encode(), type=StoredLog) == stored

@@ -13,8 +13,9 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from rayqueue import errors
+from rayqueue._internal.clock import wall_ms
 from rayqueue.actors import restore as directories
-from rayqueue.format.backup import Extent, StoredLog
+from rayqueue.format.backup import Extent, SegmentTimes, StoredLog
 from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -23,7 +24,9 @@ from rayqueue.server.backup import restore
 from rayqueue.server.controller.backup import UpdateBackup, check_writable, update_backup
 from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
 from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.replication.unified_log import load_producers
 from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.retention import find_expired
 from tests.backup.unit.support import COUNTERS, StoredCluster
 from tests.replication.simulation.file_system import SimulatedFiles
 from tests.storage.unit.harness import batch, contents, expected, flip_bit, log_directory, open_log, read_all
@@ -46,6 +49,37 @@ def fill(old: StoredCluster, stored: StoredLog) -> dict[int, Any]:
 
 
 # The logs
+
+
+def test_segments_and_producers_keep_their_ages_whatever_the_timestamps(old: StoredCluster) -> None:
+    batches = [batch(offset, timestamp=-1, producer=offset) for offset in range(4)]
+    pieces = old.piece(batches[0]), old.piece(*batches[1:])
+    segments = SegmentTimes(0, 1000, 2000), SegmentTimes(2, 3000, 4000)
+    old.back_up(StoredLog(*old.key, 0, 0, 4, 0, pieces, segments=segments, compacted_offset=2))
+
+    old.restore("force")
+
+    with restored_log(old) as log:
+        assert [(one.base_offset, one.last_write_ms()) for one in log.segments] == [(0, 2000), (2, 4000)]
+        assert (log.segments[-1].created_ms, log.compacted_offset) == (3000, 2)
+        producers = load_producers(log, 9000)
+        producers.expire(3500, limit=10)
+        assert list(producers.entries) == [2, 3]
+
+
+@pytest.mark.parametrize(("ages_in_days", "expired"), [((30, 29, 20, 1), 3), ((30, 20, 20, 20), 4), ((None,) * 4, 0)])
+def test_backup_of_release_0_4_gets_its_ages_from_the_timestamps(old: StoredCluster, ages_in_days, expired) -> None:
+    timestamps = [-1 if age is None else wall_ms() - age * 86_400_000 for age in ages_in_days]
+    batches = [batch(offset, timestamp=timestamp, producer=offset) for offset, timestamp in enumerate(timestamps)]
+    old.back_up(StoredLog(*old.key, 0, 0, 4, 0, (old.piece(*batches),)))
+
+    old.restore("force")
+
+    with restored_log(old) as log:
+        assert find_expired(log, wall_ms(), 4).offset == expired
+        producers = load_producers(log, wall_ms())
+        producers.expire(wall_ms() - 86_400_000, limit=10)
+        assert 3 in producers.entries
 
 
 @pytest.mark.parametrize("start", [3, 6], ids=["within a batch", "without records"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 
@@ -257,7 +258,7 @@ class ReplicaProcess:
         scheduler = net_scheduler.FairScheduler(self.loop.time, self.loop.time)
         self._server = Server(identity, client_token=None, member_token=MEMBER_TOKEN, scheduler=scheduler)
         ReplicaApis(manager, self._server, DataDirectory(DIRECTORY, ""))
-        UploadApis(manager).register(self._server)
+        UploadApis(manager, AsyncMock()).register(self._server)
         broker.on_server(self._server, manager)
         broker.network.listeners[broker_id] = self.loop, self._server
 

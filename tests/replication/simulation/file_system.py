@@ -290,6 +290,9 @@ class SimulatedFiles:
     def space(self, path: str) -> Space:
         return Space(self.free_bytes, DISK_BYTES)
 
+    def set_modified_ms(self, path: str, time_ms: int) -> None:
+        self._file(path).modified_ms = time_ms
+
     def modified_ms(self, path: str) -> int:
         return self._file(path).modified_ms
 

@@ -65,7 +65,7 @@ def batch_of(
     """Returns a batch of the default schema, whose timestamps count up from `timestamp`."""
     count = len(records)
     columns = [binary_array(column) for column in zip(*records, strict=True)]
-    times = b"".join((timestamp + row).to_bytes(8, "little") for row in range(count))
+    times = b"".join((timestamp + row).to_bytes(8, "little", signed=True) for row in range(count))
     columns += [nulls(count, HEADERS_TYPE), pa.Array.from_buffers(TIMESTAMP_TYPE, count, [None, pa.py_buffer(times)])]
     sequence = -1 if producer < 0 else base
     header = BatchHeader(
