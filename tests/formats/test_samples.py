@@ -72,6 +72,13 @@ def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
 
+class LocalBucket(obstore.store.LocalStore):
+    """Drops the metadata of an object. `write_sample` has the same class, but importing it would shift the clock."""
+
+    def put(self, *args: Any, attributes: Any = None, **options: Any) -> Any:
+        return super().put(*args, **options)
+
+
 def finalize_level_3(data_dir: Path) -> None:
     """Appends the record that `rayqueue upgrade --finalize` of release 0.4 writes. All other data stays as it is."""
     path = data_dir / "coordinator-0" / "metadata"
@@ -88,7 +95,7 @@ def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) ->
     if sample in (SAMPLE_0_2, SAMPLE_0_3):
         finalize_level_3(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(obstore.store, "from_url", lambda uri, **_: obstore.store.LocalStore(directory / BUCKETS[uri]))
+        patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
         with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
             yield env
     open_store.cache_clear()

@@ -265,9 +265,16 @@ class SampleWriter:
             Path("pickles", f"{name}.pickle").write_bytes(pickle.dumps(value))
 
 
+class LocalBucket(obstore.store.LocalStore):
+    """A directory in the place of a bucket. It drops the metadata of an object, which a file cannot have."""
+
+    def put(self, *args: Any, attributes: Any = None, **options: Any) -> Any:
+        return super().put(*args, **options)
+
+
 def write() -> list[object]:
     """Writes the sample into the working directory. All paths are relative, so the files contain none of this host."""
-    obstore.store.from_url = lambda uri, **_: obstore.store.LocalStore(BUCKETS[uri], mkdir=True)
+    obstore.store.from_url = lambda uri, **_: LocalBucket(BUCKETS[uri], mkdir=True)
     # The metadata log gets a snapshot, which is followed by further entries.
     actor = rayqueue.actors.coordinator
     actor.RAFT_CONFIG = dataclasses.replace(actor.RAFT_CONFIG, snapshot_after_entries=30, kept_entries=1)
