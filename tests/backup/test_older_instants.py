@@ -208,6 +208,12 @@ def test_stage_without_its_offsets_or_its_ledger_does_not_start_over(site: Tiere
     damage(site, "load.ledger")
 
     with site.cluster(restore="salvage") as copy:
+        write(copy, b"a", topic="new")
+        deploy(copy, "reader", "new")
+        # The coordinator has examined all holds when this one advances. That of the lost stage must remain.
+        Cli(copy.bootstrap_servers)("group", "seek", "reader", "new:0=1", "--yes")
+        wait_until(lambda: copy._active_coordinator().current_state().holds["reader"].offsets == [1], TIMEOUT)
+
         write(copy, b"header", topic="load.ledger")
         with pytest.raises(errors.ConfigError, match=r"load\.ledger"):
             deploy(copy, "load", "load.ledger")
@@ -217,5 +223,3 @@ def test_stage_without_its_offsets_or_its_ledger_does_not_start_over(site: Tiere
         for advice in re.findall(r"'rayqueue (group seek .*?)'", str(refused.value)):
             Cli(copy.bootstrap_servers)(*shlex.split(advice), "--yes")
         deploy(copy, "embed", "events")
-        write(copy, b"a", topic="new")
-        deploy(copy, "reader", "new")
