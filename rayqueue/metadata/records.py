@@ -528,7 +528,7 @@ class BackupRecord(BaseRecord, frozen=True, tag=60):
         sealed_by: The incarnations of the coordinators that were running during the shutdown.
         fenced: The reason why the cluster must not continue on its disks, or "".
         oldest_manifests: By the directory of a tiered topic and by partition, the number of the oldest manifest that
-            the two newest backups or a future one can need. A partition that is not listed keeps all of its manifests.
+            a recent or a future backup can need. A partition that is not listed keeps all of its manifests.
         released_deletions: The directories of deleted topics that no retained or future backup needs.
         former_locations: The last value of `reserved` for each earlier value of `uri`.
     """

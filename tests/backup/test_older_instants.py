@@ -107,7 +107,21 @@ def test_start_without_a_backup_names_the_location(site: TieredSite, caplog: pyt
 
 
 @pytest.mark.slow
-def test_older_instant_keeps_only_its_tiered_files(site: TieredSite) -> None:
+def test_copy_of_a_running_cluster_keeps_its_history_after_its_instant_is_replaced(site: TieredSite) -> None:
+    with site.run() as original:
+        create(original, TIERED, 0, 1)
+        original.admin.create_backup()
+        with site.run(restore="copy") as copy:
+            for value in range(2, 7):
+                original.admin.delete_records({(TOPIC, 0): value})
+                upload(original, value)
+                original.admin.create_backup()
+            assert copy.read_numbers(TOPIC) == [0, 1]
+
+
+@pytest.mark.slow
+def test_older_instant_keeps_only_its_tiered_files(site: TieredSite, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayqueue.server.backup.ownership.count_recent", lambda *_: 2)  # As if hours were passing.
     with site.run() as monday:
         create(monday, TIERED, 0, 1)
     instant = datetime.now(UTC)
@@ -116,7 +130,7 @@ def test_older_instant_keeps_only_its_tiered_files(site: TieredSite) -> None:
             tuesday.admin.delete_records({(TOPIC, 0): value})
             upload(tuesday, value)
             tuesday.admin.create_backup()
-        wait_until(lambda: len(list(site.history.rglob("*.parquet"))) <= 6, TIMEOUT)
+        wait_until(lambda: len(list(site.history.rglob("*.parquet"))) <= 7, TIMEOUT)
         tuesday.admin.delete_topic(TOPIC)
         replace_newest_backups(tuesday.cluster)
 

@@ -10,7 +10,9 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
-from rayqueue.format.backup import Backup, History, sequence_of
+from msgspec import UNSET
+
+from rayqueue.format.backup import Backup, BackupEntry, History, sequence_of
 
 HOUR_MS = 3_600_000
 # An application with temporary topics would otherwise keep every instant.
@@ -54,6 +56,20 @@ def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) 
         clean_ends=tuple(sorted(numbers.intersection(candidates.clean_ends))),
         before_deletions=tuple(sorted(numbers.intersection(candidates.before_deletions))),
     )
+
+
+def count_recent(entry: BackupEntry, now_ms: int, retention_ms: int) -> int | None:
+    """Returns the number of the newest instants from whose oldest one on all tiered files stay.
+
+    A copy of a running cluster shows an instant that is replaced within seconds, and it reads the owner's tiered files.
+    They therefore stay for an hour, unless the retention is shorter. The result is None if no instant is that old.
+    """
+    if entry.stored_history is UNSET or retention_ms < HOUR_MS:
+        return len(entry.backups)
+    for count, backup in enumerate(entry.backups + entry.history.older, 1):
+        if backup.taken_ms <= now_ms - HOUR_MS:
+            return max(count, len(entry.backups))
+    return None
 
 
 class ObjectUsers:

@@ -314,6 +314,7 @@ class BackupManager:
             while await ownership.read_older_instant():
                 if self._next_round_s() <= self._loop.time():
                     break
+            await ownership.record_entry()  # Tiered files expire also while an idle cluster writes no entry.
         except RayQueueError as error:
             read_error = error
         if self._deletion is not None:

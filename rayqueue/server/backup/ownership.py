@@ -37,7 +37,7 @@ from rayqueue.format.tiered.manifests import KEPT_ENTRIES
 from rayqueue.metadata.records import BackupRecord, OlderInstantsRecord, TopicRecord, decode_record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.cut import BackupServices, Cut, gather_all
-from rayqueue.server.backup.instants import ObjectUsers, retain
+from rayqueue.server.backup.instants import ObjectUsers, count_recent, retain
 from rayqueue.server.backup.pieces import StoredLogs, without_objects
 from rayqueue.server.backup.tiered import TieredNeeds, combined_needs, needs_of, older_manifests
 from rayqueue.server.controller.backup import UpdateBackup
@@ -165,7 +165,7 @@ class Ownership:
             await self._services.check_store(self.record.uri)
             self._is_checked = True
         if self.entry is not None and self.record.has_backup and self.record.sequence < self.entry.sequence:
-            await self._record_entry()
+            await self.record_entry()
 
     def _check_entry(self, entry: BackupEntry | None) -> None:
         record = self.record
@@ -214,8 +214,6 @@ class Ownership:
         if backup is None:
             return False
         await self._read(backup)
-        if not self._unread():
-            await self._record_entry()
         return True
 
     def request_listing(self) -> None:
@@ -278,7 +276,7 @@ class Ownership:
         await self._append(self._with_history(entry, has_lost_topic))
         await self._add_needs(retained[0])
         self.retained = retained
-        await self._record_entry()
+        await self.record_entry()
 
     async def set_mark(self, has_shut_down: bool) -> None:
         """Appends an entry with the same backups. Its number makes any write that is under way fail."""
@@ -287,7 +285,7 @@ class Ownership:
         await self._append(self._with_history(entry))
         await self._services.run(self._drop_uncommitted_pieces)
         if self.record.has_backup:
-            await self._record_entry()
+            await self.record_entry()
 
     def _drop_uncommitted_pieces(self) -> None:
         """Gives up the objects of failed cuts. They had the number of the new entry, so they are garbage now."""
@@ -312,20 +310,23 @@ class Ownership:
         await self._services.run(self._store.journal.append, entry)
         self.entry = entry
 
-    async def _record_entry(self) -> None:
+    async def record_entry(self) -> None:
+        """Writes the number of the newest entry to the metadata, with the tiered history that must stay."""
         entry = self.entry
         assert entry is not None
         for number in self._tiered.keys() - {backup.number for backup in entry.instants}:
             del self._tiered[number]
-        # The recorded needs cover these instants too, so they can stay until every index has been read.
-        needs = {} if self._unread() else await self._services.run(self._tiered_needs, entry)
+        recent = count_recent(entry, self._services.wall_ms(), self._services.image.state.config.backup_retention_ms)
+        needs = {}  # The recorded needs cover these instants too, so they can stay until the new ones are certain.
+        if recent is not None and not self._unread():
+            needs = await self._services.run(self._tiered_needs, entry, recent)
         await self.update(sequence=entry.sequence, taken_ms=entry.backups[0].taken_ms, **needs)
 
-    def _tiered_needs(self, entry: BackupEntry) -> dict[str, Any]:
+    def _tiered_needs(self, entry: BackupEntry, recent: int) -> dict[str, Any]:
         """Returns the arguments of `update` that protect the tiered history of all instants."""
         needs = [self._tiered[backup.number] for backup in entry.backups + entry.history.older]
-        newest = combined_needs(needs[: len(entry.backups)])
-        older = older_manifests(needs, start=len(entry.backups))
+        newest = combined_needs(needs[:recent])
+        older = older_manifests(needs, start=recent)
         return {
             "older_instants": OlderInstantsRecord(older),
             "oldest_manifests": newest.oldest_manifests,

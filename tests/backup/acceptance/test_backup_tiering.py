@@ -233,7 +233,7 @@ def test_one_backup_can_be_restored_twice(site: TieredSite) -> None:
 
 @pytest.mark.slow
 def test_topic_that_was_created_and_deleted_after_the_cut_leaves_no_files(site: TieredSite) -> None:
-    with site.run(is_lost=True) as old:
+    with site.run(is_lost=True, config={"backup.retention.ms": 0}) as old:
         old.admin.create_backup()
         create(old, TIERED, 100)
         directory = directory_of(old, TOPIC)

@@ -53,7 +53,7 @@ class ScriptedCluster:
         self.waiting: set[str] = set()
         self.edits: dict[str, Callable[[Any], Any]] = {}
         self._rounds: asyncio.Task[None] | None = None
-        settings = {"backup.uri": MemoryStore.uri, "backup.interval.ms": "3600000"}
+        settings = {"backup.uri": MemoryStore.uri, "backup.interval.ms": "3600000", "backup.retention.ms": "0"}
         world.coordinator.bootstrap([AlterClusterConfigRequest(settings)])
         for broker in world.brokers.values():
             broker.on_server = self._add_participant

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from unittest.mock import Mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.format.backup import Backup, Extent, History, object_name
-from rayqueue.server.backup.instants import ObjectUsers, retain
+from rayqueue.server.backup.instants import ObjectUsers, count_recent, retain
 
 MINUTE_MS = 60_000
 
@@ -55,6 +57,14 @@ def test_temporary_topics_keep_a_bounded_number_of_instants() -> None:
 
 def test_clock_that_is_set_back_expires_nothing() -> None:
     assert kept_minutes([600, 660, 720, 0, 1, 2], window=1440) == [600, 660, 720, 1, 2]
+
+
+@pytest.mark.parametrize(("now", "window", "count"), [(100, 1440, None), (130, 1440, 3), (999, 1440, 2), (100, 0, 2)])
+def test_all_tiered_files_of_the_last_hour_stay(now: int, window: int, count: int | None) -> None:
+    backups = [Mock(taken_ms=minute * MINUTE_MS) for minute in (100, 99, 59, 50)]
+    entry = Mock(backups=backups[:2], history=Mock(older=backups[2:]))
+
+    assert count_recent(entry, now * MINUTE_MS, window * MINUTE_MS) == count
 
 
 NUMBERS = st.integers(1, 10)
