@@ -202,14 +202,14 @@ def test_copy_moves_on_when_the_owner_deletes_the_backup_that_it_is_reading(site
         admin.create_backup()
         (old_object,) = site.store.glob("objects/*.data")
 
-        def download_late(*args: Any) -> None:
+        def download_late(*args: Any) -> Any:
             if old_object.exists():
                 admin.delete_records({("events", 0): 1})
                 for value in (b"second", b"third"):
                     write(original, value)
                     admin.create_backup()
                 wait_until(lambda: not old_object.exists())
-            download(*args)
+            return download(*args)
 
         with patch.object(restore, "_download_objects", download_late), site.cluster(restore="copy") as copy:
             assert read(copy) == [b"second", b"third"]
