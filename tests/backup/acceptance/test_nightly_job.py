@@ -65,10 +65,14 @@ class Job(Site):
             seen: dict[str, Any] = {
                 topic: [(one.offset, one.key, one.value) for one in messages(cluster, topic)] for topic in TOPICS
             }
+            for topic in TOPICS.keys() - {"compacted"}:
+                assert len(seen[topic]) <= (40 if topic == "by-time" else 50)
+                seen[topic] = seen[topic][-20:]  # A new segment can trigger the deletion of earlier ones at any moment.
             seen["settings"] = {topic: env.admin.describe_topic(topic).configs for topic in env.admin.list_topics()}
             seen["groups"] = sorted(one.group for one in env.admin.list_groups())
             seen["start of the queue"] = env.partition("tasks").start_offset >= 10 * (day - 1)
             rides = env.admin.describe_topic("rides")
+            cluster.stop(timeout_s=120)  # On a busy machine, the default can end the uploads early.
         table = load_catalog("rayqueue", uri=rides.iceberg_catalog).load_table(rides.iceberg_table)
         seen["table"] = sorted(table.scan().to_arrow()["day"].to_pylist())
         self.sizes.append(
