@@ -113,7 +113,7 @@ class Broker(BrokerActor):
         options = self.options
         await self.acquire_lock([options.broker_lock])
         identity = await self.retry(lambda: self.run_blocking(self._load_identity))
-        self._tiering = RemoteLogManager(self, self._cluster)
+        self._tiering = RemoteLogManager(self)
         await self.listen("broker", options.port_offset, 0 if options.broker_id else options.preferred_port)
         request = rpc.RegisterBroker(
             options.broker_id,

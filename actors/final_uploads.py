@@ -71,9 +71,9 @@ def finish(
     reserved_s = 0.0 if finish_backup is None else timeout_s * BACKUP_SHARE
     missing = _upload_remaining(run_round, tiered_topics, timeout_s - reserved_s, last_round_s)
     for upload in missing:
-        if upload.offsets == 0:  # The store has the records, so the disks are not needed.
+        if upload.is_only_table:  # The store has the records, so the disks are not needed.
             log.warning("Topic %s: %s The next start updates the table.", upload.topic, upload.reason)
-    missing = [upload for upload in missing if upload.offsets != 0]
+    missing = [upload for upload in missing if not upload.is_only_table]
     problem = ""
     if missing:
         topics = ", ".join(sorted({upload.topic for upload in missing}))

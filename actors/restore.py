@@ -192,16 +192,19 @@ class ClusterRestore:
             image = self._image(claimed)
             if self._mode not in COPY_MODES:
                 self._download(claimed, image.state)  # The former owner may have added a backup.
-            records, losses = salvage.leave_out(image.state, self._damaged)
+            records, warnings = salvage.leave_out(image.state, self._damaged)
             image.state.replay_all(records)
+        if self._at_ms is not None and (unlimited := restore.without_expiry(image.state)):
+            image.state.replay_all(unlimited)
+            warnings.append("The topics of this copy have retention.ms=-1, so that their records do not expire now.")
         self._build_logs(claimed, image.state)
         if self._mode not in COPY_MODES:
             self._take_tiered_topics(claimed, image.state)
             self._with_store(chosen.uri, restore.check_claim, claimed.entry)
         self._install(image)
         _report_differences(claimed, image.state)
-        for loss in losses:
-            log.warning("%s", loss)
+        for warning in warnings:
+            log.warning("%s", warning)
 
     def _with_store(self, uri: str, function: Callable[..., T], *args: Any) -> T:
         """Calls a function with the store on a broker's node, because the caller may lack the credentials."""

@@ -15,7 +15,8 @@ def read_only_error(topic: str, action: str) -> InvalidTopic:
     """Returns the error for a change of a read-only topic. Kafka's clients know its code, and do not retry."""
     return InvalidTopic(
         f"Cannot {action} topic {topic!r}, because it was restored read-only and its files belong to another cluster. "
-        "To take the files over, delete the topic here and restore it without read_only."
+        "In a copy of a backup, copy its records to a new topic, because the files lack the newest ones. After "
+        "restore_topic, you can instead delete the topic here and restore it without read_only."
     )
 
 
@@ -23,8 +24,8 @@ def expired_copy_error(topic: str, uri: str) -> CorruptRemoteObject:
     """Returns the error for a tiered topic of a copy whose manifests or files are missing."""
     return CorruptRemoteObject(
         f"This cluster is a copy of a backup, and {uri} no longer has all files of topic {topic!r} from that instant. "
-        "The original deletes them when the backup expires. Check that the store is mounted. Otherwise start a new "
-        "copy with an empty data directory, or delete the topic here."
+        "The original deletes them when the backup expires. Check that the store is mounted. Otherwise delete the "
+        "topic here, or start a new copy with an empty data directory and the original's present remote.storage.uri."
     )
 
 
@@ -152,10 +153,10 @@ class MissingUpload(ApiMessage):
     Attributes:
         topic: The name of the topic.
         partition: The partition whose records are missing, or None if the problem concerns the whole topic.
-        offsets: The number of offsets that are not uploaded, or None if it is unknown. It is 0 if only the Iceberg
-            table is behind.
+        offsets: The number of offsets that are not uploaded, or None if it is unknown.
         reason: The cause, in full sentences.
         is_permanent: Whether waiting does not help.
+        is_only_table: Whether the store has all records, and only the Iceberg table is behind.
     """
 
     topic: str
@@ -163,6 +164,7 @@ class MissingUpload(ApiMessage):
     offsets: int | None
     reason: str
     is_permanent: bool = False
+    is_only_table: bool = False
 
 
 # To the controller

@@ -66,6 +66,8 @@ def test_deleted_topic_returns_in_a_copy_while_the_cluster_runs(site: TieredSite
             copy.stop()
             copy.start()
             assert read(copy) == [b"a", b"b"]
+            with admin_of(copy) as rescuer:
+                assert rescuer.describe_topic("events").configs["retention.ms"] == "-1"
         with pytest.raises(errors.ConfigError, match="restore_at"):
             site.cluster(copy.data_dir, restore="copy", restore_at=before).start()
 

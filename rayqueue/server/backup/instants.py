@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from msgspec import UNSET
@@ -15,8 +14,9 @@ from msgspec import UNSET
 from rayqueue.format.backup import Backup, BackupEntry, History, sequence_of
 
 HOUR_MS = 3_600_000
-# An application with temporary topics would otherwise keep every instant.
-DELETIONS_PER_HOUR = 3
+# The instants before this many of an hour's first and last deletions stay. An application with temporary topics would
+# otherwise keep every instant.
+KEPT_DELETIONS = 3
 
 
 def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) -> History:
@@ -33,7 +33,7 @@ def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) 
     # The numbers give the order, because the clock may have been set back.
     instants = sorted({*newest, *candidates.older}, key=lambda backup: backup.number)
     last_of_hour = {}
-    deletions_in_hour: Counter[int] = Counter()
+    deletions_by_hour: dict[int, list[Backup]] = {}
     before_window = None
     kept = set(newest)
     for backup in instants:
@@ -44,9 +44,10 @@ def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) 
         last_of_hour[hour] = backup
         if backup.number in candidates.clean_ends:
             kept.add(backup)
-        elif backup.number in candidates.before_deletions and deletions_in_hour[hour] < DELETIONS_PER_HOUR:
-            deletions_in_hour[hour] += 1
-            kept.add(backup)
+        elif backup.number in candidates.before_deletions:
+            deletions_by_hour.setdefault(hour, []).append(backup)
+    for deletions in deletions_by_hour.values():
+        kept.update(deletions[:KEPT_DELETIONS], deletions[-KEPT_DELETIONS:])
     kept.update(last_of_hour.values())
     if before_window is not None:
         kept.add(before_window)

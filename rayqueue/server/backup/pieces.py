@@ -22,9 +22,9 @@ MERGE_FACTOR = 8
 FULL_PIECE_BYTES = 4 << 20
 # The pieces may be this many times larger than their log, and the objects this many times larger than their pieces.
 MAX_AMPLIFICATION = 2
-# A log is uploaded again after a compaction, but on average at no more than this rate. That is 22 GB in a day.
+# Logs are uploaded again after a compaction. They have equal shares of this average rate, which is 22 GB in a day.
 REFRESH_BYTES_PER_MS = 256
-# The last backup of a shutdown has a timeout, so it does not do that for a larger log.
+# The last backup of a shutdown has a timeout, so the logs share this size instead.
 MAX_SEALED_REFRESH_BYTES = 64 << 20
 SEGMENT_TIMES_LEVEL = 4
 
@@ -43,9 +43,10 @@ def plan(
         now_ms: The time of the cut.
     """
     logs = {}
+    compacted_logs = sum(1 for held in held_logs.values() if held.compacted_offset or held.tombstone_horizon)
     for key, held in sorted(held_logs.items()):
         if held.high_watermark:
-            logs[key] = _continue_log(previous.get(key), state, held, now_ms)
+            logs[key] = _continue_log(previous.get(key), state, held, now_ms, compacted_logs)
     logs = without_objects(logs, _sparse_objects(logs))
     for key, log in logs.items():
         horizon = held_logs[key].tombstone_horizon
@@ -58,7 +59,9 @@ def plan(
     return logs
 
 
-def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog, now_ms: int) -> StoredLog:
+def _continue_log(
+    previous: StoredLog | None, state: ClusterState, held: HeldLog, now_ms: int, compacted_logs: int
+) -> StoredLog:
     tiered_end = state.topics_by_id[held.topic_id].remote_pointer(held.partition).end_offset
     start = max(held.start_offset, tiered_end)
     end = max(start, held.high_watermark)
@@ -68,7 +71,7 @@ def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog
     )
     if previous is None or previous.end_offset > end or _may_have_diverged(previous, state):
         return log
-    if _is_refresh_due(previous, state, held, now_ms):
+    if _is_refresh_due(previous, state, held, now_ms, compacted_logs):
         return replace(log, refreshed_ms=now_ms)
     pieces = [piece for piece in previous.pieces if piece.end_offset > start]
     # The first piece does not count if it is partly deleted. Retention would otherwise cause a rewrite in every cut.
@@ -87,13 +90,13 @@ def _continue_log(previous: StoredLog | None, state: ClusterState, held: HeldLog
     )
 
 
-def _is_refresh_due(previous: StoredLog, state: ClusterState, held: HeldLog, now_ms: int) -> bool:
+def _is_refresh_due(previous: StoredLog, state: ClusterState, held: HeldLog, now_ms: int, compacted_logs: int) -> bool:
     """Returns whether to store the result of a compaction, which each restore would otherwise undo."""
     if held.compacted_offset <= previous.compacted_offset and held.tombstone_horizon <= previous.tombstone_horizon:
         return False
     if state.backup.seal:
-        return held.size <= MAX_SEALED_REFRESH_BYTES
-    return held.size <= abs(now_ms - previous.refreshed_ms) * REFRESH_BYTES_PER_MS
+        return held.size * compacted_logs <= MAX_SEALED_REFRESH_BYTES
+    return held.size * compacted_logs <= abs(now_ms - previous.refreshed_ms) * REFRESH_BYTES_PER_MS
 
 
 def for_index(logs: StoredLogs, feature_level: int) -> list[StoredLog]:

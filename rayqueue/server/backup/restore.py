@@ -293,7 +293,7 @@ def restored_image(
             state.replay(record)
     if (default_factor := _default_factor(old)) > len(brokers):
         reduced[NEW_TOPICS] = default_factor
-    if not is_copy and state.feature_level >= IntendedFactorRecord.required_level:
+    if state.feature_level >= IntendedFactorRecord.required_level:
         state.replay_all(IntendedFactorRecord(*item) for item in reduced.items())
     state.replay_all([settings, restore, ClusterSizeRecord(len(brokers))])
     state.replay_all([ProducerIdsRecord(counters.producer_id), RegistryIdsRecord(counters.schema_id)])
@@ -338,6 +338,16 @@ def _lowered_min_isr(state: ClusterState) -> list[Record]:
             lowered = LoweredMinIsrRecord(topic_id, topic.overrides.get(MIN_INSYNC_REPLICAS))
             records.append(ConfigRecord(topic_id, MIN_INSYNC_REPLICAS, str(topic.smallest_factor)))
             records.append(lowered)
+    return records
+
+
+def without_expiry(state: ClusterState) -> list[Record]:
+    """Returns the records that keep a copy of an older instant from deleting its records by today's clock."""
+    records: list[Record] = []
+    for topic in state.topics.values():
+        config = state.topic_config(topic)
+        if config.deleted and config.retention_ms >= 0:
+            records.append(ConfigRecord(topic.topic_id, "retention.ms", "-1"))
     return records
 
 

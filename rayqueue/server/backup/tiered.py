@@ -88,14 +88,10 @@ def needs_of(index: BackupIndex) -> TieredNeeds:
 
 
 def combined_needs(newest_first: Sequence[TieredNeeds]) -> TieredNeeds:
-    """Returns the needs of the retained backups. They cover all later cuts, because a pointer never goes back."""
-    manifests: dict[str, dict[int, int]] = {}
-    deletions: set[str] = set()
-    for needs in _at_newest_locations(newest_first):
-        deletions.update(needs.released_deletions)
-        for uri, numbers in needs.oldest_manifests.items():
-            manifests.setdefault(uri, {}).update(numbers)
-    return TieredNeeds(manifests, frozenset(deletions - manifests.keys()))
+    """Returns the needs of all cuts from the oldest of some backups on. A pointer never goes back."""
+    moved = list(_at_newest_locations(newest_first))
+    deletions = frozenset[str]().union(*(needs.released_deletions for needs in moved))
+    return TieredNeeds(moved[-1].oldest_manifests, deletions.difference(*(needs.oldest_manifests for needs in moved)))
 
 
 def _at_newest_locations(newest_first: Sequence[TieredNeeds]) -> Iterator[TieredNeeds]:

@@ -45,7 +45,6 @@ from rayqueue.protocol.api import Empty
 from rayqueue.server.cluster_service import (
     COORDINATOR_TIMEOUT_S,
     METADATA_WAIT_S,
-    ClusterService,
     catch_up_with_metadata,
 )
 from rayqueue.server.network.scheduler import in_steps
@@ -110,7 +109,7 @@ class RemoteLogManager:
         shutdown: Prepares a shutdown of the cluster.
     """
 
-    def __init__(self, process: ServerProcess, cluster: ClusterService) -> None:
+    def __init__(self, process: ServerProcess) -> None:
         self._process = process
         self._metadata = process.metadata
         self._broker_id = process.options.broker_id

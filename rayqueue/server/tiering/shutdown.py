@@ -212,7 +212,8 @@ class ShutdownUploader:
         if not state.topic_config(topic).iceberg_enable or is_unknown or table.offsets >= uploaded:
             return None
         reason = f"Its Iceberg table may lack the last rows. {state.backup.write_error or table.message}".rstrip()
-        return MissingUpload(topic.name, None, 0, reason, table.is_permanent or bool(state.backup.write_error))
+        is_permanent = table.is_permanent or bool(state.backup.write_error)
+        return MissingUpload(topic.name, None, 0, reason, is_permanent, is_only_table=True)
 
     # The marks
 

@@ -346,6 +346,23 @@ def test_denied_deletions_are_reported_until_the_garbage_is_gone(owner: Scripted
     assert min(owner.store.journal.sequences()) > 1
 
 
+def test_locked_object_keeps_no_other_garbage(owner: ScriptedCluster) -> None:
+    names = [object_name(1, number, "data") for number in range(30)]
+    for name in names:
+        owner.store.create(name, b"of a failed cut")
+    delete = owner.store.delete
+
+    def delete_unless_locked(name: str) -> None:
+        if name == names[0]:
+            raise errors.RemoteStorageError("AccessDenied")
+        delete(name)
+
+    with patch.object(owner.store, "delete", delete_unless_locked):
+        write_backups(owner, 1)
+
+    assert owner.store.stored_objects().keys() & names == {names[0]}
+
+
 def test_loop_of_the_coordinator_never_visits_the_pieces(owner: ScriptedCluster) -> None:
     field = StoredLog.pieces
     visits = []

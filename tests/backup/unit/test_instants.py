@@ -52,7 +52,7 @@ def test_end_of_the_last_run_stays_after_a_month_without_one() -> None:
 
 
 def test_temporary_topics_keep_a_bounded_number_of_instants() -> None:
-    assert kept_minutes(range(50), window=1440, before_deletions=range(10, 40)) == [10, 11, 12, 48, 49]
+    assert kept_minutes(range(50), window=1440, before_deletions=range(10, 40)) == [10, 11, 12, 37, 38, 39, 48, 49]
 
 
 def test_clock_that_is_set_back_expires_nothing() -> None:

@@ -136,6 +136,16 @@ def test_result_of_a_compaction_is_uploaded_at_a_limited_rate(partition: Partiti
     assert partition.upload(**{change: 20}, size=1 << 30) == ONLY_NEW
 
 
+def test_compacted_logs_share_the_limit_of_the_last_backup(partition: Partition) -> None:
+    partition.state.replay(replace(partition.state.backup, seal="shutdown"))
+    held = HeldLog(*partition.key, 5, 10, 40, 0, pieces.MAX_SEALED_REFRESH_BYTES, True, compacted_offset=20)
+    held_logs = {partition.key: held, (held.topic_id, 1): replace(held, partition=1)}
+
+    logs = pieces.plan({partition.key: partition.previous}, partition.state, held_logs, 1000)
+
+    assert logs[partition.key].pieces == partition.previous.pieces
+
+
 def test_log_counts_as_compacted_only_as_far_as_all_its_pieces_are(partition: Partition) -> None:
     partition.previous = replace(partition.previous, compacted_offset=20)
     assert partition.plan(compacted_offset=30).compacted_offset == 30

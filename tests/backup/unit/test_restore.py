@@ -21,7 +21,7 @@ from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import BackupRecord, ConfigRecord
 from rayqueue.server.backup import restore
-from rayqueue.server.controller.backup import UpdateBackup, check_writable, update_backup
+from rayqueue.server.controller.backup import UpdateBackup, check_writable, describe_missing_replicas, update_backup
 from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
 from rayqueue.server.replication.replica_manager import partition_directory
 from rayqueue.server.replication.unified_log import load_producers
@@ -202,6 +202,24 @@ def test_open_transaction_is_aborted_once_after_a_restore(old: StoredCluster, is
     else:
         with pytest.raises(errors.ProducerFenced):
             coordinator.add_partition(idle, "idle")
+
+
+def test_small_copy_reports_its_missing_replicas_once_it_has_a_backup(old: StoredCluster) -> None:
+    old.back_up()
+    state = old.restore("salvage", brokers=1).state
+    assert not describe_missing_replicas(state)
+
+    state.replay(state.backup.moved_to("s3://state/second"))
+
+    assert describe_missing_replicas(state)
+
+
+def test_factor_that_was_lowered_at_level_3_is_reported_on_more_brokers(old: StoredCluster) -> None:
+    old.state.feature_level = 3
+    old.state.replay(replace(old.topic.partitions[0], replicas=[0], isr=[0], leader=0))
+    old.back_up(is_clean=True)
+
+    assert describe_missing_replicas(old.restore(brokers=3).state)
 
 
 # The store

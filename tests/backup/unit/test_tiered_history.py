@@ -72,6 +72,8 @@ def test_oldest_retained_backup_decides_which_manifests_and_topics_stay(old: Tie
     deleted = tiered.TieredNeeds({}, frozenset([uri]))
 
     assert tiered.combined_needs([second, first]).oldest_manifests == {uri: {0: 1}}
+    # A copy can show any cut since the oldest backup, so a younger topic keeps all of its manifests.
+    assert not tiered.combined_needs([second, tiered.TieredNeeds({}, frozenset())]).oldest_manifests
     assert not tiered.combined_needs([deleted, second]).released_deletions
     assert tiered.combined_needs([deleted, deleted]).released_deletions == {uri}
 
