@@ -348,25 +348,25 @@ class Ownership:
         """Deletes a result of `find_garbage`, and old entries. Garbage stays garbage, so backups can continue."""
         assert self.entry is not None
         sequence = self.entry.sequence
-        errors = []
+        failure = None
         for first in range(0, len(garbage), CONCURRENT_DELETIONS):
-            outcomes = await gather_all(map(self._delete, garbage[first : first + CONCURRENT_DELETIONS]))
-            errors += [error for error in outcomes if error is not None]
-            if None not in outcomes:  # The store denies all deletions, and not only that of a locked object.
-                break
+            deleted_before = len(self._deleted)
+            try:
+                await gather_all(map(self._delete, garbage[first : first + CONCURRENT_DELETIONS]))
+            except RemoteStorageError as error:
+                # The store denies all deletions, and not only that of a locked object.
+                if len(self._deleted) == deleted_before:
+                    raise
+                failure = error
         if sequence >= self._pruned_sequence + KEPT_ENTRIES:
             await self._services.run(self._store.journal.prune, sequence)
             self._pruned_sequence = sequence
-        if errors:
-            raise errors[0]
+        if failure is not None:
+            raise failure
 
-    async def _delete(self, name: str) -> RemoteStorageError | None:
-        try:
-            await self._services.run(self._store.delete, name)
-        except RemoteStorageError as error:
-            return error
+    async def _delete(self, name: str) -> None:
+        await self._services.run(self._store.delete, name)
         self._deleted.append(name)
-        return None
 
 
 def _are_equal(first: BackupIndex, second: BackupIndex) -> bool:

@@ -359,8 +359,7 @@ def test_locked_object_keeps_no_other_garbage(owner: ScriptedCluster) -> None:
 
     with patch.object(owner.store, "delete", delete_unless_locked):
         write_backups(owner, 1)
-
-    assert owner.store.stored_objects().keys() & names == {names[0]}
+        assert owner.world.run_until(lambda: owner.store.stored_objects().keys() & names == {names[0]}, TIMEOUT_S)
 
 
 def test_loop_of_the_coordinator_never_visits_the_pieces(owner: ScriptedCluster) -> None:
