@@ -101,6 +101,7 @@ WORKLOADS: list[Workload] = [
     failover.WORKLOAD,
     failover.WITH_MANY_PARTITIONS,
     # Three and more brokers, without Kafka
+    growth.KEYED_TABLES,
     growth.BROKERS,
     growth.PRODUCERS,
     growth.WORKERS,

@@ -16,8 +16,8 @@ waited together are then partitioned together, so that each partition's rows are
 
 This module does no I/O. Callers hold the client's lock unless a docstring states otherwise. A signal handler or a
 finalizer can add records while the same thread is elsewhere in this module. Adding records therefore changes only
-`incomplete`, `active_topics`, `available_memory` and the end of a topic's `pending` batches, and all other code
-iterates over copies of these.
+`incomplete`, `active_topics`, `available_memory`, the end of a topic's `pending` batches and the time that they wait.
+All other code iterates over copies of these.
 
 `produce` appends to the `RecordBuffer` of an open batch without the lock, which would cost much of its throughput. The
 sender first closes the batch, and then seals the buffer. A sealed buffer declines a record, and `produce` then starts a
@@ -88,6 +88,15 @@ ROUND_WAIT_PER_PARTITION_S = 0.001
 MAX_ROUND_WAIT_S = 1.0
 # Records stop waiting at this size, which bounds the time to partition them.
 MAX_ROUND_BYTES = 32 << 20
+# Tables are joined beyond `batch.size`. With few partitions, a full round of tables still has this multiple of it.
+MIN_TABLE_ROUND_BATCHES = 48
+# Tables form a burst while they exceed both rates. Sending each of them separately would keep the producer busy.
+BURST_SLICES_PER_S = 1000
+BURST_BYTES_PER_S = 4 << 20
+# A burst ends at most this long after its last table.
+MAX_BURST_PAUSE_S = 0.025
+# The longest time that a table waits for the following tables of a burst.
+MAX_BURST_WAIT_S = 0.25
 
 _validator_of = attrgetter("validator")
 _partition_of = attrgetter("partition")
@@ -119,19 +128,27 @@ class Round(msgspec.Struct):
     Later records of the topic wait until these have been acknowledged, or until they fill a batch for each partition.
     This is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
 
+    That alone does not make batches large. Sending takes the lock and the processor from the caller, which may then add
+    only one table in each round. Tables that wait therefore continue to wait until their burst ends.
+
     Attributes:
         last_batch: The last topic batch of the round.
-        deadline: The time at which later records stop waiting.
+        deadline: The time at which later records stop waiting for the acknowledgement.
         missing_bytes: The size of the further records that would fill the next round.
+        burst_end: The time at which the burst of the waiting tables ends, unless another table arrives.
     """
 
     last_batch: TopicBatch
     deadline: float
     missing_bytes: int
+    burst_end: float = 0.0
 
-    def delays_later_records(self, now: float) -> bool:
-        """Returns whether the pending batches of the topic should still wait."""
-        return self.missing_bytes > 0 and now < self.deadline and not self.last_batch.is_done(ALL_ROWS)
+    def extend_burst(self, batch: TopicBatch) -> None:
+        """Records that a new batch waits. Only the small slices of a table gain from waiting longer."""
+        if len(batch.topic.pending) == 1 and self.last_batch.is_done(ALL_ROWS):
+            return  # The batch follows a pause, and waits only for `linger.ms`.
+        duration_s = min(len(batch.uncopied) / BURST_SLICES_PER_S, batch.size / BURST_BYTES_PER_S)
+        self.burst_end = min(max(self.burst_end, batch.created) + duration_s, batch.created + MAX_BURST_PAUSE_S)
 
 
 class ProducerTopic:
@@ -157,6 +174,8 @@ class ProducerTopic:
         pending: The topic batches that have not been partitioned, in order.
         open_batch: The last of `pending` if it still accepts records, or None.
         round: The round for which `pending` may have to wait, or None.
+        lingering_bytes: The size of the pending tables in each partition. It is empty without `linger.ms`.
+        is_urgent: Whether the pending tables must not wait for further ones, because a batch is full or a caller waits.
         last_seen: The latest time at which the topic is known to have existed under its current id.
         error: The reason why the topic accepts no more records, or None.
     """
@@ -173,6 +192,10 @@ class ProducerTopic:
         self.pending: deque[TopicBatch] = deque()
         self.open_batch: TopicBatch | None = None
         self.round: Round | None = None
+        self.lingering_bytes: defaultdict[int, int] = defaultdict(int)
+        self.is_urgent = False
+        # The buffer must have room for one round in flight and for the next one.
+        self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
         self.last_seen = -1.0
         self.error: RayQueueError | None = None
         self.config = config
@@ -291,8 +314,16 @@ class ProducerTopic:
         tombstones = boolean_array(np.fromiter(map(_is_tombstone, values), np.bool_, len(values)))
         return schema.build_batch(columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
 
+    def add_lingering(self, slices: list[BatchSlice]) -> None:
+        """Counts the slices of a new table, and ends the wait for `linger.ms` if a partition's batch is full."""
+        sizes = self.lingering_bytes
+        for piece in slices:
+            sizes[piece.partition] += piece.size
+        if max(sizes.values(), default=0) >= self.config.batch_size or sum(sizes.values()) >= self._max_round_bytes:
+            self.is_urgent = True
+
     def start_round(self, batches: list[TopicBatch], now: float) -> None:
-        """Records the batches that have just been moved to the partition queues."""
+        """Records the batches that have just been sent, as far as the connections accept them."""
         partitions: set[int] = set()
         size = 0
         for batch in batches:
@@ -301,10 +332,10 @@ class ProducerTopic:
         if len(partitions) < MIN_ROUND_PARTITIONS or size < MIN_ROUND_BYTES:
             self.round = None
             return
-        wait_s = min(len(partitions) * ROUND_WAIT_PER_PARTITION_S, MAX_ROUND_WAIT_S)
-        # The buffer must have room for this round and the next one.
-        full_size = min(len(partitions) * self.config.batch_size, self.config.buffer_memory // 2, MAX_ROUND_BYTES)
-        self.round = Round(batches[-1], now + wait_s, full_size)
+        has_tables = isinstance(batches[-1].source, pa.RecordBatch)
+        batch_count = max(len(partitions), MIN_TABLE_ROUND_BATCHES if has_tables else 0)
+        full_size = min(batch_count * self.config.batch_size, self._max_round_bytes)
+        self.round = Round(batches[-1], now + len(partitions) * ROUND_WAIT_PER_PARTITION_S, full_size)
 
     def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
         """Returns the error for a partition that the topic does not have."""
@@ -771,6 +802,8 @@ class RecordAccumulator:
         open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
+        if records is not None and topic.pending and (open_batch is None or topic.open_batch is not None):
+            topic.is_urgent = True  # A full batch of records must not wait behind a table that lingers.
         # These statements contain no call, so a signal handler cannot run between them.
         batch.created = now
         if records is not None:
@@ -783,6 +816,8 @@ class RecordAccumulator:
         topic.pending += (batch,)
         if topic.round is not None:
             topic.round.missing_bytes -= batch.size
+        if batch.slices and topic.config.linger_ms:
+            topic.add_lingering(batch.slices)
 
     def reserve(self, batch: TopicBatch, size: int) -> bool:
         """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
@@ -814,6 +849,7 @@ class RecordAccumulator:
         """Makes all records ready to send without waiting for `linger.ms` or for a round."""
         for topic in list(self.active_topics):
             topic.open_batch = None
+            topic.is_urgent = True
             if (last_round := topic.round) is not None:  # The caller may not hold the lock.
                 last_round.missing_bytes = 0
 
@@ -921,6 +957,7 @@ class RecordAccumulator:
             if batch.topic is topic and batch.queued:
                 batch.queued = False
                 topic.pending.appendleft(batch)
+                topic.is_urgent = True  # A flush may be waiting for the batch.
                 self.active_topics[topic] = None
 
     def recover(self, topics: list[ProducerTopic]) -> None:

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -136,7 +137,7 @@ class ProducerCore:
         self._metadata = metadata
         self._scheduler = metadata.scheduler
         self._lock = lock
-        self.context = context
+        self.context = replace(context, on_wait=self.sender.on_wait)
         self._serialize_key = make_serializer(config.key_serializer, "key")
         self._serialize_value = make_serializer(config.value_serializer, "value")
         self._topic_lookups: dict[str, ScheduledTask[None]] = {}

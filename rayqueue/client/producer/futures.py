@@ -39,11 +39,19 @@ class FutureContext:
         callbacks: Runs the functions of `add_done_callback`.
         prepare_wait: Raises an error if the caller would wait forever, for example in a forked child.
         failures: Learns which futures the application has inspected.
+        on_wait: Called in any thread before a caller waits for a topic batch that is still pending.
     """
 
     callbacks: CallbackExecutor
     prepare_wait: Callable[[], object]
     failures: UnnoticedFailures = field(default_factory=UnnoticedFailures)
+    on_wait: Callable[[TopicBatch], object] = lambda batch: None
+
+
+def _prepare_wait(batch: TopicBatch) -> None:
+    batch.context.prepare_wait()
+    if not batch.queued:
+        batch.context.on_wait(batch)
 
 
 def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float) -> None:
@@ -62,7 +70,7 @@ def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float)
                     f"No acknowledgement arrived within {seconds} s. The producer is still trying to deliver the "
                     f"record.{explain_delay(batch)}"
                 )
-            batch.context.prepare_wait()
+            _prepare_wait(batch)
             done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S)
     finally:
         batch.waiters.pop(wake, None)
@@ -72,7 +80,7 @@ def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
     """Suspends the task until a record has an outcome. Each wait has its own future, which the task can cancel."""
     if batch.is_done(row):
         return
-    batch.context.prepare_wait()
+    _prepare_wait(batch)
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     wake = partial(resolve, done)
     batch.waiters[wake] = row

@@ -20,11 +20,13 @@ from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask, Timer
 from rayqueue.client.producer.accumulator import (
+    ALL_ROWS,
+    MAX_BURST_WAIT_S,
+    MAX_ROUND_WAIT_S,
     MIN_ROUND_PARTITIONS,
     PartitionQueue,
     ProducerTopic,
     RecordAccumulator,
-    Round,
     TopicBatch,
 )
 from rayqueue.client.producer.expiry import ExpiryWarnings
@@ -137,6 +139,7 @@ class Sender:
         self._expiry_warnings = expiry_warnings
         self._identity = identity
         self._linger = config.linger_ms / 1000
+        self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.delivery_timeout_ms / 1000 / 4)
         self._producer_id, self._producer_epoch = NO_PRODUCER, 0
         self._producer_id_task: ScheduledTask[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
@@ -265,8 +268,10 @@ class Sender:
         now = batch.created
         if not topic.pending:
             due = False  # A signal handler has produced another record, and has sent both.
-        elif topic.round is not None and self._waits_for_round(topic.round, now):
+        elif now < self._held_until(topic):
             due = False
+            if topic.round is not None:
+                topic.round.extend_burst(batch)
         elif topic.pending[0] is not topic.open_batch:
             due = len(self._in_flight) < self._config.max_in_flight or self._is_eager(now)
         else:
@@ -275,20 +280,43 @@ class Sender:
             )
         # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
         sends_in_caller = due and self._config.enable_idempotence and topic.pending[0].size <= MAX_CALLER_BYTES
-        if topic.round is not None and len(topic.pending) > 1:
-            sends_in_caller = False  # The batches that have waited for the round can be large together.
+        if (topic.round is not None or topic.lingering_bytes) and len(topic.pending) > 1:
+            sends_in_caller = False  # The batches that have waited can be large together.
         if sends_in_caller:
             self._send_ready(now, in_caller=True)
         elif due:
             self.request_run()
-        deadline = now + (self._linger if 0 < self._linger < MAX_GATHER_S else MAX_GATHER_S)
-        if self._timer is None or deadline < self._timer.deadline:
-            self._run_at(deadline)
+        self._run_by(now + (self._linger if 0 < self._linger < MAX_GATHER_S else MAX_GATHER_S))
         scheduler.busy = False
 
-    def _waits_for_round(self, last_round: Round, now: float) -> bool:
-        """Returns whether later records should wait. Without a request in flight, no acknowledgement is coming."""
-        return bool(self._in_flight) and last_round.delays_later_records(now)
+    def on_wait(self, batch: TopicBatch) -> None:
+        """Stops collecting tables for a batch that a caller waits for. This method does not need the lock."""
+        self._scheduler.call_soon(partial(self._expedite, batch))
+
+    def _expedite(self, batch: TopicBatch) -> None:
+        if not batch.queued and not batch.completed and not batch.topic.is_urgent:
+            batch.topic.is_urgent = True
+            self.run()
+
+    def _held_until(self, topic: ProducerTopic) -> float:
+        """Returns the time until which all pending batches of a topic wait for further records. It may have passed."""
+        if not topic.pending:
+            return -math.inf
+        accumulator = self._accumulator
+        created = topic.pending[0].created
+        until = -math.inf
+        if (last_round := topic.round) is not None and last_round.missing_bytes > 0:
+            if not topic.is_urgent:
+                until = min(last_round.burst_end, created + MAX_BURST_WAIT_S)
+            # Without a request in flight, no acknowledgement is coming.
+            if self._in_flight and not last_round.last_batch.is_done(ALL_ROWS):
+                # A caller that is faster than the brokers pauses for memory. Smaller batches would slow them further.
+                is_backlogged = not topic.is_urgent and accumulator.available_memory < self._config.buffer_memory // 2
+                until = math.inf if is_backlogged else max(until, last_round.deadline)
+            until = min(until, created + self._max_round_wait_s)
+        if topic.lingering_bytes and not topic.is_urgent and not accumulator.memory_waiters:
+            until = max(until, created + self._linger)
+        return until
 
     def _is_eager(self, now: float) -> bool:
         """Returns whether a batch that is not full should be sent without waiting for more records."""
@@ -305,8 +333,11 @@ class Sender:
             self._run_requested = True
             self._scheduler.call_soon(self.run)
 
-    def _run_at(self, deadline: float) -> None:
+    def _run_by(self, deadline: float) -> None:
+        """Makes the scheduler call `run` at the deadline, unless the timer is set for an earlier time."""
         previous = self._timer
+        if deadline >= (math.inf if previous is None else previous.deadline):
+            return
         self._timer = self._scheduler.call_later(deadline - self._scheduler.now(), self.run)
         if previous is not None:
             previous.cancel()
@@ -329,16 +360,13 @@ class Sender:
             if queue.retry_at > now:
                 deadline = min(deadline, queue.retry_at)
         for topic in list(accumulator.active_topics):
-            if topic.round is not None and self._waits_for_round(topic.round, now):
-                deadline = min(deadline, topic.round.deadline)
-            elif topic.pending:
+            if topic.pending and now >= self._held_until(topic):
                 due = topic.pending[0].created + self._linger
                 deadline = min(deadline, due if due > now else due + MAX_GATHER_S)
         # The timer continues briefly after the last request, so that a steady caller never has to wake this thread.
         if self._in_flight or accumulator.ready or now - self._last_sent_at < MAX_GATHER_S:
             deadline = min(deadline, now + MAX_GATHER_S)
-        if deadline < (math.inf if self._timer is None else self._timer.deadline):
-            self._run_at(deadline)
+        self._run_by(deadline)
 
     def _expire(self, now: float) -> None:
         timeout = self._config.delivery_timeout_ms / 1000
@@ -447,11 +475,14 @@ class Sender:
         fails records because of an exception.
         """
         accumulator = self._accumulator
-        windows = self._windows
         ready = accumulator.ready
+        rounds: dict[ProducerTopic, list[TopicBatch]] = {}
         for topic in list(accumulator.active_topics):
-            if topic.round is not None and self._waits_for_round(topic.round, now):
+            if now < (held_until := self._held_until(topic)):
+                self._run_by(held_until)
                 continue
+            topic.lingering_bytes.clear()
+            topic.is_urgent = False
             pending = topic.pending
             enqueued: list[TopicBatch] = []
             while pending:
@@ -474,8 +505,15 @@ class Sender:
                 if pending:  # A signal handler has just produced a record.
                     accumulator.active_topics[topic] = None
             if enqueued and topic.partition_count >= MIN_ROUND_PARTITIONS:
-                topic.start_round(enqueued, now)
+                rounds[topic] = enqueued
+        self._send_requests(now, in_caller)
+        # The caller could add no records while the sender held the lock, so that time does not count as waiting.
+        for topic, enqueued in rounds.items():
+            topic.start_round(enqueued, self._scheduler.now())
 
+    def _send_requests(self, now: float, in_caller: bool) -> None:
+        windows = self._windows
+        ready = self._accumulator.ready
         max_size = self._config.max_request_size
         while ready:
             requests: dict[NodeConnection, InFlightRequest] = {}
@@ -632,9 +670,9 @@ class Sender:
             if queue.slices or queue.sequence.batches:
                 accumulator.ready[queue] = None
         if (accumulator.ready or accumulator.active_topics) and not connection.closed:
-            self._send_ready(self._scheduler.now())
             if self._timer is None:
                 self.request_run()
+            self._send_ready(self._scheduler.now())
 
     def _on_error(self, queue: PartitionQueue, batch: ProducerBatch, error: RayQueueError, disconnected: bool) -> None:
         state = queue.sequence

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
 from rayqueue.client.producer import accumulator
+from rayqueue.client.producer.futures import AsyncBatchFuture
 from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
 from rayqueue.errors import (
     BufferFull,
@@ -24,11 +27,12 @@ from rayqueue.errors import (
     ProducerFenced,
     RayQueueError,
     RecordTooLarge,
+    RequestTimeout,
     UnknownTopicOrPartition,
 )
 from rayqueue.format.codec import partition_of
 from rayqueue.format.ipc import split_message
-from tests.clients.simulation.producer import LEADERS, VALUE_AS_KEY, Cluster, SimulatedProducer
+from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer, Transport
 from tests.support.seeds import seeded_random
 
 
@@ -176,6 +180,7 @@ def run_random_schedule(seed: int) -> Counter[str]:
 @pytest.mark.slow
 def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accumulator, "MIN_ROUND_BYTES", 0)  # The schedules have only tiny records.
+    monkeypatch.setattr(accumulator, "BURST_BYTES_PER_S", 1)
     outcomes: Counter[str] = Counter()
     for seed in range(60 * soak):
         try:
@@ -336,12 +341,102 @@ def test_backlog_of_tables_becomes_one_batch_for_each_partition(compression: str
     for rows in (500, 1, 40, 500, 2, 500):
         history.produce_table(rows, VALUE_AS_KEY)
         history.producer.process()
-    history.producer.advance()
+    history.producer.advance(accumulator.MAX_BURST_PAUSE_S)
 
     assert sent_batches(cluster) == MANY_PARTITIONS
     history.check()
     for number, partition in enumerate(cluster.partitions):
         assert {partition_of(value, MANY_PARTITIONS) for value in partition.values} == {number}
+
+
+LARGE_VALUES = [b"%100d" % number for number in range(320)]  # With their keys, they have about 70 KB.
+
+
+def supply_tables(producer: SimulatedProducer, count: int, interval_s: float) -> list[Any]:
+    futures = []
+    for _ in range(count):
+        futures.append(producer.produce_table(LARGE_VALUES, VALUE_AS_KEY))
+        producer.advance(interval_s)
+    return futures
+
+
+def test_burst_fills_the_batches_although_each_acknowledgement_is_immediate() -> None:
+    cluster, history = after_one_unacknowledged_table()
+    futures = supply_tables(history.producer, 40, 0.002)
+    history.producer.advance(accumulator.MAX_BURST_PAUSE_S)
+    assert all(future.done() for future in futures)
+    assert sent_batches(cluster) == MANY_PARTITIONS
+
+
+def test_time_of_sending_does_not_count_as_waiting_for_the_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_slowly(transport: Transport, pieces: list[Any]) -> None:
+        transport.cluster.now += 0.1
+        write(transport, pieces)
+
+    write = Transport.write
+    monkeypatch.setattr(Transport, "write", write_slowly)
+    cluster, history = after_one_unacknowledged_table()
+    supply_tables(history.producer, 5, 0.002)
+    assert not cluster.requests
+
+
+@pytest.mark.parametrize(
+    ("settings", "tables"),
+    [({}, 51), ({"delivery_timeout_ms": 100}, 6), ({"batch_size": 7000}, 5), ({"buffer_memory": 600_000}, 5)],
+)
+def test_burst_is_limited_by_time_and_size(settings: dict[str, Any], tables: int) -> None:
+    _, history = after_one_unacknowledged_table(**settings)
+    first, *_ = supply_tables(history.producer, tables - 2, 0.005)
+    assert not first.done()
+    supply_tables(history.producer, 2, 0.005)
+    assert first.exception(0) is None
+
+
+def test_slow_caller_is_not_delayed_after_a_burst() -> None:
+    _, history = after_one_unacknowledged_table()
+    supply_tables(history.producer, 10, 0.001)
+    supply_tables(history.producer, 1, 0.03)
+    for _ in range(3):
+        assert supply_tables(history.producer, 1, 0)[0].done()
+
+
+@pytest.mark.parametrize("linger_ms", [0, 60_000])
+@pytest.mark.parametrize("wait", ["result", "await", "flush"])
+def test_tables_stop_waiting_when_their_caller_waits(
+    wait: str, linger_ms: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, producer = connected(MANY_PARTITIONS, linger_ms=linger_ms)
+    producer.produce_table(LARGE_VALUES, VALUE_AS_KEY)
+    producer.process()
+    *_, future = supply_tables(producer, 3, 0)
+    assert not future.done()
+
+    async def start_to_await() -> None:
+        next(AsyncBatchFuture(TOPIC, future._batches).__await__())
+
+    if wait == "result":
+        monkeypatch.setattr(
+            "rayqueue.client.producer.futures.time", SimpleNamespace(monotonic=iter([0, 0, 1]).__next__)
+        )
+        with pytest.raises(RequestTimeout):
+            future.result(0.001)
+    elif wait == "await":
+        asyncio.run(start_to_await())
+    else:
+        producer.scheduler.start(producer.core.flush(None))
+    producer.advance()
+    assert future.done()
+
+
+def test_slow_link_stays_busy_with_full_batches() -> None:
+    cluster, history = after_one_unacknowledged_table(batch_size=7000, buffer_memory=1_000_000)
+    cluster.frozen.update(LEADERS)
+    supply_tables(history.producer, 12, 0.001)
+    assert sent_batches(cluster) == 2 * MANY_PARTITIONS, "Full batches must not wait for an acknowledgement."
+    history.producer.advance(0.5)
+    assert sent_batches(cluster) == 2 * MANY_PARTITIONS, "The last two tables must wait for further ones."
+    history.producer.advance(accumulator.MAX_ROUND_WAIT_S)
+    assert sent_batches(cluster) == 3 * MANY_PARTITIONS
 
 
 def test_light_load_does_not_wait_for_earlier_tables() -> None:
@@ -357,7 +452,7 @@ def test_light_load_does_not_wait_for_earlier_tables() -> None:
 
 @pytest.mark.parametrize("event", ["time", "flush", "full batches"])
 def test_frozen_leader_does_not_stop_the_other_partitions(event: str) -> None:
-    cluster, history = after_one_unacknowledged_table(batch_size=2000)
+    cluster, history = after_one_unacknowledged_table(batch_size=1400)
     producer = history.producer
     cluster.frozen.add(LEADERS[1])
     future = producer.produce(b"-1", partition=0)
@@ -459,6 +554,46 @@ def test_full_batch_does_not_linger() -> None:
         producer.produce(b"x" * 68)
     producer.advance(1)
     assert record_counts(cluster) == [10, 10]
+
+
+def test_single_tables_wait_only_for_linger_ms() -> None:
+    _, producer = connected(MANY_PARTITIONS, linger_ms=5)
+    for _ in range(3):
+        assert supply_tables(producer, 1, 0.006)[0].done()
+
+
+def test_tables_linger() -> None:
+    cluster, producer = connected(linger_ms=500)
+    for _ in range(7):
+        producer.produce_table([b"v"] * 10)
+        producer.advance(0.07)
+    assert record_counts(cluster) == []
+    producer.advance(0.02)
+    assert record_counts(cluster) == [70]
+
+
+def test_tables_linger_until_the_batch_of_one_partition_is_full() -> None:
+    cluster, producer = connected(4, linger_ms=60_000, batch_size=1000)
+    for partition in (0, 1, 2, 0, 3):
+        producer.produce_table([b"x" * 600], partition=partition)
+        producer.advance(1)
+    assert sorted(record_counts(cluster)) == [1, 1, 2]
+
+
+def test_full_batch_of_records_does_not_linger_behind_a_table() -> None:
+    cluster, producer = connected(linger_ms=60_000, batch_size=1000)
+    producer.produce_table([b"v"])
+    for _ in range(15):
+        producer.produce(b"x" * 68)
+    producer.advance(1)
+    assert record_counts(cluster) == [1, 10]
+
+
+def test_table_does_not_linger_while_a_caller_waits_for_memory() -> None:
+    _, producer = connected(linger_ms=60_000, buffer_memory=2000, max_block_ms=10)
+    first = producer.produce_table([b"x" * 600])
+    producer.produce_table([b"x" * 1600])
+    assert first.done()
 
 
 def test_max_request_size() -> None:
