@@ -64,29 +64,34 @@ nav:
   - Quickstart: quickstart.md
   - Concepts: concepts.md
   - Guides:
-      - guides/producing.md
-      - guides/consuming.md
-      - guides/consumer-groups.md
-      - guides/work-queues.md
-      - guides/ingest.md
-      - guides/stages.md
-      - guides/exactly-once.md
-      - guides/asyncio.md
-      - guides/typed-topics.md
-      - guides/schema-evolution.md
-      - guides/tiered-storage.md
-      - guides/backups.md
-      - guides/kafka-clients.md
-      - guides/schema-registry.md
-      - guides/decoding.md
-      - guides/debezium.md
-      - guides/external-access.md
-      - guides/ml-data.md
-      - guides/ray-data.md
-      - guides/ray-train.md
-      - guides/command-line.md
-      - guides/console.md
-      - guides/testing.md
+      - Run a pipeline:
+          - guides/ingest.md
+          - guides/stages.md
+          - guides/backups.md
+          - guides/testing.md
+      - Write and read records:
+          - guides/producing.md
+          - guides/consuming.md
+          - guides/consumer-groups.md
+          - guides/work-queues.md
+          - guides/exactly-once.md
+          - guides/asyncio.md
+      - Work with tables:
+          - guides/typed-topics.md
+          - guides/schema-evolution.md
+          - guides/ml-data.md
+          - guides/ray-data.md
+          - guides/ray-train.md
+          - guides/tiered-storage.md
+      - Connect other systems:
+          - guides/kafka-clients.md
+          - guides/schema-registry.md
+          - guides/decoding.md
+          - guides/debezium.md
+          - guides/external-access.md
+      - Inspect a cluster:
+          - guides/command-line.md
+          - guides/console.md
   - Tutorials:
       - tutorials/semantic-search.md
       - tutorials/async-inference.md

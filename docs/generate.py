@@ -7,6 +7,7 @@ text between them with the result of `GENERATORS[NAME]`. The pages are committed
 
 from __future__ import annotations
 
+import copy
 import importlib
 import inspect
 import pkgutil
@@ -20,6 +21,7 @@ import click
 
 from rayqueue import protocol
 from rayqueue.cli.main import cli
+from rayqueue.cli.options import ConnectionOptions, connection_options
 from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
 from rayqueue.config.clients import ShareConsumerConfig
 from rayqueue.config.group import GroupConfig
@@ -42,11 +44,32 @@ RESTARTS = {
 }
 
 
+@click.command(add_help_option=False)
+@connection_options
+def _connected_command(connection: ConnectionOptions) -> None:
+    """Has only the options that most commands share."""
+
+
 def cli_reference() -> str:
-    return "\n".join(_command_sections(cli, "rayqueue", parent=None))
+    context = click.Context(_connected_command, terminal_width=96, max_content_width=96)
+    formatter = context.make_formatter()
+    _connected_command.format_options(context, formatter)
+    shared = f"## Connection options\n\n```text\n{formatter.getvalue()}```\n"
+    return "\n".join([shared, *_command_sections(cli, "rayqueue", parent=None)])
+
+
+def _without_shared_options(command: click.Command) -> click.Command:
+    shared = {option.name for option in _connected_command.params}
+    shown = copy.copy(command)
+    shown.add_help_option = False
+    if shared <= {option.name for option in command.params}:
+        shown.params = [option for option in command.params if option.name not in shared]
+        shown.options_metavar = "[OPTIONS] [CONNECTION OPTIONS]"
+    return shown
 
 
 def _command_sections(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
+    command = _without_shared_options(command)
     context = click.Context(command, info_name=name, parent=parent, terminal_width=96, max_content_width=96)
     level = max(2, len(context.command_path.split()))
     yield f"{'#' * level} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
