@@ -10,12 +10,14 @@ import sys
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pyarrow as pa
 import pytest
 
-from rayqueue.cli.demo import report
+from rayqueue.cli.demo import main, report
+from rayqueue.errors import RequestTimeout
 from rayqueue.testing import wait_until
 
 ROOT = Path(__file__).parent.parent
@@ -59,7 +61,8 @@ def demo(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Demo]:
 def test_demo_verifies_a_result_for_every_flight(demo: Demo) -> None:
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 0, output
-    assert output.splitlines()[-1] == "336,776 flights in, 336,776 results out"
+    assert "336,776 flights in, 336,776 results out" in output.splitlines()
+    assert "docs/quickstart.md" in output.splitlines()[-1]
     assert output.count("kill -9") == 2
     assert "raylet" not in output and "WARNING" not in output
     demo.assert_cleaned_up()
@@ -94,6 +97,17 @@ def test_demo_with_the_console_runs_until_ctrl_c(demo: Demo) -> None:
     output, _ = demo.process.communicate()
     assert demo.process.returncode == 0 and "Traceback" not in output, output
     demo.assert_cleaned_up()
+
+
+def test_demo_waits_until_a_slow_stage_stands_still() -> None:
+    stage = Mock()
+    stage.wait.side_effect = RequestTimeout("The stage has not caught up.")
+    stage.status.side_effect = [Mock(records_in=count) for count in (0, 10, 20, 20)]
+
+    with pytest.raises(RequestTimeout):
+        main.wait_while_progressing(stage)
+
+    assert stage.wait.call_count == 4
 
 
 @pytest.mark.parametrize("place", ["source", "model", "sink"])

@@ -42,7 +42,7 @@ def list_dead_letters(
 ) -> None:
     """Show the dead letters of a queue, a share group or a stage.
 
-    The command shows the oldest ones that have not been resent, with their source and their last error. It does not
+    The command shows the oldest ones that have not been resent, with their origin and their last error. It does not
     remove them. It never unpickles, so a pickled item appears as bytes with its size. The table shortens values and
     errors, and --json has all of their content.
 
@@ -138,7 +138,7 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
     key, value and headers. Every group that reads the topic receives it. The command waits while a queue is full. After
     Ctrl-C, the next run continues, and can repeat up to 500 records.
 
-    A stage processes each of its dead letters exactly once more, and nothing is added to its source. The command stores
+    A stage processes each of its dead letters exactly once more, and nothing is added to its input. The command stores
     the request and does not wait. A stage that is not running follows it after its next deployment. A sink
     receives the letters after newer records, so a letter can undo a newer write with its key.
 

@@ -380,7 +380,7 @@ def _parse_since(text: str) -> str | datetime:
 @click.option(
     "--deployment", type=int, metavar="N", help="Start where this deployment of 'rayqueue stage describe' has started."
 )
-@click.option("--force", is_flag=True, help="Repeat the remaining records if the source has deleted some.")
+@click.option("--force", is_flag=True, help="Repeat the remaining records if the input topic has deleted some.")
 @click.option("--dry-run", is_flag=True, help="Only show what would be repeated.")
 @yes_option
 @json_option

@@ -23,8 +23,9 @@ from rayqueue.cli.demo import data, pipeline, report
 from rayqueue.cli.demo.pipeline import Settings, Stages
 from rayqueue.cli.demo.report import Check
 from rayqueue.cluster import Cluster
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import RayQueueError, RequestTimeout
 
+# The demo gives up after this time without progress.
 TIMEOUT_S = 120.0
 
 # With the console, a file arrives every second, and each replica keeps about five minutes of records.
@@ -55,6 +56,8 @@ def run(console: Console, data_dir: Path | None, with_console: bool) -> bool:
         passed = demo.run()
     if data_dir is not None:
         console.print(f"To browse the topics, run: rayqueue start --data-dir {demo.disks}")
+    if passed:
+        console.print("Next, run the pipeline in README.md with your own files, or follow docs/quickstart.md.")
     return passed
 
 
@@ -118,7 +121,7 @@ class Demo:
         restarts = stages.model.status().restarts
         self._deliver("May and June", range(5, 7))
         self._kill_leader(cluster)
-        stages.source.wait(TIMEOUT_S, until_caught_up=True)
+        wait_while_progressing(stages.source)
         is_elected = admin.describe_topic("flights").partitions[0].leader_epoch > epoch
         return Check(is_elected and restarts > 0, "Failover: A new leader and a new worker replaced the killed ones.")
 
@@ -181,7 +184,7 @@ class Demo:
     def _catch_up(self, stages: Stages) -> int:
         """Waits until the delivered files have reached the database. Returns the number of results so far."""
         for stage in stages:
-            status = stage.wait(TIMEOUT_S, until_caught_up=True)
+            status = wait_while_progressing(stage)
         self._console.print(f"  The sink has saved {status.records_in:,} results.")
         return status.records_in
 
@@ -202,6 +205,18 @@ class Demo:
     def _kill(self, pid: int, description: str) -> None:
         os.kill(pid, signal.SIGKILL)
         self._console.print(f"  kill -9 {pid}: {description}")
+
+
+def wait_while_progressing(stage: rayqueue.Stage) -> rayqueue.StageStatus:
+    """Waits until a stage has caught up, however slow the machine is. Raises `RequestTimeout` if it stands still."""
+    processed = None
+    while True:
+        try:
+            return stage.wait(TIMEOUT_S, until_caught_up=True)
+        except RequestTimeout:
+            before, processed = processed, stage.status().records_in
+            if processed == before:
+                raise
 
 
 @contextlib.contextmanager
