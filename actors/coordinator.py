@@ -77,7 +77,7 @@ from rayqueue.server.controller.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.server.controller.node import CoordinatorNode
+from rayqueue.server.controller.node import CoordinatorNode, KeepAlive
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS
 from rayqueue.server.controller.settings import BACKUP_URI
 from rayqueue.server.controller.topics import ControllerContext
@@ -225,7 +225,8 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._files = files or OsFiles()
         self._directory = CoordinatorDirectory(self._files, options.directory, options.coordinator_id)
         self._transport = RaftTransport(self.connector, self.addresses, self._post, self.spawn)
-        self._publisher = MetadataPublisher(self.loop, self.config, self._post)
+        self._publisher = MetadataPublisher(self.loop, self.config, self._post, self._on_progress)
+        self._keep_alive: KeepAlive | None = None
         self._settings = options.settings
         self._creates_cluster = False
         self._committed_addresses = self._directory.addresses
@@ -427,7 +428,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         context = ControllerContext(self.options.settings, ArrowSchemas(), lambda: uuid.uuid4().bytes)
         raft_node = RaftNode(self._directory.voter, storage.state, RAFT_CONFIG, Random(), boot_ms())
         self.node = CoordinatorNode(
-            raft_node, context, self.addresses[raft_node.me.coordinator_id], self._publisher.idle_ms
+            raft_node, context, self.addresses[raft_node.me.coordinator_id], self._publisher.idle_ms, self._on_progress
         )
         self._publisher.log = PublishedLog([], 0)
         self._wait_for_quorum(self.node)
@@ -654,6 +655,17 @@ class Coordinator(Actor[CoordinatorOptions]):
             self._timer.cancel()
         if (deadline_ms := node.next_deadline_ms()) is not None:
             self._timer = self.loop.call_later(max(1, deadline_ms - boot_ms()) / 1000, self._post, Tick())
+
+    def _on_progress(self) -> None:
+        if self._keep_alive is None:
+            self._keep_alive = KeepAlive(boot_ms())
+            self.loop.call_soon(self._end_keep_alive)
+        elif self.node is not None and self.node.problem is None:
+            for heartbeat in self._keep_alive.on_progress(self.node.raft, boot_ms()):
+                self._transport.send(heartbeat)
+
+    def _end_keep_alive(self) -> None:
+        self._keep_alive = None
 
     def _perform(self, node: CoordinatorNode, effect: effects.Effect) -> None:
         if isinstance(effect, raft.DiskEffect):

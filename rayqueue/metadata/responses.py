@@ -106,6 +106,7 @@ def _has_lost_groups(state: ClusterState, remote: RemoteLogRecord) -> bool:
 
 
 def _describe_partition(state: ClusterState, partition: PartitionRecord) -> PartitionInfo:
+    state.on_progress()
     leader = state.leader_actor(partition)
     followers = [
         Endpoint(broker_id, actor.host, actor.port, actor.incarnation)

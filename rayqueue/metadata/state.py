@@ -7,7 +7,7 @@ Raft log. Brokers, replica actors and group coordinators replay the records that
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any
 
@@ -164,6 +164,10 @@ def _parse_group_config(texts: tuple[tuple[str, str], ...]) -> GroupConfig:
     return GroupConfig.parse(dict(texts))
 
 
+def ignore_progress() -> None:
+    """Does nothing. It is the default of `ClusterState.on_progress`."""
+
+
 class ClusterState:
     """The result of replaying the metadata log.
 
@@ -171,7 +175,7 @@ class ClusterState:
         feature_level: The level that decides what the processes write. See `protocol.features`.
         settings: The cluster's stored settings.
         config: The parsed form of `settings`. It can include changes that wait for a restart.
-        sessions: The number of open sessions of each incarnation that has any. This is the only attribute that is not
+        sessions: The number of open sessions of each incarnation that has any. This is the only data that is not
             derived from the log. The active controller maintains it for elections, and it is empty everywhere else.
         fenced_brokers: The ids of the brokers whose session has expired.
         fenced_actors: The replica actors whose session has expired.
@@ -200,11 +204,15 @@ class ClusterState:
         intended_factors: The factor of each `IntendedFactorRecord`, by topic id.
         lowered_min_isr: The topics whose `min.insync.replicas` is lowered temporarily, by topic id.
         reassigning: The topic id and number of each partition that is being reassigned.
+        caught_up: Those of `reassigning` whose added replicas are all in sync. No other reassignment can complete.
         leaderless: The partitions that have no leader, or whose leader is unregistered or cannot open its log.
         descriptions: The results of `describe_topic` since the last record, by name. All responses share them.
+        on_progress: Called for each item of work that grows with the number of partitions. It does not affect the
+            state. The active coordinator uses it to send its heartbeats during a long step.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_progress: Callable[[], None] = ignore_progress) -> None:
+        self.on_progress = on_progress
         self.settings = SettingsRecord()
         self.config = _DEFAULT_CONFIG
         self.backup = BackupRecord()
@@ -244,6 +252,7 @@ class ClusterState:
         self.intended_factors: dict[bytes, int] = {}
         self.lowered_min_isr: dict[bytes, LoweredMinIsrRecord] = {}
         self.reassigning: set[tuple[bytes, int]] = set()
+        self.caught_up: set[tuple[bytes, int]] = set()
         self.leaderless: set[tuple[bytes, int]] = set()
         self.reassignment_throttle = 0
         self.partition_count = 0
@@ -258,6 +267,7 @@ class ClusterState:
         Raises:
             CorruptRecord: The record is inconsistent with the earlier ones.
         """
+        self.on_progress()
         self.descriptions.clear()
         match record:
             case PartitionRecord():
@@ -428,8 +438,10 @@ class ClusterState:
             del self.topics[topic.name]
             self.partition_count -= len(topic.partitions)
             for partition in topic.partitions:
+                self.on_progress()
                 self.replica_counts.subtract(partition.replicas)
                 self.reassigning.discard((topic_id, partition.partition))
+                self.caught_up.discard((topic_id, partition.partition))
                 self.leaderless.discard((topic_id, partition.partition))
         self.lowered_min_isr.pop(topic_id, None)
         self.intended_factors.pop(topic_id, None)
@@ -468,6 +480,8 @@ class ClusterState:
             if topic.smallest_factor >= self.intended_factors.get(record.topic_id, 0):
                 self.intended_factors.pop(record.topic_id, None)
         _set_member(self.reassigning, (record.topic_id, record.partition), bool(record.target))
+        is_caught_up = bool(record.target) and set(record.adding) <= set(record.isr)
+        _set_member(self.caught_up, (record.topic_id, record.partition), is_caught_up)
         self._update_leaderless(record)
 
     def _update_leaderless(self, partition: PartitionRecord) -> None:
@@ -636,6 +650,7 @@ class ClusterState:
         Raises:
             UnknownTopicOrPartition: The partition does not exist.
         """
+        self.on_progress()
         topic = self.topics_by_id.get(topic_id)
         if topic is None or not 0 <= number < len(topic.partitions):
             raise UnknownTopicOrPartition(f"Partition {number} of topic id {topic_id.hex()} does not exist.")
@@ -645,11 +660,18 @@ class ClusterState:
         """Yields all partitions with their topics."""
         for topic in self.topics.values():
             for partition in topic.partitions:
+                self.on_progress()
                 yield topic, partition
 
     def partitions_on(self, broker_id: int, slot: int) -> list[tuple[Topic, PartitionRecord]]:
         """Returns the partitions that have a replica in a replica actor."""
-        return [(topic, p) for topic, p in self.partitions() if self.slot_of(p, broker_id) == slot]
+        # All actors can reconnect at once. The first condition avoids a call for each partition of another broker.
+        return [
+            (topic, partition)
+            for topic in self.topics.values()
+            for partition in topic.partitions
+            if broker_id in partition.replicas and self.slot_of(partition, broker_id) == slot
+        ]
 
     def slot_of(self, partition: PartitionRecord, broker_id: int) -> int | None:
         """Returns the slot that hosts a partition on a broker, or `None` if the broker has no replica of it."""
@@ -758,7 +780,7 @@ class ClusterState:
                 assert (topic.topic_id, number) in self.leaderless or self.leader_actor(partition) is not None
                 if partition.target:
                     reassigning.add((topic.topic_id, number))
-        assert reassigning == self.reassigning
+        assert reassigning == self.reassigning >= self.caught_up
         assert self.partition_count == sum(len(topic.partitions) for topic in self.topics.values())
 
 
@@ -795,8 +817,8 @@ class MetadataImage:
         registered: For each process, the value of `end` immediately after its registration.
     """
 
-    def __init__(self) -> None:
-        self.state = ClusterState()
+    def __init__(self, on_progress: Callable[[], None] = ignore_progress) -> None:
+        self.state = ClusterState(on_progress)
         self.end = 0
         self.registered: dict[ProcessKey, int] = {}
         self._superseded: dict[ProcessKey, deque[str]] = {}
@@ -855,9 +877,9 @@ class MetadataImage:
         )
 
     @classmethod
-    def load(cls, data: bytes) -> MetadataImage:
+    def load(cls, data: bytes, on_progress: Callable[[], None] = ignore_progress) -> MetadataImage:
         """Decodes a snapshot. Empty `data` gives an empty image. Raises the same errors as `decode_record`."""
-        image = cls()
+        image = cls(on_progress)
         if not data:
             return image
         snapshot: _ImageSnapshot = decode_as(_snapshot_decoder, data, "snapshot")

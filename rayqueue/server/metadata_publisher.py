@@ -17,6 +17,7 @@ from functools import partial
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import StorageError
 from rayqueue.metadata.records import without_credentials
+from rayqueue.metadata.state import ignore_progress
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import HEARTBEAT, NO_FETCH, NOT_ACTIVE, HeartbeatRequest, HeartbeatResponse
 from rayqueue.server.controller.controller import Applied, SessionClosed, SessionOpened, Stalled
@@ -107,17 +108,23 @@ class MetadataPublisher:
         loop: The coordinator's event loop.
         config: The settings for heartbeats.
         notify: Queues an event for the controller.
+        on_progress: Called for each response with records. See `ClusterState.on_progress`.
 
     Attributes:
         log: The committed records. Call `publish` after a change.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, config: BrokerConfig, notify: Callable[[SessionEvent], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        config: BrokerConfig,
+        notify: Callable[[SessionEvent], None],
+        on_progress: Callable[[], None] = ignore_progress,
     ) -> None:
         self.log = PublishedLog([], 0)
         self._loop = loop
         self._notify = notify
+        self._on_progress = on_progress
         self._config = config
         self._epoch = NOT_ACTIVE
         self._subscribers: dict[NativeSession, _Subscriber] = {}
@@ -233,6 +240,7 @@ class MetadataPublisher:
             return
         response = HeartbeatResponse(self._epoch)
         if self._has_records(subscriber):
+            self._on_progress()
             response.start_index, response.end_index, response.records = self.log.read(subscriber.request.fetch_index)
             if subscriber.request.omits_credentials:
                 response.records = list(map(without_credentials, response.records))

@@ -36,6 +36,11 @@ class _Peer:
     queue: deque[AnyMessage] = field(default_factory=lambda: deque(maxlen=MAX_QUEUED_MESSAGES))
     wakeup: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] = field(init=False)
+    connection: ClientConnection | None = None
+
+    def flush(self) -> None:
+        while self.queue and self.connection is not None and self.connection.writable:
+            self.connection.send(RAFT, RaftRequest(encode(self.queue.popleft())))
 
 
 class RaftTransport:
@@ -62,7 +67,7 @@ class RaftTransport:
         self._peers: dict[Voter, _Peer] = {}
 
     def send(self, message: AnyMessage) -> None:
-        """Queues a message for `message.to`, and connects if necessary."""
+        """Sends a message to `message.to`, or queues it until there is a writable connection."""
         address = self._addresses.get(message.to.coordinator_id)
         if address is None:
             return
@@ -73,6 +78,7 @@ class RaftTransport:
             peer = self._peers[message.to] = _Peer(address)
             peer.task = self._spawn(self._maintain_connection(message.to, peer))
         peer.queue.append(message)
+        peer.flush()  # The task does not run before a long step has ended.
         peer.wakeup.set()
 
     def retain(self, members: Container[Voter]) -> None:
@@ -104,13 +110,14 @@ class RaftTransport:
 
     async def _send_until_closed(self, connection: ClientConnection, peer: _Peer) -> None:
         connection.on_close(peer.wakeup.set)
+        peer.connection = connection
         try:
             while not connection.closed:
-                while peer.queue and connection.writable:
-                    connection.send(RAFT, RaftRequest(encode(peer.queue.popleft())))
+                peer.flush()
                 if not connection.writable:
                     connection.on_drain(peer.wakeup.set)
                 peer.wakeup.clear()
                 await peer.wakeup.wait()
         finally:
+            peer.connection = None
             connection.close()

@@ -563,7 +563,7 @@ class BackgroundTasks:
         state = self._state
         if end != self._polled_end:
             self._polled_end = end
-            for key in sorted(state.reassigning):
+            for key in sorted(state.caught_up):
                 if records := partitions.complete_reassignment(state, state.partition(*key)):
                     yield records
             if restored := recovery.restore_min_isr(state):

@@ -22,7 +22,7 @@ import msgspec
 
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotController, RayQueueError, UnsupportedVersion
 from rayqueue.metadata.records import decode_record, encode_batch, split_batch
-from rayqueue.metadata.state import ClusterState, MetadataImage
+from rayqueue.metadata.state import ClusterState, MetadataImage, ignore_progress
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import MetadataRequest
 from rayqueue.protocol.features import THIS_RELEASE
@@ -38,6 +38,10 @@ from rayqueue.server.raft.raft import LeaderRole, QuorumStatus, RaftNode
 VOTER_CHECK_INTERVAL_MS = 250
 # A removed replica is added again after this time. The leader cannot see whether a non-member has recovered.
 READMIT_AFTER_MS = 15_000
+# The time between heartbeats within one iteration of the event loop.
+KEEP_ALIVE_INTERVAL_MS = 100
+# An iteration that takes longer is treated as an endless loop, so the other voters elect another leader.
+KEEP_ALIVE_MAX_MS = 30_000
 
 
 class SessionEvent(NamedTuple):
@@ -112,6 +116,7 @@ class CoordinatorNode:
         context: The controller's settings and other inputs.
         address: The coordinator's host and port.
         idle_ms: Returns the time since the last heartbeat of each incarnation. It is called on activation.
+        on_progress: Called during each step, and often during a long one. See `KeepAlive`.
 
     Attributes:
         image: The committed metadata.
@@ -126,6 +131,7 @@ class CoordinatorNode:
         context: ControllerContext,
         address: tuple[str, int],
         idle_ms: Callable[[], Mapping[str, int]] = dict,
+        on_progress: Callable[[], None] = ignore_progress,
     ) -> None:
         self.raft = raft
         self.image = MetadataImage()
@@ -134,6 +140,7 @@ class CoordinatorNode:
         self._context = context
         self._address = address
         self._idle_ms = idle_ms
+        self._on_progress = on_progress
         self._voters = VoterManager()
         self._tokens = count(1)
         self._open_calls: set[int] = set()
@@ -147,6 +154,7 @@ class CoordinatorNode:
 
     def step(self, event: Event, now_ms: int, wall_ms: int) -> list[Effect]:
         """Handles one event and returns the effects, which the caller must perform in order."""
+        self._on_progress()
         self._now_ms = now_ms
         self._wall_ms = wall_ms
         self._effects = []
@@ -283,6 +291,7 @@ class CoordinatorNode:
                 encoded = split_batch(entry.payload)
                 # All records are decoded first, so that an unknown record does not leave half of a change applied.
                 for record in [decode_record(data) for data in encoded]:
+                    self._on_progress()
                     self.image.replay(record)
                 self._effects.append(RecordsCommitted(encoded))
             elif entry.kind not in (raft.LEADER_CHANGE, raft.MEMBERSHIP):
@@ -295,7 +304,7 @@ class CoordinatorNode:
         # Only a leader knows that its log is complete. A follower may not have received a higher level yet.
         if self.image.state.cluster_id:
             THIS_RELEASE.check_level(self.image.state.feature_level)
-        image = MetadataImage.load(self.image.dump())
+        image = MetadataImage.load(self.image.dump(), self._on_progress)
         self.controller = Controller(self._context, image, epoch, self._address, self._now_ms, self._idle_ms())
         self._controller_changed = True
         self._effects.append(Activated(epoch, image.end))
@@ -338,6 +347,26 @@ class CoordinatorNode:
             self._controller_changed = False
             self.controller.validate()
         assert (self.controller.epoch, self.controller.committed) == (self.raft.epoch, self.image.end)
+
+
+class KeepAlive:
+    """Prevents an election during one iteration of a coordinator's event loop, in which no timer can fire.
+
+    A large request takes longer than the election timeout, and so do many small ones that arrive together. The work
+    itself therefore triggers the heartbeats. A blocked coordinator makes no progress, and is replaced as usual.
+    """
+
+    def __init__(self, now_ms: int) -> None:
+        self._started_ms = now_ms
+        self._sent_ms = now_ms
+
+    def on_progress(self, node: RaftNode, now_ms: int) -> list[raft.AnyMessage]:
+        """Returns the heartbeats that the caller must send immediately."""
+        busy_ms = now_ms - self._sent_ms
+        if busy_ms < KEEP_ALIVE_INTERVAL_MS or now_ms - self._started_ms > KEEP_ALIVE_MAX_MS:
+            return []
+        self._sent_ms = now_ms
+        return node.keep_alive(busy_ms, now_ms)
 
 
 # --- Membership of the quorum ---

@@ -82,9 +82,9 @@ class _Load:
     """
 
     def __init__(self) -> None:
-        self.leaders: Counter[int | ActorKey] = Counter()
-        self.replicas: Counter[int | ActorKey] = Counter()
-        self.slots: Counter[int] = Counter()
+        self.leaders: defaultdict[int | ActorKey, int] = defaultdict(int)
+        self.replicas: defaultdict[int | ActorKey, int] = defaultdict(int)
+        self.slots: defaultdict[int, int] = defaultdict(int)
 
     def add(self, leader: ActorKey, replicas: list[ActorKey]) -> None:
         self.leaders[leader] += 1
@@ -122,7 +122,8 @@ class ReplicaPlacer:
             fenced = [number for number in staying if number in state.fenced_brokers]
             usable += fenced[: fill_up_to - len(usable)]
         self._brokers = {number: state.brokers[number] for number in sorted(usable)}
-        self._locations = {broker_id: Location(one.zone, one.node_id) for broker_id, one in state.brokers.items()}
+        self._zones = {broker_id: broker.zone for broker_id, broker in state.brokers.items()}
+        self._nodes = {broker_id: broker.node_id for broker_id, broker in state.brokers.items()}
         # A broker is fenced later than its replica actors.
         self._without_actors = {
             broker_id
@@ -138,7 +139,8 @@ class ReplicaPlacer:
         self._single_by_kind: defaultdict[frozenset[str], _Load] = defaultdict(_Load)
         self._peers = [_Load()]  # The peers of the next partition, with the closest ones first.
         self._is_single_partition = False  # Whether the next partition is the only one of its topic.
-        self._successors: Counter[tuple[int, int]] = Counter()  # By first and second replica.
+        # The number of partitions by first and second replica.
+        self._successors: defaultdict[int, defaultdict[int, int]] = defaultdict(lambda: defaultdict(int))
         for topic in state.topics.values():
             loads = [self._all]
             if len(topic.partitions) == 1:
@@ -177,19 +179,19 @@ class ReplicaPlacer:
         """Places one partition. Raises the same error as `check`."""
         self.check(replication_factor)
         chosen: list[int] = []
-
-        def cost(number: int) -> tuple[int, ...]:
-            is_last = len(chosen) + 1 == replication_factor
-            leaves_no_leader = is_last and self._without_actors.issuperset([*chosen, number])
-            last_resort = leaves_no_leader, number in self._state.drains
-            if not chosen:
-                return *last_resort, *self._leader_cost(number)
-            successions = self._successors[chosen[0], number]
-            return *last_resort, *self._overlap(number, chosen), *self._follower_cost(number), successions, number
-
+        unused = set(self._brokers)
         while len(chosen) < replication_factor:
-            chosen.append(min((number for number in self._brokers if number not in chosen), key=cost))
-        chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0], follower])
+            candidates = unused
+            if len(chosen) + 1 == replication_factor and self._without_actors.issuperset(chosen):
+                # None of the other replicas can lead the partition.
+                candidates = candidates - self._without_actors or candidates
+            candidates = candidates.difference(self._state.drains) or candidates
+            if chosen:
+                chosen.append(self._choose_follower(list(candidates), chosen, self._successors[chosen[0]]))
+            else:
+                chosen.append(self._choose_leader(list(candidates)))
+            unused.remove(chosen[-1])
+        chosen[1:] = sorted(chosen[1:], key=lambda follower: self._successors[chosen[0]][follower])
         slot = self._choose_slot(chosen)
         self._count_new(chosen, slot)
         return PartitionPlacement(chosen, slot)
@@ -220,22 +222,36 @@ class ReplicaPlacer:
         candidates = self._brokers.keys() - {*replicas, *drains, *self._without_actors}
         if not candidates:
             return replicas
-        best = min(candidates, key=lambda number: (self._overlap(number, staying), self._follower_cost(number), number))
+        best = self._choose_follower(list(candidates), staying)
         for load in (*self._peers, self._all):
             load.replicas[best] += 1
         return [best if replica == broker_id else replica for replica in replicas]
 
-    def _overlap(self, broker_id: int, others: list[int]) -> tuple[int, int]:
-        return self._locations[broker_id].overlap([self._locations[other] for other in others])
-
     def _peers_of_single(self, settings: Mapping[str, str]) -> list[_Load]:
         return [self._single_by_kind[topic_kind(settings)], self._single]
 
-    def _leader_cost(self, broker_id: int) -> list[int]:
-        cost: list[int] = []
-        for load in self._peers:
-            cost += load.leaders[broker_id], load.replicas[broker_id]
-        return cost + self._ties(broker_id, [self._all.leaders[broker_id], self._all.replicas[broker_id], broker_id])
+    # The next two methods compare all brokers for each replica. They build a column for each criterion with `map`,
+    # which is several times as fast as a Python call for each broker.
+
+    def _choose_leader(self, candidates: list[int]) -> int:
+        criteria = [counts for load in (*self._peers, self._all) for counts in (load.leaders, load.replicas)]
+        columns = [map(counts.__getitem__, candidates) for counts in criteria]
+        costs: list[tuple[int, ...]] = list(zip(*columns, candidates, strict=True))
+        best = min(costs)
+        if self._reverses_ties(best[-1]):
+            peer_columns = 2 * len(self._peers)
+            best = max(cost for cost in costs if cost[:peer_columns] == best[:peer_columns])
+        return best[-1]
+
+    def _choose_follower(self, candidates: list[int], others: list[int], *tie_breakers: Mapping[int, int]) -> int:
+        columns = []
+        for locations in (self._zones, self._nodes):
+            occupied = [locations[other] for other in others]
+            columns.append(map(occupied.count, map(locations.__getitem__, candidates)))
+        columns += [map(load.replicas.__getitem__, candidates) for load in (*self._peers, self._all)]
+        columns += [map(counts.__getitem__, candidates) for counts in tie_breakers]
+        best: tuple[int, ...] = min(zip(*columns, candidates, strict=True))
+        return best[-1]
 
     def _slot_cost(self, replicas: list[int], slot: int) -> list[int]:
         actors = [self._actor(broker_id, slot) for broker_id in replicas]
@@ -249,20 +265,15 @@ class ReplicaPlacer:
                 cost.append(load.slots[leader[1]])
         # The load of the leader's actor has as much weight as that of all replicas.
         total = sum(self._all.leaders[leader] + self._all.replicas[actor] for actor in actors)
-        return cost + self._ties(leader, [total, slot])
+        return cost + ([-total, -slot] if self._reverses_ties(leader) else [total, slot])
 
-    def _ties(self, leader: int | ActorKey, values: list[int]) -> list[int]:
-        """Returns the values that decide between brokers or actors with equal numbers of peers.
+    def _reverses_ties(self, leader: int | ActorKey) -> bool:
+        """Returns whether the last of the brokers or actors with equal numbers of peers is chosen, and not the first.
 
         Applications create topics in pairs, such as a busy one and an idle one for its errors. For single partitions,
         every second pass runs backwards, so that the first topics of the pairs do not always get the same leaders.
         """
-        if self._is_single_partition and self._single.leaders[leader] % 2:
-            return [-value for value in values]
-        return values
-
-    def _follower_cost(self, broker_id: int) -> list[int]:
-        return [load.replicas[broker_id] for load in (*self._peers, self._all)]
+        return self._is_single_partition and self._single.leaders[leader] % 2 == 1
 
     def _choose_slot(self, replicas: list[int]) -> int:
         slot = min(self._slots, key=partial(self._slot_cost, replicas))
@@ -280,12 +291,14 @@ class ReplicaPlacer:
         return broker_id, slot % self._state.brokers[broker_id].pool_size
 
     def _count_new(self, replicas: list[int], slot: int) -> None:
+        self._state.on_progress()
         actors = [self._actor(broker_id, slot) for broker_id in replicas]
         for load in (*self._peers, self._all):
             load.add(actors[0], actors)
         self._count_successor(replicas)
 
     def _count_existing(self, loads: list[_Load], partition: PartitionRecord) -> None:
+        self._state.on_progress()
         leader = self._actor((partition.target or partition.replicas)[0], partition.slot)
         actors = [self._actor(broker_id, partition.slot) for broker_id in partition.replicas]
         for load in loads:
@@ -293,7 +306,7 @@ class ReplicaPlacer:
 
     def _count_successor(self, replicas: list[int]) -> None:
         if len(replicas) > 1:
-            self._successors[replicas[0], replicas[1]] += 1
+            self._successors[replicas[0]][replicas[1]] += 1
 
 
 # --- Rebalancing ---

@@ -257,6 +257,15 @@ class RaftNode:
         """Returns the time at which the caller must deliver `Tick`, or `None` if no timer is running."""
         return self.role.deadline_ms
 
+    def keep_alive(self, busy_ms: int, now_ms: int) -> list[AnyMessage]:
+        """Returns the heartbeats of a node that has been too busy to receive messages for the last `busy_ms`.
+
+        That time does not count against its peers. The messages refer to no entry, commit or read round, so they may
+        overtake the effects of earlier steps.
+        """
+        self.now_ms = max(self.now_ms, now_ms)
+        return [] if isinstance(self.role, CandidateRole) else self.role.keep_alive(busy_ms)
+
     @property
     def is_active(self) -> bool:
         """Whether this node is the leader and has committed an entry of its epoch."""
@@ -528,6 +537,14 @@ class FollowerRole:
     def on_timeout(self) -> None:
         """Starts a pre-vote."""
         self._node.become_candidate(pre=True)
+
+    def keep_alive(self, busy_ms: int) -> list[AnyMessage]:
+        """Extends the election timer, and returns an empty acknowledgement if the leader's epoch is durable."""
+        node = self._node
+        if node.leader is None or node.writes.completed < node.writes.vote_write:
+            return []
+        self._deadline_ms = min(self._deadline_ms + busy_ms, node.now_ms + node.config.election_timeout_ms_max)
+        return [AppendResponse(node.me, node.leader, node.epoch, 0, 0)]
 
     def on_leader_disconnected(self) -> None:
         """Shortens the election timer. If the leader is alive, its next heartbeat resets the timer.
@@ -957,6 +974,13 @@ class LeaderRole:
                 peer.waiting = False
                 self._send_heartbeat(voter, peer)
 
+    def keep_alive(self, busy_ms: int) -> list[AnyMessage]:
+        """Gives the peers more time to respond, and returns an empty request for each."""
+        node = self._node
+        for peer in self.peers.values():
+            peer.contact_ms = min(node.now_ms, peer.contact_ms + busy_ms)
+        return [AppendRequest(node.me, voter, node.epoch, 0, 0, (), 0, 0) for voter in self.peers]
+
     def _is_majority_responsive(self, membership: Membership, require_response: bool) -> bool:
         """Without `require_response`, a new peer counts as responsive for one election timeout."""
         node = self._node
@@ -1089,7 +1113,8 @@ class Progress:
         next: The index of the next entry to send. `match < next <= log.end + 1`.
         inflight: The last index of each unacknowledged request, in increasing order.
         waiting: Whether a probe or a snapshot chunk is unacknowledged. The next heartbeat retransmits it.
-        contact_ms: The time of the last response, or the creation time before the first response.
+        contact_ms: The time of the last response, or the creation time before the first response. `keep_alive` adds
+            the time in which the leader could not receive one.
         responded: Whether the peer has ever responded.
         round: The highest read round that the peer has echoed.
         snapshot: The snapshot that is being sent.

@@ -63,7 +63,7 @@ class FakeSchemas:
 
 def dump(state: ClusterState) -> dict[str, Any]:
     """Returns the part of the state that comes from the log, in a form that can be compared."""
-    derived = ("sessions", "descriptions", "revocations", "quota_changes")
+    derived = ("sessions", "descriptions", "revocations", "quota_changes", "on_progress")
     replayed = {name: value for name, value in vars(state).items() if name not in derived}
     replayed["authorizer"] = list(state.authorizer.acls)
     registry = state.registry

@@ -1,4 +1,4 @@
-"""Every process reports each change to the controller, so the work for one report must not grow with the cluster."""
+"""The number of calls for one report, one change or one new partition must not grow with the cluster."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import cProfile
 
 import pytest
 
+from rayqueue.protocol.controller import AllocateProducerIds
 from rayqueue.server.controller.controller import Applied, Controller
-from tests.controller.unit.harness import OK, Harness, create, spec
+from rayqueue.server.controller.placement import ReplicaPlacer
+from tests.controller.unit.harness import OK, Cluster, Harness, create, spec
 
 
 def calls_per_report(brokers: int) -> float:
@@ -27,3 +29,32 @@ def calls_per_report(brokers: int) -> float:
 def test_report_costs_no_more_with_many_brokers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Controller, "validate", lambda _: None)  # Only tests call it, and it visits the whole state.
     assert calls_per_report(48) <= 1.1 * calls_per_report(3)
+
+
+def calls_for_placement(brokers: int) -> int:
+    harness = Harness()
+    for broker_id in range(brokers):
+        harness.broker(broker_id, pool=1)
+    placer = ReplicaPlacer(harness.state)
+    with cProfile.Profile() as profile:
+        for _ in range(100):
+            placer.place(3)
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+def test_placement_makes_no_python_call_for_each_broker() -> None:
+    assert calls_for_placement(48) <= 1.1 * calls_for_placement(3)
+
+
+def calls_for_change(reassignments: int) -> int:
+    cluster = Cluster(partitions=reassignments, brokers=4)
+    for number in range(reassignments):
+        assert cluster.reassign([1, 2, 3], number) == OK
+    with cProfile.Profile() as profile:
+        cluster.call(AllocateProducerIds(0))
+    return sum(entry.callcount for entry in profile.getstats())
+
+
+def test_change_does_not_visit_reassignments_that_are_still_copying(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Controller, "validate", lambda _: None)
+    assert calls_for_change(48) <= 1.1 * calls_for_change(3)
