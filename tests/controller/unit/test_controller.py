@@ -21,9 +21,12 @@ from rayqueue.errors import (
 from rayqueue.metadata.records import (
     COORDINATOR,
     GROUPS,
+    NEW_TOPICS,
     BackupRecord,
     BrokerDrainRecord,
+    IntendedFactorRecord,
     LoweredMinIsrRecord,
+    OlderInstantsRecord,
     ReadOnlyRemoteLogRecord,
     Record,
     ReleaseHoldRecord,
@@ -34,6 +37,7 @@ from rayqueue.metadata.records import (
     RemoveUserRecord,
     RestoreRecord,
     RetentionHoldRecord,
+    SalvageRecord,
     SchemaRecord,
     UnregisterCoordinatorRecord,
     decode_record,
@@ -538,6 +542,7 @@ def test_random_snapshots_cover_every_record_type() -> None:
     kinds |= {RemoteLogRecord, ReadOnlyRemoteLogRecord, RemotePointerRecord, RemoteDeletionRecord}
     kinds.add(RemoveSubjectVersionRecord)
     kinds |= {BackupRecord, RestoreRecord, RetentionHoldRecord, ReleaseHoldRecord}  # The next tests cover these.
+    kinds |= {OlderInstantsRecord, SalvageRecord, IntendedFactorRecord}
     for seed in range(25):
         kinds |= {type(record) for record in random_cluster(seed).state.snapshot_records()}
     assert {kind.__name__ for kind in get_args(Record)} == {kind.__name__ for kind in kinds}
@@ -549,6 +554,14 @@ def test_snapshot_has_the_holds_that_were_not_released() -> None:
     for record in (kept, RetentionHoldRecord("released", "other", bytes(16), [], 4), ReleaseHoldRecord("released")):
         image.replay(record)
     assert MetadataImage.load(image.dump()).state.holds == {"kept": kept}
+
+
+def test_snapshot_has_the_older_instants_the_salvage_and_the_intended_factors() -> None:
+    image = MetadataImage()
+    instants, salvage = OlderInstantsRecord({"events": {0: [3]}}), SalvageRecord(group_shards=[1])
+    image.state.replay_all([instants, salvage, IntendedFactorRecord(NEW_TOPICS, 3)])
+    state = MetadataImage.load(image.dump()).state
+    assert (state.older_instants, state.salvage, state.intended_factors) == (instants, salvage, {NEW_TOPICS: 3})
 
 
 def test_snapshot_has_the_state_of_the_backup_and_of_the_last_restore() -> None:
