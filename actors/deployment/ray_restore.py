@@ -11,7 +11,7 @@ import ray
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.survey import Survey
 from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup, report_new_cluster
-from rayqueue.errors import ClusterMismatch
+from rayqueue.errors import ClusterMismatch, RayQueueError
 from rayqueue.format.tiered.retries import retrying
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -71,6 +71,8 @@ class RayRestore:
                 f"Cluster {survey.cluster_id} is waiting for its nodes, and the restore of {uri} would put another "
                 "cluster in its place. Choose another cluster name, or run 'rayqueue shutdown' first."
             )
+        if chosen and mode not in COPY_MODES:
+            _check_original_is_elsewhere(chosen)
         return chosen
 
     def _plan_brokers(
@@ -113,3 +115,20 @@ class RayRestore:
             ray.wait(tasks, num_returns=len(tasks), timeout=CANCEL_TIMEOUT_S)
             raise
         return [named_actors.result(task, "restore_step", nodes.PROBE_TIMEOUT_S) for task in tasks]
+
+
+def _check_original_is_elsewhere(chosen: ChosenBackup) -> None:
+    """Raises `ClusterMismatch` if the cluster from which a bucket was copied runs on this Ray.
+
+    Both would have one cluster id, by which a deployment finds the supervisors that it replaces.
+    """
+    for name in named_actors.cluster_names():
+        try:
+            running = named_actors.overview(name, named_actors.OVERVIEW_ATTEMPT_S)
+        except RayQueueError:  # That cluster is not running, like the one that this start restores.
+            continue
+        if running.metadata.cluster_id == chosen.entry.cluster_id and running.options.config.backup_uri != chosen.uri:
+            raise ClusterMismatch(
+                f"The backup in {chosen.uri} is from cluster {name!r}, which runs on this Ray cluster. The stages of "
+                "both would replace each other. Use another Ray cluster, or pass restore='copy' (--restore copy)."
+            )

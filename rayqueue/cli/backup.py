@@ -132,14 +132,17 @@ def verify(uri: str | None, remote_storage_uri: str | None, as_json: bool, conne
             for problem in result.problems:
                 output.write(f"  {problem}")
     if any(result.problems for result in results):
-        advice = "If the cluster still has its disks, give it a new backup.uri."
+        advice = (
+            "If the cluster still has its disks, give it a new backup.uri. That repairs no file of a tiered topic, "
+            "so put such a file back, or give up its records with delete_records."
+        )
         if not results[0].problems:
             advice = "A restore uses the newest backup, which is intact."
         elif len(results) > 1 and not results[1].problems:
-            advice += " Otherwise, start it with '--restore previous'."
+            advice += " If the cluster is lost, start it with '--restore previous'."
         else:
             advice += (
-                " Otherwise, put the objects back from the bucket's earlier versions or from a replica of it. Or start "
+                " If the cluster is lost, put the objects back from the bucket's earlier versions. Or start "
                 "a copy without the damaged topics, with '--restore salvage'."
             )
         raise click.ClickException(f"A backup is damaged. {advice}")

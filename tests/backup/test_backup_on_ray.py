@@ -140,6 +140,14 @@ def test_copy_of_an_older_instant_needs_empty_disks(tmp_path, config, topic):
 
 
 @pytest.mark.soak
+def test_copied_bucket_is_refused_on_the_ray_of_its_original(tmp_path, config, store):
+    with rayqueue.start(data_dir=tmp_path / "original", config=config):
+        staging = {**config, "backup.uri": shutil.copytree(store, tmp_path / "copied")}
+        with pytest.raises(errors.ClusterMismatch):
+            rayqueue.start("staging", data_dir=tmp_path / "staging", config=staging, restore="force")
+
+
+@pytest.mark.soak
 def test_copy_starts_again_with_the_same_arguments(tmp_path, config, store, topic):
     objects = set(store.rglob("*"))
     with pytest.raises(errors.ConfigError):

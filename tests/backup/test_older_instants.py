@@ -15,7 +15,7 @@ from rayqueue.cli.offsets import parse_datetime
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.format.backup import BackupStore
 from rayqueue.protocol.stages import Deployment, UpdateStageRequest
-from rayqueue.server.backup.restore import choose_backup
+from rayqueue.server.backup.restore import choose_backup, previous_entry
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.backup.acceptance.test_backup import admin_of, back_up, read, write
 from tests.backup.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
@@ -103,6 +103,17 @@ def test_restore_at_needs_a_datetime_and_a_copy(site: TieredSite, mode: str, ins
         site.cluster(restore=mode, restore_at=instant)
 
 
+def test_damaged_newest_entry_hides_no_older_instant(site: TieredSite) -> None:
+    with site.cluster() as cluster:
+        replace_newest_backups(cluster)
+    store = BackupStore.open(str(site.store))
+    sequence = store.newest().sequence
+    (site.store / store.journal.key(sequence)).write_bytes(b"")
+
+    for backup in store.journal.read(sequence - 1).backups:
+        assert backup in previous_entry(store).instants
+
+
 def test_start_without_a_backup_names_the_location(site: TieredSite, caplog: pytest.LogCaptureFixture) -> None:
     with site.cluster():
         assert any("new cluster" in message and str(site.store) in message for message in caplog.messages)
@@ -144,6 +155,15 @@ def test_older_instant_keeps_only_its_tiered_files(site: TieredSite, monkeypatch
         wait_until(lambda: not list(site.history.rglob("*.parquet")), TIMEOUT)
 
 
+@pytest.mark.slow
+def test_boot_script_finds_its_topic_while_the_tiered_store_is_broken(site: TieredSite) -> None:
+    with site.run(is_lost=True) as env:
+        create(env, TIERED, 0)
+        site.history.rename(site.root / "away")
+        site.history.touch()
+        env.admin.create_topic(TOPIC, partitions=1, config=TIERED, exist_ok=True)
+
+
 # Salvage
 
 
@@ -181,9 +201,15 @@ def test_salvage_refuses_damaged_transactions_and_metadata(site: TieredSite) -> 
         write(cluster, b"a")
         with rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers, transactional_id="writer") as producer:
             producer.init_transactions()
+    monday = datetime.now(UTC)
+    with site.cluster() as cluster:
+        write(cluster, b"b")
     damage(site, TRANSACTION_STATE_TOPIC)
     with pytest.raises(errors.CorruptRemoteObject, match=TRANSACTION_STATE_TOPIC):
         site.cluster(restore="salvage").start()
+
+    with site.cluster(restore="salvage", restore_at=monday) as copy:  # The two runs share no state of transactions.
+        assert read(copy) == [b"a"]
 
     max(site.store.glob("objects/*.index")).unlink()
     with pytest.raises(errors.CorruptRemoteObject, match="restore_at"):

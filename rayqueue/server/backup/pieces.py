@@ -12,6 +12,7 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from rayqueue.config.names import TRANSACTION_STATE_TOPIC
 from rayqueue.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
@@ -26,6 +27,9 @@ MAX_AMPLIFICATION = 2
 REFRESH_BYTES_PER_MS = 256
 # The last backup of a shutdown has a timeout, so the logs share this size instead.
 MAX_SEALED_REFRESH_BYTES = 64 << 20
+# A small log of the transaction coordinator is uploaded again at this interval, which is that of the older instants.
+RENEWAL_INTERVAL_MS = 3_600_000
+MAX_RENEWED_BYTES = 16 << 20
 SEGMENT_TIMES_LEVEL = 4
 
 StoredLogs = dict[PartitionKey, StoredLog]
@@ -69,6 +73,8 @@ def _continue_log(
     log = StoredLog(
         held.topic_id, held.partition, held.leader_epoch, start, end, held.tombstone_horizon, segments=segments
     )
+    if _is_renewal_due(previous, state, held, now_ms):
+        return replace(log, refreshed_ms=now_ms)
     if previous is None or previous.end_offset > end or _may_have_diverged(previous, state):
         return log
     if _is_refresh_due(previous, state, held, now_ms, compacted_logs):
@@ -88,6 +94,18 @@ def _continue_log(
         compacted_offset=min(previous.compacted_offset, held.compacted_offset),
         refreshed_ms=previous.refreshed_ms,
     )
+
+
+def _is_renewal_due(previous: StoredLog | None, state: ClusterState, held: HeldLog, now_ms: int) -> bool:
+    """Returns whether the state of transactions gets new pieces.
+
+    A salvage cannot leave that state out. If all instants shared an old piece, its loss would prevent every restore.
+    """
+    if state.topics_by_id[held.topic_id].name != TRANSACTION_STATE_TOPIC or held.size > MAX_RENEWED_BYTES:
+        return False
+    if previous is None or previous.leader_epoch < state.restore.epoch:
+        return True
+    return abs(now_ms - previous.refreshed_ms) >= RENEWAL_INTERVAL_MS and not state.backup.seal
 
 
 def _is_refresh_due(previous: StoredLog, state: ClusterState, held: HeldLog, now_ms: int, compacted_logs: int) -> bool:

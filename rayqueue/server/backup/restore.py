@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import iso_text, utc_text
@@ -123,7 +124,8 @@ def choose_backup(store: BackupStore, mode: RestoreMode | None, at_ms: int | Non
                 f"The cluster that owns the backup in {store.uri} has not shut down cleanly, so it may still be "
                 f"running. Its last backup is from {utc_text(entry.backups[0].taken_ms)}. To move the cluster, shut it "
                 "down first. To test the backup, pass restore='copy' (--restore copy). If the cluster is lost, pass "
-                "restore='force' (--restore force), which gives up its later writes."
+                "restore='force' (--restore force), which gives up its later writes. If you have given the cluster "
+                "another backup.uri, pass that one instead."
             )
         try:
             return ChosenBackup(store.uri, entry, store.read_index(entry.backups[0]))
@@ -166,6 +168,8 @@ def previous_entry(store: BackupStore) -> BackupEntry | None:
             counters = _raised(counters, is_rollback=True)
         # The last backup is the only one if an earlier attempt of this restore has already dropped the newest.
         backups = entry.backups[:1] if skipped else entry.backups[-1:]
+        if skipped and entry.stored_history is not UNSET:  # The backup before it may be a clean end.
+            entry = replace(entry, stored_history=replace(entry.history, older=entry.instants[1:]))
         return replace(entry, sequence=sequences[0], backups=backups, counters=counters, has_shut_down=False)
     return store.newest()
 

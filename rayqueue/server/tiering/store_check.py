@@ -118,7 +118,8 @@ def _topics_that_enable(state: ClusterState, request: object, setting: str) -> l
     if isinstance(request, AlterConfigRequest):
         topics = [request]
     elif isinstance(request, CreateTopicsRequest):
-        topics = request.topics
+        # A boot script repeats the creation with exist_ok, also while the store or the catalog is down.
+        topics = [topic for topic in request.topics if topic.name not in state.topics]
     return [
         topic.name
         for topic in topics
