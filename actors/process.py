@@ -1,5 +1,11 @@
 """Operating system processes: identifying and signalling them safely, and setting up the process of an actor."""
 
+# Decision: A server writes all lines to its log file, and only warnings and errors to standard error. When rayqueue
+#   connects a program to Ray, it keeps Ray's default of printing the output of actors.
+# Reason: Ray prints the standard streams of actors in drivers, and Ray Serve makes a driver print those of all jobs.
+#   Users need the servers' warnings and the output of their own stages there, but not the routine lines.
+# Cost: Ray's dashboard does not show the routine lines.
+
 from __future__ import annotations
 
 import contextlib

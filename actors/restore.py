@@ -11,6 +11,10 @@ A broker's directory has the file `UNUSED_FILE` until the broker first starts. I
 such a directory is left from an interrupted restore, and the next start discards it. A restore replaces nothing.
 """
 
+# Decision: A restore writes all replicas before any server starts, and checks all pieces before it claims the store.
+# Reason: The servers need no state for an incomplete restore, and a damaged backup fences no cluster.
+# Cost: The restore downloads each byte once for each replica, and writes it twice.
+
 from __future__ import annotations
 
 import contextlib

@@ -5,6 +5,12 @@ cluster would keep that job's secrets and working directory for its whole life. 
 job, whose environment has only what is needed to import rayqueue.
 """
 
+# Decision: If the caller's job has a runtime environment with more than the servers need, `start` runs in a subprocess
+#   that connects to Ray as a new job.
+# Reason: Ray merges a job's `env_vars` and `working_dir` into every actor that the job creates, and an actor's options
+#   cannot remove them. Deleting the variables inside the actor would leave them in Ray's actor table.
+# Cost: Such a start takes a few seconds longer.
+
 from __future__ import annotations
 
 import json

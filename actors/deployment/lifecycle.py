@@ -1,5 +1,13 @@
 """Starts, resizes, recovers and shuts down a cluster on Ray. `rayqueue.cluster` is the public interface."""
 
+# Decision: The options of a new cluster's brokers lack the cluster id and the coordinator's address. Each process asks
+#   the coordinator through Ray, or reads the broker's directory after a restart. It writes no data before it has both.
+# Reason: Starting a process takes about a second, most of it in Ray's own imports. Ray does not turn a worker that has
+#   run a task into an actor, so workers cannot be prepared. A cluster id that the caller chooses would leave broker
+#   data without metadata after a failed start.
+# Cost: An existing cluster still starts its coordinators first, because its metadata decides which brokers run. The
+#   further coordinators of a new cluster also start after the first one.
+
 from __future__ import annotations
 
 import logging

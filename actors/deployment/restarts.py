@@ -4,6 +4,19 @@ A broker reports the restarts of all its actors, because a restarted replica act
 port. Nothing polls Ray. The history is read only when a restarted process has started.
 """
 
+# Decision: Every server keeps `max_restarts=-1`. The status reports the kills with their cause. After a restart, the
+#   broker or the coordinator reads the exits of its own actors from Ray's tables.
+# Reason: Among the busy workers, Ray's policy (`worker_killing_policy_by_time.cc`) takes the retriable ones first, and
+#   then the newest. Their size does not affect the order, and an actor has no priority option. An actor is retriable
+#   unless it has `max_restarts=0`. With that value, a server would return only if another process survived to create
+#   it. Today a cluster recovers after all its processes have been killed at once. A recreated server would also be
+#   newer than the greedy actor, and thus be the next victim again.
+# Cost: A greedy actor without restarts can keep the servers of its node down. The report uses a private API, because
+#   the public State API needs Ray's dashboard.
+# Rejected: A restartable guardian that creates servers without restarts. The monitor would kill the guardian first, so
+#   recovery would stop for as long as memory is short. Servers in subprocesses, which Ray would neither restart nor
+#   show.
+
 from __future__ import annotations
 
 import logging

@@ -5,6 +5,16 @@ can bring an old version of an extra's package, as Ray does with protobuf, so a 
 missing. `tests/installation` compares the requirements with those in pyproject.toml.
 """
 
+# Decision: The libraries for Avro, Protobuf and JSON Schema are the extra `registry`, and the base package omits
+#   `ray[default]`. One table declares which feature needs which packages. A package that is missing, too old or
+#   impossible to import raises `MissingDependency`, which is neither retriable nor an error of a record.
+# Reason: Both sets of packages restrict the version of protobuf, which ML environments often fix. Ray installs some
+#   version in any case, so an import alone cannot show whether it is usable. Each feature checks only its own packages,
+#   so an environment with an old protobuf can still decode Avro. `h11` stays in the base package, because every broker
+#   serves its stored schemas.
+# Cost: The table repeats the requirements of pyproject.toml, and a test compares them. The check before an upgrade
+#   knows only the latest version of each subject, and cannot know which applications decode with an external registry.
+
 from __future__ import annotations
 
 import importlib

@@ -9,6 +9,13 @@ A pickle names a class by its module. Pickles cross Ray between neighbouring rel
 When you move or rename such a class, add it to `_MOVED`. `tests/formats` fails if a published name is missing.
 """
 
+# Decision: `_internal/stable_names.py` lists the classes that an earlier release pickled or documented under another
+#   path. An import hook resolves those paths, and `Portable` and the queue's handles write them. The old modules do not
+#   exist as files.
+# Reason: Ray and queues keep pickles across an upgrade, and both releases must read them. Release 0.4 writes these
+#   paths. Empty modules at the old paths would show a reader two layouts.
+# Cost: A type checker does not find the old paths.
+
 from __future__ import annotations
 
 import importlib.util

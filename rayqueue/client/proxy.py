@@ -4,6 +4,12 @@ The proxy connects to the broker as an ordinary client, so it accepts all of a c
 authentication. It does not parse the bytes that it forwards.
 """
 
+# Decision: `rayqueue proxy` forwards bytes without parsing them. Each process answers the proxy's clients with the
+#   proxy's ports.
+# Reason: A proxy that rewrites responses would have to decode every version of every API that has an address, in both
+#   protocols.
+# Cost: The proxy needs a fixed layout of local ports, and a client's certificate does not reach the process.
+
 from __future__ import annotations
 
 import asyncio

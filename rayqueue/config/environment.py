@@ -4,6 +4,15 @@ The public constructors and functions call `with_environment` once. Its result a
 is created from it, in this process or in another one, ignores the variables. `Config.parse` never reads them.
 """
 
+# Decision: The public constructors and functions call `with_environment`, whose result always names a cluster. Handles
+#   and stages store that result. `Config.parse` reads no variable. The variables for the login and for TLS apply only
+#   together with `RAYQUEUE_BOOTSTRAP`. `rayqueue.start` does not override the variable, and warns if it names another
+#   cluster.
+# Reason: Ray's workers inherit the environment of `ray start`. If each process read the variable, a pickled queue or a
+#   restarted stage could move to another cluster, and a password could go to a cluster for which it was not meant. An
+#   override by `start` would apply only to the driver, so the driver and its tasks would write to different clusters.
+# Cost: A change of the variable does not move an existing handle or stage to another cluster.
+
 from __future__ import annotations
 
 import os

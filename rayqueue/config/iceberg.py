@@ -1,5 +1,10 @@
 """The catalog and the name of a topic's Iceberg table."""
 
+# Decision: The default catalog is a SQLite file in the store, and only if the store is a directory.
+# Reason: SQLite cannot use a file in a bucket. A file on one node would be unreachable for the other brokers, and would
+#   be lost with the cluster.
+# Cost: A user with a bucket must set `iceberg.catalog.uri` before the first table.
+
 from __future__ import annotations
 
 import re

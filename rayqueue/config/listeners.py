@@ -5,6 +5,12 @@ address is a list of entries with commas. An entry `NODE=VALUE` applies to the n
 without a node applies to all others. In a value, `{LABEL}` stands for the node's Ray label with that name.
 """
 
+# Decision: `advertised.host` and `advertised.port` select their value by a node's IP address or by its Ray labels, and
+#   not by a broker id.
+# Reason: Native admin clients call the coordinator, which has no broker id. The cluster also assigns the broker ids
+#   itself, so an operator cannot know them when writing the rules of a gateway.
+# Cost: A Kubernetes service must list the ports of all brokers, because any pod can get any id.
+
 from __future__ import annotations
 
 import re

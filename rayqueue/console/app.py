@@ -1,5 +1,12 @@
 """Assembles the console's aiohttp application."""
 
+# Decision: The console is an aiohttp application with its own ES modules. It serves Chart.js from the Python package
+#   `chartkick`.
+# Reason: aiohttp comes with Ray, and `chartkick` is a wheel of 200 KB without dependencies. The pages work under a
+#   Content-Security-Policy without inline scripts, and the server keeps no state for a browser.
+# Cost: We maintain the tables, the dialogs and the router ourselves.
+# Rejected: NiceGUI, which adds a second web stack to every installation. `uplot-python`, which depends on IPython.
+
 from __future__ import annotations
 
 from importlib.metadata import distribution

@@ -1,5 +1,9 @@
 """Reads the history of a tiered partition directly from its Parquet files, as the tables that a consumer returns."""
 
+# Decision: A read task takes a record from Parquet only if the leader no longer has it.
+# Reason: A task maps a local segment without decoding it, and it can do so while the store is down.
+# Cost: A topic without a local limit is read through the brokers, although the store has its records too.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator

@@ -7,6 +7,17 @@ A dataset executes with the copy of the `DataContext` that it received at its cr
 caller can still change that copy, and a union replaces it. The checks therefore run when an execution starts.
 """
 
+# Decision: `write_topic(atomic=True)` raises `ConfigError` for a dataset with a `checkpoint_config`. The datasets of a
+#   stream have none.
+# Reason: Ray records a row when its task ends, which is before the commit. A failed atomic write leaves nothing to
+#   resume, and ignoring the setting would repeat the rows of an earlier write that was not atomic.
+#
+# Decision: An execution that reads or writes a topic rejects `max_errored_blocks`. Writes and streams also reject a
+#   list of exceptions that Ray Core retries. `rayqueue/data/ray_options.py` has all such checks.
+# Reason: The driver cannot see a discarded error, so it would commit an incomplete result. Ray cannot limit
+#   `max_errored_blocks` to the user's functions, because it fuses them with the read and the write.
+# Rejected: Overriding the option. The job would then fail with Ray's advice to set the option that is already set.
+
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -9,6 +9,17 @@ merge may have replaced the file. If there is no newer manifest, it continues th
 access to the store, or report the object that is missing or corrupt.
 """
 
+# Decision: A read task checks each table before it passes the table to Ray Data. If every offset must have a record,
+#   the task verifies that directly. Otherwise it compares a digest of the table's offsets with those of earlier
+#   attempts, which an actor stores. A difference raises `RangeChanged`.
+# Reason: Ray combines the blocks of several attempts by their position, so a missing record shifts all later rows.
+#   Replicas compact independently, so only the earlier attempt is a valid reference.
+# Cost: Reads of compacted topics need an actor, and one call to it for each 8 MB. It keeps about 250 bytes for each
+#   task until the process has released all such datasets. The error of a retry must be raised as a `BaseException`,
+#   because Ray discards an ordinary exception at a position that an earlier attempt has filled.
+# Rejected: Comparing with the count from planning, which fails after any compaction, even without a retry. Disabling
+#   retries, which makes reads fail on spot nodes.
+
 from __future__ import annotations
 
 import logging

@@ -17,6 +17,10 @@ Consecutive batches are sent over the network as two byte strings. `data` holds 
 index entries. Message i starts at ``entries[i].position - entries[0].position`` in `data`.
 """
 
+# Decision: A batch's CRC32C is computed over the body first, and then extended over the header.
+# Reason: The leader rewrites the header when it assigns offsets. In this order, one pass over the body serves both to
+#   verify the producer's checksum and to compute the stored one.
+
 from __future__ import annotations
 
 import struct

@@ -1,5 +1,10 @@
 """The input of a source. It reads and writes the ledger for a `LedgerState`, whose module has the rules."""
 
+# Decision: `LedgerInput.read` returns finished work. The worker's state machine decides about commits, rebalances and
+#   the stop, but its schedule of calls stays empty.
+# Reason: The checksum and the position of a file must describe exactly the committed rows. The schedule could divide a
+#   batch anywhere, and it would blame a row for the death of a worker.
+
 from __future__ import annotations
 
 import random

@@ -1,5 +1,10 @@
 """The topic that a source writes, and its dead-letter topic."""
 
+# Decision: The serialized columns of a new topic or field have a mark in their Arrow metadata. Without it, a type
+#   counts as declared.
+# Reason: The mark is stored atomically with the field, so it holds forevery worker, deployment and source. An entry in
+#   the ledger would not. Release 0.4 ignores the mark, and the topics that its coordinator has created lack it.
+
 from __future__ import annotations
 
 import logging

@@ -5,6 +5,11 @@ producer opens it through `/proc`, which requires the same user and process name
 producer alone manages the space, and keeps a batch in place until the server has responded.
 """
 
+# Decision: A producer on the leader's host encodes uncompressed batches of 32 KiB or more into shared memory. The
+#   leader copies them before it validates them.
+# Reason: For tables of 250 KB, this gives about 20% more throughput than the socket, with 15% to 20% less CPU time.
+# Cost: The protocol has one more RPC, and benchmarks of replicated clusters on one machine must avoid the shortcut.
+
 from __future__ import annotations
 
 import contextlib

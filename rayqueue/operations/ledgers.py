@@ -1,5 +1,10 @@
 """Reads the ledger of a source, and writes requests to it. `rayqueue.protocol.ledger` describes the records."""
 
+# Decision: `Stage.wait` writes a request to each shard, and waits until the group's offsets have passed the requests.
+# Reason: A lag of zero can be older than the call. The request starts a listing at once, needs no clock, and outlasts a
+#   rebalance and a new deployment.
+# Cost: The caller needs the permission to write to the ledger.
+
 from __future__ import annotations
 
 import os

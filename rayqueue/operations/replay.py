@@ -8,6 +8,12 @@ have been counted again. The client that has made the seek does that. The superv
 can die, can lack permissions, or can be a Kafka client.
 """
 
+# Decision: The caller of a replay renews a lease that makes the supervisor end its workers, and then commits the
+#   offsets.
+# Reason: The permissions, the hold and the fencing are those of any commit. An interrupted replay leaves no paused
+#   stage behind.
+# Cost: The workers load their model again, and each seek reads the waiting dead letters to count them.
+
 from __future__ import annotations
 
 import logging

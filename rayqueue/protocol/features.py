@@ -8,6 +8,14 @@ This release needs level 3, which release 0.4 has added. A metadata log can stil
 that was written at that level stays readable. This release adds level 4, which the holds of stages need.
 """
 
+# Decision: A start and a recovery of the quorum check the level in the most advanced metadata log before they change
+#   anything. A coordinator checks it again when it is elected, and every other process when it registers.
+#   `feature-level.json` only keeps an older release out.
+# Reason: The directory of one member can be behind the cluster. A member that was down while the level rose must be
+#   able to catch up.
+# Cost: `rayqueue doctor` and `rayqueue log` do not report a level that is too low. The format of the logs is the same
+#   at both levels.
+
 from __future__ import annotations
 
 from rayqueue._internal.version import __version__

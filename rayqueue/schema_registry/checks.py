@@ -3,6 +3,15 @@
 A hostile schema can make these functions use any amount of time and memory, so a broker calls them in another process.
 """
 
+# Decision: A schema is valid if it determines how its records are encoded. rayqueue checks that with its own code, and
+#   not with `avro`, `fastavro`, `protoc` and the metaschemas of JSON Schema. Other mistakes are rejected only in a new
+#   schema that introduces them.
+# Reason: Existing registries contain whatever Confluent's accepted. Each library rejects a different part of that, and
+#   has no option to accept it. A reader also parses the schemas of external registries, without a process that limits
+#   it, so the parsers must take time in proportion to their input.
+# Cost: The registry accepts Protobuf source that `protoc` rejects. A test compares the normal forms of both for valid
+#   source.
+
 from __future__ import annotations
 
 import base64

@@ -9,6 +9,15 @@ No document matches more than one of the objects in a `oneOf`. The lenient polic
 the properties that it describes, and that a reader ignores the others.
 """
 
+# Decision: `LENIENT` uses the same check as `STRICT`, but skips each property that the writer does not describe or that
+#   the reader excludes without naming it. The policy is a separate metadata record.
+# Reason: Confluent's registry lists the differences between two documents, so its verdict depends on how a schema is
+#   written. One comparison of the accepted values gives the same verdicts for ordinary changes, also through `$ref` and
+#   `allOf`.
+# Cost: The verdicts differ in rare cases, such as requiring a property that neither schema describes. The objects of a
+#   tiered topic do not contain the policy, because that would need a new format for a setting that one request
+#   restores.
+
 from __future__ import annotations
 
 import json

@@ -8,6 +8,11 @@
 The server's messages and errors are the same whether or not the user exists.
 """
 
+# Decision: `security/sasl.py` implements SCRAM on `hashlib` and `hmac`, instead of using a library.
+# Reason: Kafka's clients do not apply SASLprep, and old versions of librdkafka repeat their nonce. The server must
+#   accept both, and it must answer for an unknown user as it does for a known one.
+# Cost: About 200 lines, which are tested with the example of RFC 7677 and with real clients.
+
 from __future__ import annotations
 
 import base64

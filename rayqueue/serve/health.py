@@ -8,6 +8,11 @@ Serve runs `check_health` on the replica's event loop, and then no longer tolera
 The adapter therefore adds a missing `check_health` only if the queue has a time limit.
 """
 
+# Decision: If the queue has a time limit, the adapter wraps `check_health` of the object that owns its handlers.
+# Reason: Serve never calls an adapter's health check. Ending the process instead would cost its other tasks an attempt.
+# Cost: Serve's health check then times out if a coroutine blocks the event loop. A time limit that is added to the
+#   queue later fails the attempts immediately, but replaces only the replicas that start afterwards.
+
 from __future__ import annotations
 
 import functools

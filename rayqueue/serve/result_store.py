@@ -15,6 +15,16 @@ Retention deletes the results, but not the statuses. A task can wait for any tim
 long. The workers therefore delete the statuses, as far as the progress of the queue allows.
 """
 
+# Decision: The Serve adapter appends each change of a status to one topic, and the results to another. A task's id
+#   contains the offset of its first status record. A lookup reads the status topic from there, with a cache of a fixed
+#   size. The first final status is the valid one. The replicas delete the statuses behind the oldest unfinished task,
+#   so that a cancellation lasts as long as its task.
+# Reason: Any process can find a result without a server that looks up keys. Retention expires the results, and the
+#   order of one partition decides between a cancellation and a result.
+# Cost: A task takes four writes besides those of its queue. A process's first lookup reads the status records that were
+#   written while the task was unfinished. For an expired id, those are all status records.
+# Rejected: A table of all results in each process, because its memory and its start-up time grow with the retention.
+
 from __future__ import annotations
 
 import functools

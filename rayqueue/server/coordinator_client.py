@@ -12,6 +12,14 @@ process then sends the next one from its event loop. This one RPC has three purp
 `metadata_publisher` is the other end.
 """
 
+# Decision: Each process sends heartbeats only to the coordinators, of which at most five vote. A leader and its
+#   followers exchange no messages while there are no records.
+# Reason: The messages of an idle broker then depend neither on the number of brokers nor on its partitions.
+# Cost: Every coordinator receives the heartbeats of all processes, so its load grows with the cluster.
+# Rejected: Fewer heartbeats to the standby coordinators, which need them for a fast failover. Turning off Ray's
+#   statistics in the actors was also rejected. Ray's threads take two thirds of an idle broker's CPU time, but mostly
+#   for a timer that has no setting.
+
 from __future__ import annotations
 
 import asyncio

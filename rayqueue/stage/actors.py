@@ -4,6 +4,12 @@ Ray stores a pickle that names an actor's class and each of its methods, and loa
 classes must therefore keep their module and their two methods. Everything behind them can change.
 """
 
+# Decision: The supervisor and the workers receive dicts with a version, which contain no class of rayqueue. Workers
+#   exchange batches only with workers of their own release.
+# Reason: Ray stores a pickle that names every method of an actor's class, and loads it with the installed release. Such
+#   a class can therefore never gain or lose a method.
+# Cost: A type checker cannot compare a message with the method that handles it.
+
 from __future__ import annotations
 
 import logging

@@ -1,5 +1,10 @@
 """`map_topic`, and the handle of a stage."""
 
+# Decision: `get_stage` raises `StageNotFound` for a stored stage that is stopped or has ended with Ray.
+# Reason: Deployment scripts call `map_topic` when they get that error. They would otherwise never start the stage
+#   again.
+# Cost: Another process deletes such a stage with the admin client or the command line.
+
 from __future__ import annotations
 
 import math

@@ -1,5 +1,12 @@
 """The request for one call of a stage's function, and its outcome. Both can travel between workers."""
 
+# Decision: With `ordered_calls=False`, a worker that has a batch and no free slot asks its peers in turn, and sends the
+#   batch to one that is idle. It keeps using that peer until the peer declines.
+# Reason: The response to a call shows whether the peer has died, so the supervisor need not track batches. A pool in
+#   which all workers are busy sends only small messages, and their rate for each worker does not grow with the pool.
+# Cost: The owner reads and writes all records of its partition. A call that holds its GIL also keeps it from handing
+#   out batches.
+
 from __future__ import annotations
 
 import enum

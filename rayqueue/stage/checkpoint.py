@@ -1,5 +1,11 @@
 """`Checkpoint`, the work that one transaction of a stage's worker commits."""
 
+# Decision: The workers of `map_topic` store their counters and their error in the metadata of the offsets that they
+#   commit.
+# Reason: The counters are then exact and durable. The console and the metrics read them from the group, without Ray,
+#   and the stage's supervisor has no state to lose.
+# Cost: The counters advance only with a commit.
+
 from __future__ import annotations
 
 import enum

@@ -9,6 +9,13 @@ This module does no I/O. Call its methods only on the scheduler. Two rules keep 
   after a later one, and the coordinator then ignores it because of its number.
 """
 
+# Decision: If a signal handler closes a consumer, the final commit leaves out the result of the last read. The consumer
+#   recognizes a handler by its `frame` argument.
+# Reason: The handler may exit before those records are finished, and the group would then skip them. We tried to
+#   complete the close at the next read instead. It then never completed if the handler exited, so `on_revoke` did not
+#   run.
+# Cost: If the loop does finish those records, the group repeats them. `wakeup` avoids that.
+
 from __future__ import annotations
 
 import itertools

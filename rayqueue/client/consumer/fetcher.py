@@ -12,6 +12,19 @@ The record path, which consists of `_on_response` and the methods under "Returni
 thread. It changes only state that `recover` can rebuild from the positions, and leaves all other work to `_update`.
 """
 
+# Decision: After a failover, a pause or an error, the consumer first returns the records that it has buffered for the
+#   partition. It then subscribes again at its position.
+# Reason: This one rule replaces separate handling of overlapping fetches, parked subscriptions and errors that must
+#   wait behind buffered records.
+# Cost: Prefetching resumes one round trip later. `max.partition.fetch.bytes` is not a limit for each partition, because
+#   the partitions of one connection share their credit.
+#
+# Decision: A consumer without the setting starts at the end of the log, as in Kafka. If its next record has been
+#   deleted, it continues at the oldest record.
+# Reason: A consumer that has fallen behind wants its records. Kafka's default also discards those that retention has
+#   kept.
+# Cost: An explicit `latest` differs from the default.
+
 from __future__ import annotations
 
 import itertools

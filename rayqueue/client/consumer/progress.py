@@ -1,5 +1,12 @@
 """Decides whether a group member is stuck, and how long its session must be. It does no I/O and reads no clock."""
 
+# Decision: A member sends a problem with its heartbeats if it has not polled, or has only failed, for
+#   `max.poll.interval.ms`. After a pause of its process, it asks for a longer session, up to that interval.
+# Reason: From the outside, a stuck member looks like one that commits rarely. A call that holds the GIL also stops the
+#   heartbeats, so with a fixed session the group would repeat that call forever.
+# Cost: For `max.poll.interval.ms` after such a pause, the group takes longer to notice that the member's node has
+#   frozen.
+
 from __future__ import annotations
 
 import math

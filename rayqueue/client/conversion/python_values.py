@@ -8,6 +8,17 @@ microseconds in a column of milliseconds, and ignores unknown struct fields.
 `docs/reference/values.md` states the rules for users.
 """
 
+# Decision: In a nullable float column of a DataFrame or a NumPy batch, NaN is written as null. In a column that is not
+#   a float, NaN is null forevery writer.
+# Reason: Both libraries use NaN for a missing float, and missing values are far more common than computed NaNs. A
+#   stored NaN would spoil every sum over the column.
+# Rejected: Masked arrays, whose mask most libraries drop without an error.
+#
+# Decision: A date or a time becomes ISO 8601 text in a string column. Text is never parsed as a time, except in JSON.
+# Reason: Readers of JSON and CSV parse the strings that look like times, while an inferred schema keeps them as
+#   strings.
+# Cost: The text can differ from that in the file, because the reader has dropped its form and its UTC offset.
+
 from __future__ import annotations
 
 import json

@@ -11,6 +11,12 @@ libraries, it limits the number of items, and deep recursion cannot overflow the
 Source: the Apache Avro specification, version 1.12.
 """
 
+# Decision: pyruhvro decodes Avro in batches. A small reader in `decoding/avro.py` handles the schemas with `fixed`,
+#   with recursion, or with values that take no bytes.
+# Reason: pyruhvro panics on `fixed`. Neither it nor fastavro limits the number of items in an array, so six bytes that
+#   declare an array of nulls keep both busy indefinitely.
+# Cost: Such schemas are decoded about ten times more slowly.
+
 from __future__ import annotations
 
 import hashlib

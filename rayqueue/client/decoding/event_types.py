@@ -9,6 +9,15 @@ differ only in their width count as one type. Otherwise the column is a struct o
 each type, such as `struct<as_int: int64, as_string: string>`. These names do not depend on the order of the records.
 """
 
+# Decision: A reader converts each value to the latest version of its event type. It then places the result in the
+#   topic's columns without a cast. If two event types have a field with one name and different types, the column is a
+#   struct with one field for each type, such as `as_int` and `as_string`. A message has the plain value.
+# Reason: Defaults, aliases and promotions are defined only between the versions of one schema. A second column such as
+#   `id_1` would depend on which type a reader meets first, so the same query could silently return nulls after a
+#   restart. Arrow's union type is not supported by Parquet, pandas or typed topics.
+# Cost: A consumer's column changes its type when the second event type appears, unless `value_schema` declares the
+#   struct.
+
 from __future__ import annotations
 
 import re

@@ -1,5 +1,11 @@
 """Derives columns from a JSON Schema. Unlike `json_values`, which reads the values, it needs the extra `registry`."""
 
+# Decision: The column is a `uint64` or a decimal if the schema's bounds exceed an `int64`. Without such bounds, it
+#   widens when a value needs that. `"minimum": 0` alone does not make it unsigned.
+# Reason: Most counts and prices have that minimum. An unsigned column would silently change the result of a
+#   subtraction.
+# Cost: A range read reports a large integer as a bad value if its sample has none.
+
 from __future__ import annotations
 
 import math

@@ -8,6 +8,12 @@ As in the producer and the consumer, the caller's thread sets `TaskScheduler.bus
 hands the call over before the scheduler runs anything else.
 """
 
+# Decision: The clients do not block signals while the record path runs on the caller's thread. After an interrupt
+#   there, they reconnect and continue from their last consistent state.
+# Reason: Swapping the signal handlers in every call was slow, and it made `close` in a handler unreliable.
+# Cost: A handler that interrupts the record path cannot wait for that client. Its `close` or `commit` is queued and
+#   runs when the handler has returned.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence

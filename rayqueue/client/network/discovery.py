@@ -7,6 +7,13 @@ A connection to Ray changes the signal handlers, the limits and the environment 
 That takes seconds, so a client first tries the location that its process or an ancestor has found earlier.
 """
 
+# Decision: A client uses Ray in its own process only if the application has connected to Ray. Otherwise a subprocess
+#   asks Ray.
+# Reason: `ray.init` changes signal handlers, limits and environment variables. It also collides with the application's
+#   own call, and a fork during it leaves the child with half a connection.
+# Cost: Each such lookup imports Ray again. A later client therefore reuses the result if a broker there still responds
+#   with the same cluster id.
+
 from __future__ import annotations
 
 import os

@@ -24,6 +24,21 @@ sender first closes the batch, and then seals the buffer. A sealed buffer declin
 new batch under the lock.
 """
 
+# Decision: `produce` appends to one open batch for each topic. The sender hashes all keys in one call and then splits
+#   the batch by partition. Kafka's producer chooses the partition for each record instead.
+# Reason: Every call for a single record adds to the cost of `produce`. Without the extension, hashing one key costs
+#   more than the rest of `produce`.
+# Cost: A record's partition is known only when its future is done.
+#
+# Decision: Any thread appends a record to the open batch with one call of the codec's `RecordBuffer`. The buffer
+#   accepts the usual forms of the arguments, and declines all others without running the user's code. Python then
+#   converts or rejects them. The buffer knows nothing of partitions, lingering or outcomes.
+# Reason: Taking the client's lock costs about 210 ns, and the rest of `produce` about 300 ns. A signal handler also
+#   never finds the lock held by an append, so it can flush the producer. The extension's append is atomic because it
+#   keeps the GIL. It stores each record as one run of bytes, so one allocation decides whether the record is accepted.
+# Cost: `produce` stays a Python method, so that it has a signature and can be overridden. Without the extension, the
+#   call of the buffer makes a record without headers or a callback almost 10% more expensive.
+
 from __future__ import annotations
 
 import time

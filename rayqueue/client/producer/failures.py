@@ -4,6 +4,14 @@ The application notices the outcome of a record if it passes `on_delivery`, or i
 producer reports the other failures when it closes.
 """
 
+# Decision: The end of a producer's `with` block raises the delivery error of records that had no callback, and whose
+#   future was not inspected. A wait that has timed out is no inspection, because it returns no outcome. The error has
+#   the type of the delivery error.
+# Reason: Python's `with` suggests that the work is done when the block ends. Kafka's producers drop such failures, and
+#   a script that loads a file then reports success. The producer stores only a count for each topic and type of error,
+#   so it can fail for any length of time.
+# Cost: Code that inspects its futures only after the block now gets the error from the block.
+
 from __future__ import annotations
 
 import threading

@@ -4,6 +4,11 @@ A future only refers to the topic batches that hold its records, so it is cheap 
 Waiting does not take the client's lock.
 """
 
+# Decision: An acknowledgement queues one iterator for all callbacks of a batch's records in a partition. The callback
+#   thread or the event loop creates each record's metadata just before the call.
+# Reason: Queueing each callback cost about 3 µs, most of it under the client's lock.
+# Cost: The callbacks of a slice stay in memory until the last one has run.
+
 from __future__ import annotations
 
 import asyncio

@@ -5,6 +5,12 @@ calls `produce`. That thread sends the records itself if few requests are in fli
 signal interrupts it, `recover` closes the connections and sends the unacknowledged batches again.
 """
 
+# Decision: When a topic's id changes, a record fails if the producer saw the old topic after it had accepted that
+#   record. Other records are partitioned again for the new topic, if it has the same schema.
+# Reason: A producer learns of the new topic only when a request fails. It cannot distinguish a record that was produced
+#   just before the deletion from one that was produced just after the creation, and the second must succeed.
+# Cost: A record that waited for `linger.ms` during the deletion can reach the new topic.
+
 from __future__ import annotations
 
 import logging

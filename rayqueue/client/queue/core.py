@@ -6,6 +6,14 @@ before the second step therefore loses nothing.
 The methods that return a `DirectCall` prepare the first attempt of an operation for the caller's thread.
 """
 
+# Decision: The caller's thread sends one request of a queue and handles its success. It never runs the scheduler's
+#   coroutines.
+# Reason: An interrupt could stop the operations of other threads at any point, and no recovery could rebuild their
+#   state. One request is easy to continue, because a put is idempotent and the leader remembers the result of an
+#   acknowledgement.
+# Cost: The asyncio queue, concurrent calls and a process with several tasks still switch threads. A signal handler that
+#   interrupts a direct call outside its wait cannot wait for the same queue.
+
 from __future__ import annotations
 
 import math

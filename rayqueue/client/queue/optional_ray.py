@@ -4,6 +4,13 @@ Ray contains a copy of cloudpickle. An item that was pickled by value names the 
 `unpickle` translates these names to the copy that this process uses.
 """
 
+# Decision: A light client installs `requirements-client.txt`, and then rayqueue with `--no-deps`. Without Ray, a queue
+#   uses the package cloudpickle, and each reader translates between the names of that package and those of Ray's copy.
+# Reason: pip has no extra that removes a dependency. A second distribution would share its modules with the first one,
+#   and making Ray an extra would break `pip install .` for most users.
+# Cost: `pip check` reports the omitted packages. An item that needs Ray or pandas stops a light consumer until another
+#   consumer has taken it, because a dead letter would blame the item.
+
 from __future__ import annotations
 
 import importlib

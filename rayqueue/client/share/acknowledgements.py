@@ -1,5 +1,10 @@
 """Sends a member's acknowledgements, and tracks and renews its locks."""
 
+# Decision: The native share consumer does not combine an acknowledgement with the next fetch.
+# Reason: `acknowledge` returns when the outcome is replicated, so it cannot wait for the next `consume`. If it locked
+#   the next records itself, they would wait for a member that may never ask for them.
+# Cost: A loop of `consume` and `acknowledge` waits for two writes, where a Kafka client waits for one.
+
 from __future__ import annotations
 
 import logging

@@ -4,6 +4,15 @@ A stored batch can have an older schema version than its JSON. The description t
 field id, as `projection` does, so that the extension converts such a batch without a copy.
 """
 
+# Decision: The extension parses and writes JSON itself. It declines invalid values and rare spellings, such as a
+#   decimal with an exponent, and `json_columns` then handles the records.
+# Reason: A typed topic stores a value exactly or rejects it, and the JSON readers of pyarrow and arro3 do not keep that
+#   rule. For example, `pyarrow.json` 27 reads `1e39` into a `float32` column as infinity, and `9007199254740993` into a
+#   `float64` column as `9007199254740992`. These readers also cost 120 to 400 µs for each call, however small the batch
+#   is.
+# Cost: One declined value makes its whole batch take the slow path. In return, only `json_columns` defines the rare
+#   forms and the error messages.
+
 from __future__ import annotations
 
 from msgspec.structs import replace

@@ -5,6 +5,11 @@ the high watermark. The replica writes each batch before its index entry and nev
 published batch, so the consumer can safely access every batch that it finds in the index.
 """
 
+# Decision: While the application works on a table from a mapped segment, the consumer's callback thread verifies the
+#   checksums of the next batches.
+# Reason: On two cores, mapped reads reached 5,900 MB/s with this thread and 3,700 to 4,300 MB/s without it.
+# Cost: A consumer that reads large tables has two threads. The asyncio consumer does not read ahead.
+
 from __future__ import annotations
 
 import ctypes

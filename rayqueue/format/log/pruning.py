@@ -7,6 +7,21 @@ A *column mask* has one bit for each optional system column, and then one for ea
 same columns in all versions of a schema. Every mask includes the timestamps, and the offsets of a sparse batch.
 """
 
+# Decision: A subscription names its columns by their field ids. On the thread that has read the batches, the leader
+#   verifies them, and copies the buffers of those columns to new batches with new checksums. It sends the batches
+#   unchanged if one is corrupt, or if it would save less than half of the bytes or 16 KiB for each batch. A consumer
+#   that lacks a column subscribes again.
+# Reason: Arrow compresses each buffer separately, so the same copy serves every codec, schema version and source of
+#   batches. The consumer still converts between versions and reports corruption. It accepts whole batches at any time,
+#   so an older server needs no special case. Credit counts the whole batches, because a few megabytes of labels would
+#   otherwise prefetch gigabytes of images.
+# Cost: The leader still reads all columns, and computes their checksum. Each batch also takes about 35 µs. Over
+#   loopback, the labels of images cost the server 0.6 of the CPU time in batches of 3 MB, but 1.6 times as much in
+#   batches of 50 KB. Large batches at the tail take a thread switch, even if they remain whole. The `columns` of a
+#   single call prune nothing, because the batches are pushed before the call.
+# Rejected: A checksum for each column, which would also save disk reads, but changes the stored format and slows every
+#   write.
+
 from __future__ import annotations
 
 import struct

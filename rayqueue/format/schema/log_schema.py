@@ -17,6 +17,22 @@ of a batch show which of them it has, and together with the schema version they 
 Tombstones and rescued records can have nulls in required columns.
 """
 
+# Decision: No column name is reserved. If a typed topic has a column named like a metadata column, the metadata column
+#   gets leading underscores, in the log and in every table.
+# Reason: Real tables have columns named `timestamp`, `key` and `offset`, of any type. They are stored and returned
+#   unchanged, and no writer or reader needs an option for it.
+# Cost: Code that handles any topic must look up the names of the metadata columns, or use their positions.
+# Rejected: Mapping such columns to the record's fields, which would change their types and values.
+#
+# Decision: The key, the headers, the tombstone flag and the rescued value of a typed topic are optional columns, which
+#   the attributes of a batch announce. The leader adds the columns of the active segment to a batch that lacks them.
+# Reason: A binary or map column of nulls takes four bytes for each row. With all columns present, a row of two numbers
+#   and a timestamp would grow from 24 to about 41 bytes.
+# Cost: A partition starts a segment whenever a further column comes into use. While producers with and without keys
+#   share a segment, the leader copies the batches of the latter.
+# Rejected: Run-end encoded columns, which have the same size when they are unused. They would add several hundred bytes
+#   of metadata to every small batch, and not every Arrow library reads them.
+
 from __future__ import annotations
 
 import math

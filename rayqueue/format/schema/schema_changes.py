@@ -8,6 +8,12 @@ version. Ids are not stored, because they follow from the order in which the fie
 Source: the Apache Iceberg table specification ("Schema Evolution").
 """
 
+# Decision: A topic's definition is its first schema and a list of changes by field id. Each process replays them to get
+#   the version that it needs.
+# Reason: Every client needs all versions in its metadata. A thousand copies of a wide schema would take hundreds of
+#   megabytes. The changes are also the history that users see.
+# Cost: The first use of a version replays the earlier changes.
+
 from __future__ import annotations
 
 from typing import Annotated

@@ -5,6 +5,12 @@ waits runs in a `retrying` block, where each request outlasts an outage. The end
 its threads, so a timeout or Ctrl-C leaves no thread waiting.
 """
 
+# Decision: `format/tiered/retries.py` replaces obstore's retries for the backup and for tiering. Each object has a
+#   random write id in its metadata. A repeated conditional write succeeds if the existing object has its id.
+# Reason: obstore's retries cannot follow the timeout of an operation or Ctrl-C, and they report a lost response as a
+#   conflict.
+# Cost: The classification parses obstore's messages. `tests/backup/test_cloud_stores.py` notices a change of them.
+
 from __future__ import annotations
 
 import contextvars

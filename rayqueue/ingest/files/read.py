@@ -5,6 +5,12 @@ their checksum is unchanged. This one rule covers a restart, a touch, an append,
 The checksum omits the failed rows, so the user can repair them. Each read tries those rows again.
 """
 
+# Decision: A read passes over the committed rows and compares their checksum. The checksum omits the failed rows, whose
+#   numbers the entry lists.
+# Reason: One rule covers a restart, a replaced file and a repair, for all formats. A compressed file allows no seek
+#   anyway. A user can correct a failed row in its place, and a retry adds only that row.
+# Cost: A worker that takes over a large file downloads its committed part again. A file stops after 10,000 failed rows.
+
 from __future__ import annotations
 
 from bisect import bisect_left

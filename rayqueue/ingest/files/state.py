@@ -16,6 +16,17 @@ and its read writes the tombstone. Without a witness, the file becomes missing i
 returns or a user decides, because a later witness may be a new file in an empty mount point.
 """
 
+# Decision: The source does not read the complete lines of a recent file that ends within a line.
+# Reason: The writer may still rename the file, and the new path would repeat those rows.
+# Cost: A complete CSV file without a last line break waits for `unfinished_timeout`.
+#
+# Decision: With `track_changes`, the files of an empty or vanished directory are `missing`. A bucket counts as one
+#   directory.
+# Reason: Any directory can be a mount point or lie below one. A wrong tombstone reaches every database behind the
+#   topic.
+# Cost: Deleting or renaming a whole directory takes one command. The source reads returned files again to compare their
+#   content.
+
 from __future__ import annotations
 
 import heapq

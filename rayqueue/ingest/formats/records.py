@@ -3,6 +3,13 @@
 A line break is LF, CRLF or CR. The rules for quotes and escapes are those of `pyarrow.csv`.
 """
 
+# Decision: Our code divides text into records, and pyarrow divides the records of CSV into fields. JSON Lines use the
+#   conversion that Kafka clients use. `os.scandir` lists a directory, and obstore only a bucket.
+# Reason: A dead letter needs the number and the text of its row, which pyarrow's readers do not provide. Their casts
+#   can also change a value, for example a hexadecimal number. obstore enters hidden directories, and fails on a name
+#   that is not valid UTF-8.
+# Cost: JSON Lines are several times slower than CSV.
+
 from __future__ import annotations
 
 import re

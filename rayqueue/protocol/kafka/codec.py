@@ -35,6 +35,17 @@ kio's own reader is not used, because it rejects unknown tagged fields (KIP-482)
 that a request creates. Its writer is the oracle for the tests of this module.
 """
 
+# Decision: rayqueue builds its own readers and writers from the schema classes of the `kio` package. When a client
+#   first uses a version of a message, the process generates one Python function for each direction.
+# Reason: kio's reader rejects unknown tagged fields, which newer clients may send, and it cannot limit the number of
+#   objects that a request creates. One codec for all APIs is also less code than separate ones for Produce, Fetch and
+#   Metadata next to an adapter for kio. Compared with a call for each field, the generated functions save 10% of the
+#   server's CPU time for a produce request with one record, and 39% for a fetch of 1,000 idle partitions.
+# Cost: Messages are dicts, so the type checker sees neither their fields nor the generated code. The tests compare
+#   every version of every message with kio's writer.
+# Rejected: Sending the records of a fetch response without copying them into its frame, which gained nothing for
+#   responses of 1 MB.
+
 from __future__ import annotations
 
 import dataclasses

@@ -1,5 +1,10 @@
 """A replica actor's part in a backup: it holds its high watermarks, pins its logs and uploads their batches."""
 
+# Decision: Unlike tiered storage, the backup does not send the batches to the broker's process.
+# Reason: The batches need no conversion. Reading them, checking them and sending them mostly runs without the
+#   interpreter's lock.
+# Cost: Each replica actor writes a separate object, and needs about 100 MB while it uploads a backlog.
+
 from __future__ import annotations
 
 import asyncio

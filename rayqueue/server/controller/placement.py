@@ -1,5 +1,18 @@
 """Placement of replicas on brokers. Every decision is deterministic. `planner` places the brokers on nodes."""
 
+# Decision: A partition goes where its topic has the fewest leaders. Topics with one partition are compared with those
+#   of their kind, such as queues or dead-letter queues. The total number of partitions only breaks ties.
+# Reason: The controller does not know the traffic, and partitions differ in it far more between topics than within one.
+#   Balancing the totals gave one actor all queues and the other all dead letters, and it put a new topic only on new
+#   actors.
+# Cost: A new broker does not catch up with the others until a rebalance.
+#
+# Decision: A new broker gets one replica actor for each CPU that its node may use. An existing broker keeps a larger
+#   pool as far as the machine has cores for it. Ray's CPU resource is a limit unless it is 0.
+# Reason: A smaller pool removes addresses and Kafka node ids, and makes the start unclean, which an upgrade or a
+#   restart must not do. Dedicated broker nodes and head nodes use `num_cpus=0` to keep tasks away.
+# Cost: The operator sets `num.replica.actors` to shrink such a pool.
+
 from __future__ import annotations
 
 import math

@@ -15,6 +15,14 @@ Coordinators run next to the brokers on the most stable nodes. A coordinator in 
 successor has registered. The coordinators move one at a time, so that one spare id, and thus one spare port, is enough.
 """
 
+# Decision: The default placement applies only to a new cluster. After that, the metadata records how many brokers
+#   should be in service. Only `add`, `remove`, `brokers=N` and a node selector change that number. A replacement for a
+#   lost broker needs a free node.
+# Reason: Jobs call `rayqueue.start()` repeatedly, often while autoscaled workers are running. Applying the default
+#   again would pin those workers. A replacement on a shared node would make `status` healthy although one more node
+#   failure could stop a partition.
+# Cost: A cluster that was started before its nodes had joined needs `rayqueue broker add`.
+
 from __future__ import annotations
 
 import re

@@ -11,6 +11,12 @@ A partition with fewer in-sync replicas than `min.insync.replicas` can be neithe
 recovery therefore lowers that setting where it is necessary, and the controller restores it when the topic has healed.
 """
 
+# Decision: `quorum recover` lowers the setting to the number of surviving replicas, and the controller restores it when
+#   the topic has healed.
+# Reason: The high watermark does not advance below the minimum (KIP-966). A new leader could not even report its end
+#   offset, so the surviving records would be unreadable until new nodes had joined.
+# Cost: Until then, acknowledged records have fewer copies than the topic asks for. The confirmation states this.
+
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator

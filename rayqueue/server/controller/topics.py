@@ -3,6 +3,10 @@
 Requests come from clients, so every field is validated. An error affects only its own topic.
 """
 
+# Decision: If too few brokers are online, up to half of the replicas of a new internal topic go to fenced brokers.
+# Reason: The first group, queue or transaction creates the topic, and it must work whenever existing topics do. A lower
+#   replication factor would be permanent.
+
 from __future__ import annotations
 
 import zlib

@@ -17,6 +17,16 @@ would reject that generation forever. After a failed load, the owner therefore a
 leader's producer state contains.
 """
 
+# Decision: A group, share or transaction coordinator must prove that it still owns its shard before it responds. If it
+#   has nothing to append, it sends `ConfirmOwner` to the leader of the shard's partition. The leader sends a probe to
+#   its in-sync followers, and confirms the owner when all of them have acknowledged it. Raft's ReadIndex works in the
+#   same way.
+# Reason: A barrier record for each read and each heartbeat made the offsets topic grow while the cluster was idle.
+# Cost: The coordinator still writes the barrier if a follower is disconnected, or is silent for one second. A silent
+#   follower can therefore delay a response by one more second.
+# Rejected: Responding to a stage's polls without the proof. A deployment could then read an outdated entry, and the
+#   heartbeats of the workers would still write.
+
 from __future__ import annotations
 
 import asyncio

@@ -9,6 +9,22 @@ rule covers added partitions, topics that are created later or again, and topics
 stored partitions outlive the members, and expire like an offset.
 """
 
+# Decision: A member reports the partitions that matched each topic name and pattern when the application subscribed.
+#   The group stores the first report of each in the offsets topic. `OffsetFetch` marks every other partition without a
+#   committed offset as new, and its owner reads it from the beginning.
+# Reason: With `auto.offset.reset=latest`, Kafka's consumer skips the records that reach a new partition before it is
+#   assigned. A member cannot prevent this alone, because it may have joined after the partition was created. Committing
+#   offset 0 for new partitions would also work, but `committed()` would then return offsets that no consumer has
+#   committed.
+# Cost: There is one more record type. A group that never commits reads its new partitions again after each restart.
+#
+# Decision: A stream, a stage and a `transaction()` block commit their offsets with metadata that starts with
+#   `{"type":"rayqueue.`. Nothing expires in a group that has such an offset. Other groups expire as in Kafka.
+# Reason: A pipeline that has lost its offsets repeats all of its results, or skips records. The metadata needs no
+#   further record.
+# Cost: An abandoned pipeline stays until an operator deletes its group. A reset with Kafka's tools removes the mark
+#   until the next commit.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping

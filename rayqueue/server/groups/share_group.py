@@ -6,6 +6,15 @@ therefore needs no reconciliation. Kafka's clients only require a new member epo
 Only `ShardState.replay` changes a group. The methods that handle a request return the records for the change.
 """
 
+# Decision: A share group has no assignor. Every member can fetch from every partition of its topics.
+# Reason: With an assignment, a record can wait in one partition while the members of another one are idle.
+# Cost: A member has a connection to every leader of its topics.
+#
+# Decision: The group coordinator records when it first finds a share group without members. It deletes the group and
+#   its progress `offsets.retention.minutes` later. Queues and the groups that resend dead letters never expire.
+# Reason: Without its settings, a group that returns would skip the records that should become dead letters.
+# Rejected: A cluster-wide default for the dead-letter topic, because no user's permissions would cover the copies.
+
 from __future__ import annotations
 
 from msgspec.structs import replace

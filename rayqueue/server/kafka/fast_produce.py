@@ -9,6 +9,15 @@ part is unusual or invalid, and the general path then handles all of it. The onl
 the leader, such as a gap in the sequence numbers. Without the extension, it declines every request.
 """
 
+# Decision: The extension decodes a common Produce request and encodes its response. It declines everything else before
+#   any state has changed. The native protocol has no such path.
+# Reason: The fast path alone saves a fifth of the server's CPU time for a single small request, and over a third for
+#   pipelined ones. Every change of state stays in `Leader.append`, so the simulator still covers it. Native requests
+#   are already decoded and checked by compiled code. A prototype that skipped their dispatch and the encoding of their
+#   responses saved only 4% to 11% of the server's time, and the client takes most of a round trip.
+# Cost: The two paths share their checks, but each decodes requests and encodes responses itself. Transactional
+#   producers use the general path.
+
 from __future__ import annotations
 
 import time

@@ -1,5 +1,15 @@
 """The Kafka APIs by which a client finds the nodes, the leaders, and the coordinators of its group or transaction."""
 
+# Decision: Metadata lists a failed node for 15 more seconds, unless the request is for no topics. Each process counts
+#   that time from when it learns of the failure. A transaction coordinator also closes librdkafka's connection if it
+#   stays idle for five seconds after AddOffsetsToTxn.
+# Reason: librdkafka caches a group's coordinator, and looks for another only when a connection opens, fails or closes.
+#   It stops connecting to a node that is not listed (its issue 5511). The listing lets a busy producer continue at
+#   once. The closed connection wakes a producer that was idle for longer. Admin clients ask for no topics, and then
+#   wait forevery listed node.
+# Cost: A process that has just started lists an old failure again. A slow producer reconnects before its commit.
+# Rejected: Listing a failed node until it returns, because new clients would keep trying its address.
+
 from __future__ import annotations
 
 import logging

@@ -4,6 +4,13 @@ The converted batches go through `ReplicaManager.append` like those of a native 
 It handles the requests that `fast_produce` declines, and it defines the correct result for all others.
 """
 
+# Decision: Unless the topic names a codec, a Kafka batch whose Arrow message has at most 3 KiB is stored uncompressed.
+#   The event loop decompresses it. For an untyped topic that is not compacted, the loop also decompresses and
+#   compresses up to 128 KiB of a request. Everything else goes to a thread.
+# Reason: Arrow compresses each of a message's ten or more buffers separately. For two JSON records, that made the
+#   request more than twice as expensive, and the message 4% larger with lz4 or 9% smaller with zstd.
+# Cost: A batch near the limit takes up to about twice the space, or more if it is very repetitive.
+
 from __future__ import annotations
 
 import asyncio

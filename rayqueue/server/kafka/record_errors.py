@@ -5,6 +5,11 @@ application can send those again. The search runs only after a rejection, so it 
 names a valid record. An invalid record that it leaves out is named when the application sends it again.
 """
 
+# Decision: The validator only rejects a batch. A thread then converts it again to name the invalid records (KIP-467).
+# Reason: The validator sees only counts and extremes, which keeps valid batches fast and serves native producers too.
+# Cost: A rejected batch is parsed again. The search can omit invalid records of a huge batch, but never names a valid
+#   one.
+
 from __future__ import annotations
 
 import logging

@@ -18,6 +18,12 @@ A Kafka batch that the server has joined has no producer id, so a consumer could
 server therefore removes them for `read_committed`, and the consumer receives no list of aborted transactions.
 """
 
+# Decision: While a Kafka consumer reads at the end of a partition, the leader keeps the small committed writes for two
+#   seconds and converts them on the event loop. It keeps each conversion that reaches the end for other consumers.
+# Reason: A read from disk costs a thread switch for each partition and consumer.
+# Cost: The two caches take up to 48 MiB in a process with Kafka consumers. The first consumer of a large or a
+#   compressed write still reads it from disk.
+
 from __future__ import annotations
 
 import asyncio

@@ -10,6 +10,12 @@ As in Kafka, a connection handles one request at a time, and a request that cann
 Only produce requests overlap. A Kafka connection always has the client principal, whichever token it presents.
 """
 
+# Decision: If the handler of a produce request returns a future, a callback encodes the response as a step of the
+#   connection. Only a response that needs several steps gets a task.
+# Reason: This saves 14% of the server's CPU time for a request with one record, and 23% with five such requests in
+#   flight.
+# Cost: A response can take two paths through `KafkaSession`.
+
 from __future__ import annotations
 
 import asyncio

@@ -5,6 +5,12 @@ the superuser. In a cluster without a token, so does every login without a user'
 only the requests of a `Caller` are checked against the ACLs.
 """
 
+# Decision: A connection remembers the permissions that it has used. A process closes it when one of them is revoked.
+# Reason: Fetch subscriptions, fetch sessions, share sessions, heartbeat streams and waiting requests all end with their
+#   connection. One rule covers them, and the remembered permissions make the check on the record path one lookup.
+# Cost: The client's other requests on that connection are retried. A connection that has used more than about 900
+#   permissions is closed by any revocation.
+
 from __future__ import annotations
 
 import asyncio

@@ -4,6 +4,15 @@ Each pair of an address and a secret has a queue. A guess is compared with the s
 delays the next turn. A right guess waits like any other, because an early response would show that it is right.
 """
 
+# Decision: A process has one queue for each address and secret, and a wrong guess delays that queue by 25 milliseconds.
+#   A PLAIN password waits in the queues of its user and of the token at the same time.
+# Reason: SCRAM does not show whether a wrong proof repeats an old password, so a right login cannot overtake the wrong
+#   ones. The delay must therefore be short, and a long queue serves its newest login first, so that not every client
+#   times out. One queue for all unknown names would show which users exist. A limit for the whole cluster would make
+#   every login depend on another process.
+# Cost: The rate of guesses grows with the number of processes. A flood of new connections takes most turns of a user at
+#   its address.
+
 from __future__ import annotations
 
 import asyncio

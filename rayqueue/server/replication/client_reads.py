@@ -1,5 +1,11 @@
 """The queue in which the disk reads of clients wait for the read pool."""
 
+# Decision: Only consumers map segments. The server serves the tail of a log from memory, and reads everything else on a
+#   thread.
+# Reason: A page fault on the event loop would delay the heartbeats, and a disk error in a mapped file would end the
+#   process with `SIGBUS`.
+# Cost: A read behind the tail copies its data once more.
+
 from __future__ import annotations
 
 import asyncio

@@ -1,5 +1,12 @@
 """Sends the requests of all partitions of a replica actor to the controller, in batches and with retries."""
 
+# Decision: A replica actor sends its first proposal immediately, and then waits 100 ms before its next request to the
+#   controller. All proposals from that time share one request.
+# Reason: A restarted replica actor opens its logs one after the other, and rejoins each ISR as soon as it has caught
+#   up. Every process loads every change of the metadata, so one change for each partition takes CPU time from the
+#   failover.
+# Cost: A change of the ISR or a resignation can wait for 100 ms.
+
 from __future__ import annotations
 
 import asyncio

@@ -9,6 +9,12 @@ No record expires at or after the hold of a stage. Three further rules cover a h
 * A deletion that began before the hold ends before the leader reports that first offset.
 """
 
+# Decision: A record that has a committed upload leaves the disks at its local limit, even during an outage of the
+#   store.
+# Reason: The guarantee is that local data stays until its upload is committed. Keeping uploaded records too would fill
+#   the disks sooner, and would stop the producers that must continue.
+# Cost: Such records cannot be read until the store is back.
+
 from __future__ import annotations
 
 import asyncio

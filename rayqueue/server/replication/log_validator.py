@@ -19,6 +19,15 @@ start a new segment with every batch.
 Followers receive batches that a leader has validated, so they check only the CRCs.
 """
 
+# Decision: A leader with the extension accepts a small untyped batch without Arrow's validation if its bytes are
+#   exactly what the codec writes. The fuzzer checks that Arrow accepts every such batch. The leader also skips that
+#   validation for a small typed batch that it has just converted from a Kafka batch, and for a converted untyped batch
+#   with or without compression. In the latter case, the topic must not be compacted, and the whole batch must be within
+#   `max.message.bytes`.
+# Reason: Arrow's validation takes about 100 µs even for one record. A compressed batch would also need a thread and
+#   another decompression.
+# Cost: A change to the codec's `write_message` needs the same change in `check_message`.
+
 from __future__ import annotations
 
 from operator import add

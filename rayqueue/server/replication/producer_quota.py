@@ -1,5 +1,14 @@
 """Divides the places for idempotent producers in a partition among the clients."""
 
+# Decision: A connection may take half of the free places of `max.producers.per.partition`, and a host nine tenths.
+#   Beyond that share, a new producer replaces one that has been idle for five minutes, or fails with
+#   `TooManyProducers`.
+# Reason: Forgetting an active producer would let one client cause duplicates for another. A share of the free places
+#   leaves room for the next client, and needs no further setting.
+# Cost: A client that opens a connection for each producer delays the new producers of its whole host. Kafka's protocol
+#   has no error for this case that all producers retry, so Kafka clients receive `NOT_ENOUGH_REPLICAS` with our
+#   message.
+
 from __future__ import annotations
 
 from collections import Counter

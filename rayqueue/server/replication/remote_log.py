@@ -7,6 +7,11 @@ A fetch does not wait for the store. It starts the download of a row group, cont
 woken when the row group is in memory.
 """
 
+# Decision: A batch from the store has the leader epoch -1. A manifest keeps only the epoch of its writer.
+# Reason: A Kafka consumer uses the epoch of a batch to detect a truncation. The store has only committed records, and a
+#   leader whose log ends before them continues at their end.
+# Cost: `ListOffsets` reports the current epoch for an offset in the store.
+
 from __future__ import annotations
 
 import asyncio

@@ -7,6 +7,12 @@ whole name. A reader needs every schema that its records can have, so two more r
 * A user who may read a schema may read the versions that it refers to.
 """
 
+# Decision: There is no resource type for subjects. A subject that is not named after a topic can be read by every user
+#   who may describe some topic.
+# Reason: Kafka's tools and protocol have no such resource type. A consumer must be able to decode its topic without
+#   further ACLs, and the brokers do not know which ids the records of a topic have.
+# Cost: A shared subject cannot be hidden from other teams.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable

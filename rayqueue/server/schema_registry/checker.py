@@ -5,6 +5,11 @@ limits for its time and memory, and is replaced after it has exceeded one. It st
 when it has been idle for a while. Each message on its pipes is a size and a MessagePack struct.
 """
 
+# Decision: A broker starts a process for the checks when it needs one. Only that process and the clients that decode
+#   records import the libraries for Protobuf and JSON Schema.
+# Reason: A check holds the GIL, and a small schema can make it run indefinitely. A thread cannot be stopped.
+# Cost: The first registration waits for the process to start.
+
 from __future__ import annotations
 
 import asyncio

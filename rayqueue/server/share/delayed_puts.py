@@ -5,6 +5,14 @@ delay is therefore replicated together with the items, and does not depend on th
 of the share state when the batch is committed. A new leader searches the index for those that are not stored there yet.
 """
 
+# Decision: The leader marks a delayed batch, and writes the end of the delay into its header. When the batch is
+#   committed, the leader adds it to the share state as a record that waits for a retry.
+# Reason: The delay is replicated in the same write as the item, so no failover can separate them. The leader finds it
+#   in the index without decoding a record. It does not depend on the producer's clock, and a dead letter does not
+#   inherit it.
+# Cost: A new leader reads the index entries of the backlog before it serves the queue. The state holds one range for
+#   each delayed put, which limits a queue to 140,000 of them.
+
 from __future__ import annotations
 
 from functools import partial

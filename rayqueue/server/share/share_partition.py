@@ -28,6 +28,13 @@ The caller passes the result of `take_change` to the share coordinator. It must 
 deliver a record that is not provisional, before that change has been stored.
 """
 
+# Decision: A worker whose lock has expired can still finish its item, until the item is given up. The lock doubles with
+#   each expiry. A delivery that has exceeded the time limit has no late result. Share groups keep Kafka's rule.
+# Reason: The leader cannot distinguish a call that holds the GIL from a frozen process. Rejecting the result would
+#   repeat the task until it becomes a dead letter, although every attempt succeeds.
+# Cost: With several idle workers, such a task runs on more than one of them. The stored state names only the last
+#   former holder of an available item, so a failover can make the leader reject another late result.
+
 from __future__ import annotations
 
 import math

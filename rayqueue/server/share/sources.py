@@ -4,6 +4,15 @@ The leader copies a failed record to the group's dead-letter topic. A member tha
 write any bytes there, and a reader of the dead letters may unpickle them.
 """
 
+# Decision: A queue's group reads only its queue, and a share group only the topics that its settings name. If they name
+#   none, a user may not read a topic with the group if the user may write to that topic but not to the dead-letter
+#   topic.
+# Reason: The stored state does not know which user has failed a record, so the leader cannot decide when it writes the
+#   dead letter. Requiring the names would stop every existing group. Trusting the first topic that a group reads would
+#   be a race.
+# Cost: A user who produces and consumes one topic needs the setting or another permission, unless the dead-letter topic
+#   is `dlq.TOPIC`. Without the setting, two users can still combine their permissions.
+
 from __future__ import annotations
 
 from rayqueue.config.group import SOURCES_SETTING

@@ -13,6 +13,15 @@ As a disk fills up, writers stop in this order. The figures are the free space a
     1       All user topics reject writes.
 """
 
+# Decision: Appends to user topics stop before the disk is full. A replica frees a partly deleted segment by copying the
+#   rest into the reserve. A segment has at most half the size of the reserve, so that the copy fits.
+# Reason: The operator needs the metadata log to shorten the retention, and consumers need commits to make progress.
+# Cost: A process measures the free space after about each MiB or 128 appends. Other programs can still fill the
+#   reserve. Segments have 128 MiB by default instead of Kafka's 1 GiB.
+# Rejected: A reserve that follows `segment.bytes`, because a development disk with 2 GiB free would reject all writes.
+#   A ballast file, because producers would take its space as soon as it is released. Punching holes into a segment,
+#   because consumers that have mapped it would read zeros.
+
 from __future__ import annotations
 
 from collections.abc import Callable

@@ -44,6 +44,19 @@ preallocate a file, because both wait for a running fsync. Reads run on any thre
 can block, and run on the disk pool. The caller must not append during `truncate`, `reset`, `close` or `abort`.
 """
 
+# Decision: A replica creates a marker when it opens a new log, although the log has no directory until its first
+#   append. A log without a marker counts as lost.
+# Reason: If empty logs counted as lost, every unused partition would wait for all of its replicas after a restart. The
+#   loss of one node would then take those partitions offline, including those of `__consumer_offsets`.
+# Cost: Each new replica creates one empty file.
+#
+# Decision: A segment takes disk space as it is written, so a closed segment needs no truncation.
+# Reason: On ext4, `fallocate` and `ftruncate` waited up to 150 ms for the fsync of another segment, while writes did
+#   not wait. A thread cannot preallocate instead, because `fallocate` holds the lock that a write to the same file
+#   needs.
+# Cost: The system call for a large write takes about a quarter more CPU time. Creating the files of a new segment is
+#   still done on the loop, and can occasionally wait for the disk.
+
 from __future__ import annotations
 
 import contextlib

@@ -4,6 +4,13 @@ A pin delays no deletion. Before the log removes or replaces the files of a pinn
 space is freed when the pin ends or the process exits.
 """
 
+# Decision: Retention, compaction and deletions run during an upload. The upload reads removed segments through open
+#   files.
+# Reason: With a slow store, one upload follows another, so a pin that delays deletions would never end.
+#   `delete_records` would wait for the store.
+# Cost: A replica actor keeps at most 256 removed segments for each cut. If the upload needs more, the next cut repeats
+#   it.
+
 from __future__ import annotations
 
 import logging

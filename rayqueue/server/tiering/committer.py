@@ -7,6 +7,12 @@ the catalog therefore delays deletions, and never an upload.
 This module imports pyiceberg only when a topic has a table, and only on the threads for the catalog.
 """
 
+# Decision: The number of an Iceberg table's snapshots has no limit. The time between two commits grows with that number
+#   instead.
+# Reason: With a limit, a reader could be away for less than `iceberg.snapshot.retention.ms`. The cost of a commit is
+#   linear in the number of snapshots, so the longer interval bounds the committer's share of a core.
+# Cost: A table with a short upload interval and a long retention follows its topic later than that interval.
+
 from __future__ import annotations
 
 import logging

@@ -4,6 +4,10 @@ A data file has its offsets in its footer, and its name has the number of the ma
 older manifest and the files with later numbers are therefore enough to find every record that the store still has.
 """
 
+# Decision: The uploader reports a lost manifest and stops. `rebuild_manifests` writes a new one.
+# Reason: A missing object can also mean that the wrong store is mounted, or that a backup is being put back. The
+#   operator knows which it is.
+
 from __future__ import annotations
 
 import logging

@@ -7,6 +7,17 @@ commit. The manifest still lists it as retired, because an uploader deletes no f
 This module does no I/O, and it does not need pyiceberg.
 """
 
+# Decision: A commit first appends every file that was uploaded since the previous commit, even one that the uploader
+#   has merged or retired in the meantime. Further snapshots of the same commit then delete and replace files. The last
+#   one is an `append`, which can be empty.
+# Reason: An incremental reader sees only appended files. Merges could wait until the table has shown their inputs, but
+#   retention and `delete_records` would still need this rule. It needs no new stored state, because a retired file
+#   already stays until the table has passed it. Spark keeps the position of a stream at the last `append`, so that
+#   snapshot must be the one that never expires.
+# Cost: The committer reads a retired file completely, because no manifest has the position of its footer. The `delete`
+#   snapshot for a cut file also adds a file. Iceberg's own writers call that an `overwrite`, at which Spark's streaming
+#   read would stop.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -11,6 +11,13 @@ file has the sequence number of the snapshot that is meant to add it. Its deleti
 Source: the Apache Iceberg table specification, format version 2.
 """
 
+# Decision: The committer creates a table without columns, adds the schema afterwards, and writes each snapshot with
+#   pyiceberg's writers for manifests. It does not use pyiceberg's transactions.
+# Reason: A catalog renumbers the fields of a new table, but the files already have their field ids. pyiceberg's
+#   transactions retry a commit on a table that has changed. Such a retry could show a record twice.
+# Cost: The code depends on the manifest writers of pyiceberg. The committer reads the footer of each new file for its
+#   statistics, because rayqueue's own manifests have no room for them.
+
 from __future__ import annotations
 
 import logging

@@ -9,6 +9,12 @@ Each of these is a *job* that is derived from the metadata. A job that fails is 
 A cluster that its backup has sealed or fenced may not be the owner, so it starts no job that writes to a store.
 """
 
+# Decision: The `Broker` actor uploads the partitions that its replica actors lead. It reads their batches with an RPC.
+# Reason: Encoding Parquet must not share an interpreter with the record path. The broker's process is almost idle, and
+#   it already has a supervisor, a port, a status and a place in upgrades. A further actor would need all of these on
+#   every node.
+# Cost: A broker holds up to four files in memory, and its metadata responses share the interpreter with the uploads.
+
 from __future__ import annotations
 
 import asyncio

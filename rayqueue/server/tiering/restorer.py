@@ -5,6 +5,11 @@ object in its directory. It reads the newest manifests in each `remote.upload.in
 misses an object that the owner has deleted.
 """
 
+# Decision: A read-only topic takes over each newer manifest, including its new records.
+# Reason: The owner merges and deletes files, so a fixed view would need the owner's cooperation, or would shrink to
+#   nothing.
+# Cost: Each refresh with new records starts a leader epoch, so its consumers fetch the metadata again.
+
 from __future__ import annotations
 
 import asyncio

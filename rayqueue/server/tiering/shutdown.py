@@ -15,6 +15,14 @@ The request holds for `PREPARATION_S`, and every round renews it. If the caller 
 the cluster therefore accepts writes again, and the brokers delete the marks.
 """
 
+# Decision: Before a shutdown uploads the last records, the leaders of tiered partitions reject all records outside
+#   transactions, and the transaction coordinators let no further transaction reach a tiered topic. A transaction that
+#   is still open at the timeout is reported, and its topics get no mark.
+# Reason: Without a stop of the writes, the uploads of a busy cluster never end, and a record can be acknowledged after
+#   the mark. Most shutdowns are not moves, and an open transaction survives them, so aborting it would cause needless
+#   damage.
+# Cost: An abandoned transaction delays a shutdown until one of the two timeouts.
+
 from __future__ import annotations
 
 import asyncio

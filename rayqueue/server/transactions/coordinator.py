@@ -20,6 +20,13 @@ A restore from a backup aborts the ongoing transactions. A rollback also fences 
 because the shard cannot know which epochs and transactional ids it has lost.
 """
 
+# Decision: If a partition of `__transaction_state` has ever had an unclean election or an election by log end, each of
+#   its owners gives the first new producer of each transactional id a new producer id.
+# Reason: The partitions may have seen any later epoch, so no epoch of the old id is safe. Marking each id as renewed
+#   would need a new stored field.
+# Cost: After each later failover, a restarted producer changes its id once more. The link from a hanging transaction's
+#   old producer id to its transactional id is kept only in memory. Without it, the operator names the partition.
+
 from __future__ import annotations
 
 from collections.abc import Sequence

@@ -1,5 +1,12 @@
 """Decides how many workers a stage runs, and which ones it keeps. It does no I/O."""
 
+# Decision: A stage without workers keeps the state `running`. Its supervisor starts one when the stage has lag or
+#   resent letters.
+# Reason: The lag covers new records and rewinds, and excludes markers and aborted records. Clients and alerts need no
+#   new state.
+# Cost: An idle stage sends a few requests per second. A source cannot scale to zero, because only a worker finds its
+#   input.
+
 from __future__ import annotations
 
 import math

@@ -8,6 +8,19 @@ working one. If Ray cannot run both versions, the candidate *preempts* one old w
 monotonic and in seconds.
 """
 
+# Decision: If Ray lacks the resources for both versions, the new supervisor asks the old one every second to run one
+#   worker fewer. The request expires. A new worker that then waits for resources or for a service ends, so that the old
+#   one returns. The next attempt follows five minutes later.
+# Reason: A GPU cluster is usually full. A change of the stored number of workers would outlast a script that dies, and
+#   cannot reach zero.
+# Cost: A stage with one worker pauses while the new model loads. A new worker that needs the resources of several old
+#   ones waits until you add a node or stop the stage.
+#
+# Decision: A deployment that fails after `map_topic` has ended passes its error to the running supervisor, and exits.
+#   The running stage shows that error and a reason until the next deployment.
+# Reason: The entry belongs to the running version, and the failure must appear in `rayqueue status`.
+# Cost: The report is lost if Ray restarts the running supervisor. The error then remains only in Ray's logs.
+
 from __future__ import annotations
 
 import enum

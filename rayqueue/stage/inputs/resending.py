@@ -8,6 +8,11 @@ entry after the commit and before it takes further letters, so one position is e
 A record is rebuilt from its letter, because retention may have deleted it from the source.
 """
 
+# Decision: The stage does not read the source again. The letter of a stage also has the record's timestamp.
+# Reason: A letter can outlive the retention of the source, and one path is better tested than two.
+# Cost: A letter that lacks its content cannot be resent. Any writer of the dead-letter topic can pass a record to the
+#   function if an operator resends it.
+
 from __future__ import annotations
 
 import logging

@@ -4,6 +4,12 @@ A tombstone deletes a key. In a table it would be a row of nulls, so the functio
 column `tombstone`.
 """
 
+# Decision: The function receives a batch without its tombstones, and the stage puts them among the results by their
+#   keys. A batch ends only before a record whose key it deletes. In an untyped topic, a record with a key and without a
+#   value is a tombstone.
+# Reason: A batch that ends at each tombstone would starve the model on a topic with many deletions.
+# Cost: The function must not change the keys. If it sorts its rows, a tombstone keeps its order only within its key.
+
 from __future__ import annotations
 
 import enum

@@ -4,6 +4,14 @@ A class is constructed on the thread that calls it, and an `async` class inside 
 because Python cannot end a call that hangs.
 """
 
+# Decision: A worker replaces its instance when all calls have failed with a driver's `OperationalError` or
+#   `InterfaceError` for two seconds. That time doubles with each replacement. Other errors of the environment keep the
+#   instance.
+# Reason: A sink opens its connection in the constructor, and most drivers never reconnect. The stage would otherwise
+#   retry forever after each restart of the database. HTTP clients reconnect by themselves.
+# Cost: A class that also has a model loads it again. A class with several connections, of which only one is closed,
+#   must reconnect itself.
+
 from __future__ import annotations
 
 import asyncio

@@ -8,6 +8,16 @@ During a clear outage, the worker acts like a half-open circuit breaker. It make
 A rate limit is no outage, because the service works. `RateLimiter` slows the calls down instead.
 """
 
+# Decision: A record that raises one of `retry_exceptions` is given up after `retry_timeout`. That time does not run
+#   while records have begun to fail and no later call has succeeded, or while more than 100 records have failed without
+#   a success between them. The worker never repeats a record that has succeeded as a test.
+# Reason: A count of attempts cannot distinguish a bad address from a shard that restarts. A function that caches its
+#   results would pass a repeated test during an outage.
+# Cost: The function can see later records before earlier ones, except those of one key in a sink. A bad record at the
+#   end of the source keeps the stage in the state `retrying` until another record arrives. If a service returns briefly
+#   between two long outages and no further records arrive, as many good records can become dead letters as have
+#   succeeded, up to 100.
+
 from __future__ import annotations
 
 import math

@@ -15,6 +15,11 @@ has failed alone with the same error again. Until then it is a *suspect*, and la
 succeeds, the schedule asks the stage's `FailurePolicy` for a verdict.
 """
 
+# Decision: With concurrent calls, a call can succeed while an earlier record of one of its partitions waits for a
+#   service. The worker then discards the results, and calls the other partitions again without that one.
+# Reason: The results cannot be divided. Holding them would make every partition wait for `retry_timeout`.
+# Cost: The function runs twice for those records. A sink has no results, so its calls are never discarded.
+
 from __future__ import annotations
 
 import itertools
