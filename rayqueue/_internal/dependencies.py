@@ -13,7 +13,7 @@ missing. `tests/installation` compares the requirements with those in pyproject.
 #   so an environment with an old protobuf can still decode Avro. `h11` stays in the base package, because every broker
 #   serves its stored schemas.
 # Cost: The table repeats the requirements of pyproject.toml, and a test compares them. The check before an upgrade
-#   knows only the latest version of each subject, and cannot know which applications decode with an external registry.
+#   reads only the latest version of each subject, and cannot find which applications decode with an external registry.
 
 from __future__ import annotations
 

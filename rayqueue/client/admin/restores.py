@@ -147,7 +147,9 @@ async def restore_topic(
     response = await core.network.call(await _first_broker(core), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
     await core.await_brokers(response.index)
     for group, reason in response.groups.items():
-        if reason:  # A broker of release 0.4 also lists the groups that it has restored.
+        if group == "*":
+            log.warning("Restored topic %s. %s", name, reason)
+        elif reason:  # A broker of release 0.4 also lists the groups that it has restored.
             log.warning("The offsets of group %s in topic %s were not restored. %s", group, name, reason)
     return TopicRestore(
         name=name,

@@ -32,7 +32,7 @@ new batch under the lock.
 #
 # Decision: Any thread appends a record to the open batch with one call of the codec's `RecordBuffer`. The buffer
 #   accepts the usual forms of the arguments, and declines all others without running the user's code. Python then
-#   converts or rejects them. The buffer knows nothing of partitions, lingering or outcomes.
+#   converts or rejects them. The buffer is independent of partitions, lingering and outcomes.
 # Reason: Taking the client's lock costs about 210 ns, and the rest of `produce` about 300 ns. A signal handler also
 #   never finds the lock held by an append, so it can flush the producer. The extension's append is atomic because it
 #   keeps the GIL. It stores each record as one run of bytes, so one allocation decides whether the record is accepted.

@@ -8,7 +8,7 @@ because Python cannot end a call that hangs.
 #   `InterfaceError` for two seconds. That time doubles with each replacement. Other errors of the environment keep the
 #   instance.
 # Reason: A sink opens its connection in the constructor, and most drivers never reconnect. The stage would otherwise
-#   retry forever after each restart of the database. HTTP clients reconnect by themselves.
+#   retry forever after each restart of the database. HTTP clients reconnect automatically.
 # Cost: A class that also has a model loads it again. A class with several connections, of which only one is closed,
 #   must reconnect itself.
 
