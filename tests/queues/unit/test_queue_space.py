@@ -100,7 +100,7 @@ def test_nothing_is_freed_until_the_share_coordinator_has_stored_it(env: Env, mo
     store, attempts = ActiveSharePartition.store, []
 
     async def fail_for_the_cleanup(share: ActiveSharePartition) -> None:
-        if asyncio.current_task().get_coro().__name__ == "_clean_up":
+        if asyncio.current_task().get_coro().__name__ == "_clean_up_periodically":
             attempts.append(share)
             raise errors.RequestTimeout("The share coordinator is slow.")
         await store(share)
