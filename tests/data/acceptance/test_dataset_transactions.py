@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -122,7 +123,10 @@ def test_interrupted_write_is_aborted_at_once(env: Env, tmp_path: Path) -> None:
     def interrupt(first: int) -> None:
         if first >= ROWS - 500 and not mark.exists():
             wait_until(lambda: all_offsets(topic, servers))
-            os.kill(driver, signal.SIGINT)
+            # Ray can run the task again, and a second signal would interrupt the next test.
+            with contextlib.suppress(FileExistsError):
+                (tmp_path / "signalled").mkdir()
+                os.kill(driver, signal.SIGINT)
             wait_until(mark.exists)
 
     with pytest.raises(KeyboardInterrupt):
