@@ -5,7 +5,7 @@ port. Nothing polls Ray. The history is read only when a restarted process has s
 """
 
 # Decision: Every server keeps `max_restarts=-1`. The status reports the kills with their cause. After a restart, the
-#   broker or the coordinator reads the exits of its own actors from Ray's tables.
+#   broker or the coordinator reads the exits of its actors from Ray's tables.
 # Reason: Among the busy workers, Ray's policy (`worker_killing_policy_by_time.cc`) takes the retriable ones first, and
 #   then the newest. Their size does not affect the order, and an actor has no priority option. An actor is retriable
 #   unless it has `max_restarts=0`. With that value, a server would return only if another process survived to create

@@ -1,7 +1,7 @@
 """`BackupManager`, which takes the backups of a cluster while its coordinator is active.
 
 One task does all the work in *rounds*, so that no two steps overlap. A request only states what it needs, and waits
-for a round that provides it. Only the deletion of garbage runs beside the rounds, so that a store which denies or
+for a round that provides it. A separate task deletes the garbage, so that a store which denies or
 delays it cannot hold up a backup. The phase of the cluster is in the metadata::
 
     open --- a shutdown ---> sealed --- a start, or an abandoned shutdown ---> open

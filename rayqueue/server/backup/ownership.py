@@ -107,7 +107,7 @@ def check_new_location(uri: str, state: ClusterState) -> None:
 
 
 class Ownership:
-    """The active coordinator's view of its store. Only one coroutine may use it at a time, beside `delete_garbage`.
+    """The active coordinator's view of its store. Only `delete_garbage` may run concurrently with other methods.
 
     Attributes:
         record: The cluster's `BackupRecord`. The object must not be used after another party has changed that.
