@@ -42,6 +42,8 @@ RESTARTS = {
     Scope.RESTART: " A change takes effect with a rolling restart.",
     Scope.NODE: " A change takes effect at the next start of the cluster.",
 }
+# The introduction of the CLI reference explains the flags with these descriptions.
+COMMON_FLAGS = {"Print the result as JSON.": "[--json]", "Do not ask for confirmation.": "[--yes]"}
 
 
 @click.command(add_help_option=False)
@@ -55,40 +57,74 @@ def cli_reference() -> str:
     formatter = context.make_formatter()
     _connected_command.format_options(context, formatter)
     shared = f"## Connection options\n\n```text\n{formatter.getvalue()}```\n"
-    return "\n".join([shared, *_command_sections(cli, "rayqueue", parent=None)])
+    return "\n".join([shared, *_command_sections(cli, "rayqueue", parent=None, paths={})])
 
 
 def _without_shared_options(command: click.Command) -> click.Command:
-    shared = {option.name for option in _connected_command.params}
+    """Returns a copy that names the shared options only in its usage line, and that lists no subcommands."""
+    connection = {option.name for option in _connected_command.params}
+    connects = connection <= {option.name for option in command.params}
     shown = copy.copy(command)
     shown.add_help_option = False
-    if shared <= {option.name for option in command.params}:
-        shown.params = [option for option in command.params if option.name not in shared]
-        shown.options_metavar = "[OPTIONS] [CONNECTION OPTIONS]"
+    shown.params = []
+    usage = []
+    for parameter in command.params:
+        if isinstance(parameter, click.Option) and parameter.help in COMMON_FLAGS:
+            usage.append(COMMON_FLAGS[parameter.help])
+        elif not (connects and parameter.name in connection):
+            shown.params.append(parameter)
+    if any(isinstance(parameter, click.Option) for parameter in shown.params):
+        usage.insert(0, "[OPTIONS]")
+    if connects:
+        usage.append("[CONNECTION OPTIONS]")
+    shown.options_metavar = " ".join(usage)
+    if isinstance(shown, click.Group):
+        shown.commands = {}
     return shown
 
 
-def _command_sections(command: click.Command, name: str, parent: click.Context | None) -> Iterator[str]:
-    command = _without_shared_options(command)
-    context = click.Context(command, info_name=name, parent=parent, terminal_width=96, max_content_width=96)
+def _command_sections(
+    command: click.Command, name: str, parent: click.Context | None, paths: dict[click.Command, str]
+) -> Iterator[str]:
+    """Yields the sections of a command and its subcommands. `paths` collects the commands that have a section."""
+    shown = _without_shared_options(command)
+    context = click.Context(shown, info_name=name, parent=parent, terminal_width=96, max_content_width=96)
     level = max(2, len(context.command_path.split()))
-    yield f"{'#' * level} {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    yield f"{'#' * level} {context.command_path}\n"
+    if command in paths:
+        yield f"See [`{paths[command]}`](#{paths[command].replace(' ', '-')}).\n"
+        return
+    paths[command] = context.command_path
+    yield f"```text\n{shown.get_help(context)}\n```\n"
     if isinstance(command, click.Group):
         for child_name in command.list_commands(context):
             child = command.get_command(context, child_name)
             if child is not None and not child.hidden:
-                yield from _command_sections(child, child_name, context)
+                yield from _command_sections(child, child_name, context, paths)
 
 
 def settings_reference(config: type[Config], exclude: Iterable[str] = ()) -> str:
     entries = []
     for name, setting in sorted(config.settings().items()):
         if name not in exclude:
-            facts = f"Default: {_default(setting)}.{_valid_values(setting)}{RESTARTS[setting.scope]}"
-            if setting.aliases:
-                facts += f" Aliases: {', '.join(f'`{alias}`' for alias in setting.aliases)}."
-            entries.append(_entry(name, setting.doc, facts))
+            entries.append(_setting_entry(setting))
     return "\n".join(entries)
+
+
+def share_consumer_settings() -> str:
+    """Describes the settings that differ from those of a consumer, and only names the others."""
+    consumer = {_setting_entry(setting) for setting in ConsumerConfig.settings().values()}
+    same = {name for name, setting in ShareConsumerConfig.settings().items() if _setting_entry(setting) in consumer}
+    names = ", ".join(f"`{name}`" for name in sorted(same - AdminConfig.settings().keys()))
+    note = textwrap.fill(f"These settings are the same as for a [consumer](#consumer-settings): {names}.", 120)
+    return f"{settings_reference(ShareConsumerConfig, exclude=same)}\n{note}"
+
+
+def _setting_entry(setting: Setting) -> str:
+    facts = f"Default: {_default(setting)}.{_valid_values(setting)}{RESTARTS[setting.scope]}"
+    if setting.aliases:
+        facts += f" Aliases: {', '.join(f'`{alias}`' for alias in setting.aliases)}."
+    return _entry(setting.name, setting.doc, facts)
 
 
 def _entry(name: str, description: str, facts: str) -> str:
@@ -118,10 +154,16 @@ def _default(setting: Setting) -> str:
 
 def _valid_values(setting: Setting) -> str:
     """Returns the range of a setting. Its validator describes the range when it rejects a value."""
+    if isinstance(setting.default, bool):
+        return ""
     try:
         setting.check(object())
     except ValueError as error:
-        return "" if isinstance(error, ConfigError) else f" Valid values: {error}."
+        if isinstance(error, ConfigError):
+            return ""
+        if minimum := re.fullmatch(r"a whole number of at least (\S+)", str(error)):
+            return f" Minimum: {minimum[1]}."
+        return f" Valid values: {error}."
     return ""
 
 
@@ -133,18 +175,18 @@ def kafka_apis() -> str:
 
 
 def native_rpcs() -> str:
-    """Returns a table for each module that declares RPCs, below the first line of the module's docstring."""
+    """Returns the names and the keys of the RPCs that each module declares."""
     lines = []
     for found in pkgutil.walk_packages(protocol.__path__, "rayqueue.protocol."):
         module = importlib.import_module(found.name)
         apis = _declared_rpcs(module)
         if not apis:
             continue
-        lines += [f"### `{found.name.removeprefix('rayqueue.')}`", "", module.__doc__.splitlines()[0], ""]
-        lines += ["| Key | RPC | Request | Sent by |", "|--:|---|---|---|"]
+        names = []
         for api in apis:
-            lines.append(f"| {api.key} | {api.name} | `{api.request.__name__}` | {_senders(api)} |")
-        lines.append("")
+            mark = r"\*" if api.members_only else ""
+            names.append(f"{api.name}{mark} ({api.key})")
+        lines.append(_entry(found.name.removeprefix("rayqueue."), ", ".join(names), facts=""))
     return "\n".join(lines)
 
 
@@ -158,17 +200,15 @@ def _declared_rpcs(module: ModuleType) -> list[Api]:
     return sorted(apis, key=lambda api: api.key)
 
 
-def _senders(api: Api) -> str:
-    if not api.members_only:
-        return "Clients"
-    return "Members, for a client" if api.is_client_work else "Members"
-
-
 def metrics_reference(families: Iterable[Family]) -> str:
     entries = []
     for family in families:
-        labels = f" Labels: {', '.join(f'`{label}`' for label in family.labels)}." if family.labels else ""
-        entries.append(_entry(family.name, family.help, f"Type: {family.type}.{labels}"))
+        facts = []
+        if family.type != "gauge":
+            facts.append(f"Type: {family.type}.")
+        if family.labels:
+            facts.append(f"Labels: {', '.join(f'`{label}`' for label in family.labels)}.")
+        entries.append(_entry(family.name, family.help, " ".join(facts)))
     return "\n".join(entries)
 
 
@@ -181,7 +221,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "client settings": lambda: settings_reference(AdminConfig),
     "producer settings": lambda: settings_reference(ProducerConfig, exclude=AdminConfig.settings()),
     "consumer settings": lambda: settings_reference(ConsumerConfig, exclude=AdminConfig.settings()),
-    "share consumer settings": lambda: settings_reference(ShareConsumerConfig, exclude=AdminConfig.settings()),
+    "share consumer settings": share_consumer_settings,
     "group settings": lambda: settings_reference(GroupConfig),
     "topic settings": lambda: settings_reference(TopicConfig),
     "broker settings": lambda: settings_reference(BrokerConfig),
