@@ -430,7 +430,7 @@ class AdminClient:
         return self._run(schema_changes.describe_schema_history, name)
 
     def describe_topic_config(self, name: str) -> dict[str, ConfigEntry]:
-        """Returns every setting of a topic by its dotted name, with its effective value and the source of that value.
+        """Returns every setting of a topic by its dotted name, with its effective value and the origin of that value.
 
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
@@ -471,7 +471,7 @@ class AdminClient:
         self._run(settings.alter_group_config, group, config)
 
     def describe_cluster_config(self) -> dict[str, ConfigEntry]:
-        """Returns every broker setting and topic default by its dotted name, with its stored value, source and scope.
+        """Returns every broker setting and topic default by its dotted name, with its stored value, origin and scope.
 
         A stored value whose scope is not `"dynamic"` may still wait for a restart. `rayqueue.status` lists those.
         """
@@ -900,9 +900,9 @@ class AdminClient:
 
         Args:
             name: The name of the stage, or its group id.
-            since: `"start"` for the oldest record that the source still has, or the timestamp of the first record.
+            since: `"start"` for the oldest record that the input topic still has, or the timestamp of the first record.
             deployment: Instead of `since`, the number of one of `StageStatus.deployments`, at whose offsets to start.
-            force: Whether to repeat the remaining records if the source has deleted some of the requested ones.
+            force: Whether to repeat the remaining records if the input topic has deleted some of the requested ones.
             dry_run: Whether to only return the changes.
 
         Returns:
@@ -938,7 +938,7 @@ class AdminClient:
     def delete_stage(self, name: str) -> None:
         """Stops a stage, and deletes it with its group. Its topics remain, except for the ledger of a source.
 
-        A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
+        A new stage with the same name starts at the beginning of the input, and does not resend the old dead letters.
         The errors are those of `stop_stage`.
         """
         self._run(stages.delete_stage, name)
@@ -1078,8 +1078,8 @@ class AdminClient:
         share group `resend.<name>` remembers the progress. A letter is skipped if it lacks the content of its record,
         or if its topic was deleted, is compacted, or rejects its value. The errors are those of `list_dead_letters`.
 
-        For a stage, the call adds nothing to the source. It stores a request, so the stage may be stopped. The stage
-        then processes each letter exactly once. The call raises `ConfigError` if one of its targets is compacted.
+        For a stage, the call adds nothing to the input topic. It stores a request, so the stage may be stopped. The
+        stage then processes each letter exactly once. The call raises `ConfigError` if one of its targets is compacted.
 
         Args:
             name: The name of the queue or the stage, or the id of the group.

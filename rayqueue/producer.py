@@ -334,7 +334,7 @@ class Producer(BaseProducer[BlockingDriver]):
         and the call waits for the earlier parts without the limit of `max.block.ms`.
 
         A stream, such as a `pyarrow.RecordBatchReader`, is sent like one large table, but the call reads and validates
-        one batch at a time. It returns when the stream has ended. If the source or a row fails before that, the call
+        one batch at a time. It returns when the stream has ended. If the stream or a row fails before that, the call
         waits for the earlier rows, and raises an error that states how many were written. The open transaction can
         then only be aborted.
 
@@ -360,7 +360,7 @@ class Producer(BaseProducer[BlockingDriver]):
             RecordTooLarge: A row exceeds the topic's `max.message.bytes`.
             UnknownTopicOrPartition: The topic or the partition does not exist.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
-            RayQueueError: The source of a stream has raised an error, which is the cause of this one, or rows of the
+            RayQueueError: The reader of a stream has raised an error, which is the cause of this one, or rows of the
                 stream were not delivered.
         """
         self._reopen_after_fork()

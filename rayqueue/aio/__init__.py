@@ -552,7 +552,7 @@ class AdminClient:
         *,
         force: bool = False,
     ) -> ResendResult:
-        """Appends dead letters to their source again. See `rayqueue.AdminClient.resend_dead_letters`.
+        """Appends dead letters to their input topic again. See `rayqueue.AdminClient.resend_dead_letters`.
 
         `on_progress` runs on the event loop. After a cancellation, the current batch may still be resent.
         """

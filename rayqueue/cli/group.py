@@ -347,7 +347,7 @@ def alter_config(
 
 
 def print_settings(entries: Iterable[ConfigEntry], as_json: bool) -> None:
-    """Print settings of a group with their sources."""
+    """Print settings of a group with their origins."""
     if as_json:
         output.write_json({entry.name: entry.to_dict() for entry in entries})
     else:

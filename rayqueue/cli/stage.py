@@ -557,7 +557,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
             for stage in map(admin.describe_stage, names):
                 records = output.count_text(stage.records_in, "record")
                 output.info(printable(f"The stage of group {stage.group_id} is {stage.state} after {records}."))
-                output.info("If you deploy it again after the deletion, it processes its source from the beginning.")
+                output.info("If you deploy it again after the deletion, it processes its input from the beginning.")
                 if stage.holds_source:
                     output.info(printable(release_warning(stage)))
             confirm(f"Permanently delete stage {' and stage '.join(names)} with its progress?")

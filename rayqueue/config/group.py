@@ -152,7 +152,7 @@ class GroupConfig(Config, kind="group"):
         True,
         boolean,
         "Whether a dead letter has the key, the value and the headers of the record. If it is false, a dead letter "
-        "has only the headers that name its source and its last error.",
+        "has only the headers that name its origin and its last error.",
     )
 
     @classmethod

@@ -202,7 +202,7 @@ class TopicConfig(Config, kind="topic"):
     message_timestamp_type: str = setting(
         "CreateTime",
         one_of("CreateTime", "LogAppendTime"),
-        "Source of record timestamps. `CreateTime` uses the producer's timestamp, and `LogAppendTime` uses the "
+        "Origin of record timestamps. `CreateTime` uses the producer's timestamp, and `LogAppendTime` uses the "
         "leader's clock.",
     )
     message_timestamp_after_max_ms: int = setting(

@@ -656,7 +656,7 @@ def _requested_stage(request: web.Request, sample: Sample) -> StageStatus:
             return stage
     if not sample.groups_complete:
         raise GroupCoordinatorNotAvailable(f"The coordinator of group {group_id!r} may be down. Retry later.")
-    raise StageNotFound(f"Group {group_id!r} has no stage whose source and targets you may describe.")
+    raise StageNotFound(f"Group {group_id!r} has no stage whose input topic and targets you may describe.")
 
 
 @routes.get("/api/stage")

@@ -208,7 +208,7 @@ def _is_from_kafka(schema: pa.Schema) -> bool:
 def _in_order(dataset: Dataset, options: Mapping[str, Any]) -> tuple[Dataset, Mapping[str, Any]]:
     """Returns a dataset and options with which the blocks are written one after another.
 
-    Ray Data divides the rows of one source partition into several blocks, which concurrent tasks would interleave.
+    Ray Data divides the rows of one input partition into several blocks, which concurrent tasks would interleave.
     """
     if options["concurrency"] not in (None, 1):
         raise ConfigError(

@@ -315,7 +315,7 @@ class TopicStream(Generic[T]):
         The topic receives the results of each input record exactly once, even if the driver is killed. The write is
         that of `write_topic(atomic=True)`. It first aborts the write of a previous driver that has started the same
         dataset. If an outage or a full disk interrupts the write, the call waits and executes the dataset again. A
-        column that the source has gained since the stream was created is left out for as long as the topic lacks it.
+        column that the input topic has gained since the stream was created is left out while the target lacks it.
 
         Call this method once for each dataset, as the last step in the loop. The stream does not repeat a dataset after
         its write has been committed, even if a later step fails. If you catch an error of this method, the loop
@@ -381,7 +381,7 @@ class TopicStream(Generic[T]):
                 return result
 
     def _columns_to_omit(self, topic: str) -> frozenset[str]:
-        """Returns the columns that the source has gained while the stream was running, and that a typed topic lacks."""
+        """Returns the columns that the input topic has gained during the stream, and that a typed topic lacks."""
         if not self._source.typed:
             return frozenset()
         with connect(self._connection) as (client, _):

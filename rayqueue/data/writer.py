@@ -279,7 +279,7 @@ class WriteTarget(NamedTuple):
         if len(missing := partitions[(partitions < 0) | (partitions >= self.partitions)]):
             raise UnknownTopicOrPartition(
                 f"A row is from partition {missing[0]}, but topic {self.topic!r} has partitions 0 to "
-                f"{self.partitions - 1}. Use a topic with as many partitions as the source, or pass "
+                f"{self.partitions - 1}. Use a topic with as many partitions as the input topic, or pass "
                 "keep_partitions=False to partition the rows by key."
             )
         return without_columns(table, names.computed), partitions

@@ -56,9 +56,9 @@ class StageStatus:
             * `"failed"`: An error has ended the stage. It continues when you deploy it again.
             * `"not running"`: Its actors have ended with Ray or with the process that started them.
         workers: The number of workers that are processing records.
-        lag: The number of records that wait in the source, or `None` if it is unknown. For `ingest_files`, it is the
+        lag: The number of records that wait in the input, or `None` if it is unknown. For `ingest_files`, it is the
             number of files.
-        records_in: The number of the source's records that it has processed, including the dead letters.
+        records_in: The number of the input topic's records that it has processed, including the dead letters.
         records_out: The number of records that it has written to its targets.
         dead_letters: The number of letters that it has written to the dead-letter topic.
         error: The reason why it has failed, with the traceback. Otherwise the last error of a call or a worker, or "".
@@ -69,7 +69,8 @@ class StageStatus:
         dead_letter_topic: The topic for its failed records, or `""`.
         resent: The number of dead letters that it has processed again.
         is_resending: Whether dead letters were resent and still wait for the stage.
-        is_blocked: Whether an open transaction in the source holds back further records, which `lag` does not count.
+        is_blocked: Whether an open transaction in the input topic holds back further records, which `lag` does not
+            count.
         deployed_ms: The time of its latest deployment in milliseconds since the epoch, or 0 if it is unknown.
         is_sink: Whether the stage is known to have no target.
         busy_fraction: The part of about the last minute that a ready worker spent in your function, from 0 to 1. It is
@@ -267,7 +268,7 @@ def topic_uses(stages: Sequence[StageStatus], topic: str) -> list[str]:
 
 
 def release_warning(stage: StageStatus) -> str:
-    """Returns what the deletion of a stage with a hold means for the records of its source."""
+    """Returns what the deletion of a stage with a hold means for the records of its input topic."""
     count = "the" if stage.lag is None else f"the {stage.lag:,}"
     return (
         f"Retention may then delete {count} records of {stage.source} that stage {stage.label!r} has not processed, "

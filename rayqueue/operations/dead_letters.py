@@ -76,8 +76,8 @@ _READER_SETTINGS = {
 }
 _LACKS_CONTENT = "The dead letter lacks the content of its record."
 _UNKNOWN_SOURCE = (
-    "The dead letter names a topic that is not known to be its source. If you trust the writers of the dead-letter "
-    f"topic, add that topic to the share group's {SOURCES_SETTING}, and resend again."
+    "The dead letter names a topic that is not known to be its input topic. If you trust the writers of the "
+    f"dead-letter topic, add that topic to the share group's {SOURCES_SETTING}, and resend again."
 )
 
 
@@ -262,7 +262,7 @@ def _move(
                 skipped[_UNKNOWN_SOURCE] += 1
                 kept.append(message)  # The next call resends it if the user has named its source.
             else:
-                skipped["The source topic no longer exists."] += 1
+                skipped["The input topic no longer exists."] += 1
                 passed.append(message)
         obstacles = target.write(letters) if letters else {}
         skipped.update(obstacles.values())
@@ -338,7 +338,7 @@ class _TopicTarget:
             topic = self._find_topic(name)
             for partition, batch in partitions.items():
                 if topic is None or partition is None or partition >= len(topic.partitions):
-                    obstacles |= dict.fromkeys(batch, "The source partition no longer exists.")
+                    obstacles |= dict.fromkeys(batch, "The input partition no longer exists.")
                 elif TopicConfig.parse(topic.configs).compacted:
                     reason = f"Topic {name!r} is compacted, so the record could replace a newer one with its key."
                     obstacles |= dict.fromkeys(batch, reason)

@@ -121,7 +121,7 @@ def map_topic(
     function itself can be called again for the same records, so its side effects can repeat.
 
     The results of each partition are written in order. Results with a key go to the key's partition. Results without
-    one follow their source partition if the function passes the `partition` column on, or with `keep_key_and_headers`
+    one follow their input partition if the function passes the `partition` column on, or with `keep_key_and_headers`
     or `batch_by_partition`. Otherwise the results of each call go to the target's next partition.
 
     The call returns when one worker has constructed the class. If the name or the group already has a stage, that
@@ -149,7 +149,7 @@ def map_topic(
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of arrays
             whose first dimension is the number of records.
         columns: The columns of a batch. By default, it has the metadata columns `topic`, `partition`, `offset` and
-            `timestamp`, and then the columns of the source.
+            `timestamp`, and then the columns of the input topic.
         concurrency: The number of workers, or the lowest and the highest number. The stage then adds workers while it
             lags, and removes them when they are idle. With `(0, n)`, an idle stage has no worker.
         downscale_delay: The time for which the stage keeps a worker that it does not need.
@@ -187,8 +187,8 @@ def map_topic(
             returns such columns. The function must then return one row for each record, in the same order.
         on_tombstone: What to do with a tombstone, unless the function handles it by selecting the column `tombstone`.
             `"forward"` writes it to the target in order, `"skip"` drops it, and `"error"` stops the stage there. The
-            default forwards it if there is one target with the source's key column or with `keep_key_and_headers`.
-            Otherwise the stage stops there, or the call raises `ConfigError` if the source is compacted.
+            default forwards it if there is one target with the input topic's key column or with `keep_key_and_headers`.
+            Otherwise the stage stops there, or the call raises `ConfigError` if the input topic is compacted.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
             `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
@@ -196,12 +196,12 @@ def map_topic(
         on_missing: What to do if retention deletes records that the stage has not read. With `"error"`, the stage
             fails. With `"earliest"`, it logs a warning and continues with the oldest record.
         commit_interval: The time for which a worker collects results for one transaction.
-        name: Makes the stage outlive this process. Any process can then find it with `get_stage`. The source's
+        name: Makes the stage outlive this process. Any process can then find it with `get_stage`. The input topic's
             retention waits for a named stage until you delete it.
         ray_remote_args: Further options for the workers' actors, as a dict.
         **settings: Consumer and producer settings, such as `cluster`, `auto_offset_reset` or `compression_type`. A new
-            group starts at the beginning of the source by default. As in `map_batches`, you can also pass the actor
-            options `accelerator_type`, `label_selector`, `fallback_strategy`, `scheduling_strategy` and
+            group starts at the beginning of the input topic by default. As in `map_batches`, you can also pass the
+            actor options `accelerator_type`, `label_selector`, `fallback_strategy`, `scheduling_strategy` and
             `enable_task_events`.
 
     Returns:
@@ -209,11 +209,11 @@ def map_topic(
 
     Raises:
         ConfigError: An argument or a setting is invalid, or Ray cannot pickle or load the function. Or the stage
-            exists with another source, or its name belongs to a running stage of another group or cluster.
+            exists with another input topic, or its name belongs to a running stage of another group or cluster.
         StageFailed: The class cannot be constructed, or the workers keep dying while they start. The message has the
             traceback. A version that was running continues. Otherwise the stage has the state `"failed"`.
-        UnknownTopicOrPartition: The source or a target does not exist.
-        SchemaMismatch: The source does not have one of the columns.
+        UnknownTopicOrPartition: The input topic or a target does not exist.
+        SchemaMismatch: The input topic does not have one of the columns.
     """
     if not callable(fn):
         raise ConfigError(f"The first argument must be a function or a class, not {fn!r}.")
@@ -358,10 +358,10 @@ class Stage:
 
         Args:
             timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
-            until_caught_up: Whether to return as soon as the stage runs and has committed all records of its source and
-                all resent dead letters, and no transaction is open in the source. This wait outlasts a replacement.
-                For a source, it covers the files or the Kafka records that exist at the call. Check `failed_files` and
-                `dead_letters` afterwards.
+            until_caught_up: Whether to return as soon as the stage runs and has committed all records of its input
+                topic and all resent dead letters, and no transaction is open in that topic. This wait outlasts a
+                replacement. For a source, it covers the files or the Kafka records that exist at the call. Check
+                `failed_files` and `dead_letters` afterwards.
             downstream: Whether `until_caught_up` also waits for the stages that read the targets, and for those behind
                 them. The errors then apply to each of them. It ignores stages without a name that have ended.
             on_progress: A function that receives each status that the call fetches.
@@ -495,7 +495,7 @@ class Stage:
         """Stops the stage, and deletes it with its progress. Further calls have no effect.
 
         Its topics remain, except for the ledger of a source.
-        A new stage with the same name starts at the beginning of the source, and does not resend the old dead letters.
+        A new stage with the same name starts at the beginning of the input, and does not resend the old dead letters.
         """
         for supervisor in self._supervisors():
             self._stop_supervisor(supervisor, STOP_TIMEOUT_S)
@@ -589,7 +589,7 @@ def check_arguments(spec: StageSpec) -> None:
     for topic in topics:
         check_topic_name(topic)
     if len(set(topics)) < len(topics):
-        raise ConfigError("The source, the targets and the dead-letter topic must all be different topics.")
+        raise ConfigError("The input topic, the targets and the dead-letter topic must all be different topics.")
     if (length := len(join_targets(spec.targets))) > MAX_NAME_CHARACTERS:
         raise ConfigError(
             f"The names of the targets have {length} characters with commas between them, and the limit is "

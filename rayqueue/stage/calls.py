@@ -20,7 +20,7 @@ from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.protocol.dead_letters import error_report
 from rayqueue.stage.records import Batch
 
-# The source partition of a result that cannot be attributed to a record.
+# The input partition of a result that cannot be attributed to a record.
 UNKNOWN_PARTITION = -1
 
 

@@ -119,10 +119,10 @@ def release(name: SupervisorName) -> None:
 
 
 def _with_source(spec: StageSpec, metadata: MetadataClient, connection: ConnectionSettings) -> StageSpec:
-    """Checks the source, and fixes the columns that the function receives."""
+    """Checks the input topic, and fixes the columns that the function receives."""
     source = metadata.topic(spec.source)
     if source.is_queue:
-        raise ConfigError(f"The source {source.name!r} is a queue, which deletes its items. Pass a topic.")
+        raise ConfigError(f"The input topic {source.name!r} is a queue, which deletes its items. Pass a topic.")
     check_columns(spec, source)
     version = source.schema.version if source.typed else None
     spec = replace(spec, cluster_id=metadata.metadata.cluster_id, source_id=source.topic_id, schema_version=version)
@@ -213,8 +213,8 @@ def _create_dead_letter_topic(name: str, source_limit: int, connection: Connecti
                 config["max.message.bytes"] = int(admin.describe_cluster_config()["socket.request.max.bytes"].value)
             except ClusterAuthorizationFailed:
                 log.warning(
-                    "The dead-letter topic %r gets only the max.message.bytes of the source, because the user may not "
-                    "read the limit of the cluster. Raise that setting if the stage stops at a large record.",
+                    "The dead-letter topic %r gets only the max.message.bytes of the input topic, because the user "
+                    "may not read the limit of the cluster. Raise that setting if the stage stops at a large record.",
                     name,
                 )
                 config["max.message.bytes"] = source_limit

@@ -58,7 +58,7 @@ def apply_stage(
         fn: The function or the class, which can be `async`.
         rows: The records of one partition, as a list of dicts, a dict of columns, a table or a DataFrame. Tombstones
             are skipped unless `columns` includes `"tombstone"`.
-        source_schema: The schema of the source, as for `create_topic`. By default, Arrow infers it from the rows.
+        source_schema: The schema of the input topic, as for `create_topic`. By default, Arrow infers it from the rows.
         target_schema: The schema of the target. Omit it for an untyped target or a sink.
         target_key_column: The key column of the target.
         target_config: The settings of the target, such as `cleanup.policy`.

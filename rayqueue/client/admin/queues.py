@@ -95,7 +95,7 @@ class QueueDescription:
 class DeadLetter:
     """A record that a share group, a queue or a stage has given up (KIP-1191).
 
-    The attributes that describe the source are `None` if the record lacks their headers. Any client that may write to
+    The attributes that describe the origin are `None` if the record lacks their headers. Any client that may write to
     the dead-letter topic can set those headers.
 
     Attributes:
@@ -152,7 +152,8 @@ class ResendResult:
     """The result of `AdminClient.resend_dead_letters`.
 
     Attributes:
-        resent: The number of dead letters that were written to their source again, or that a stage will process again.
+        resent: The number of dead letters that were written to their input topic again, or that a stage will process
+            again.
         skipped: The number of dead letters that cannot be resent, by reason. They remain in the dead-letter topic.
     """
 

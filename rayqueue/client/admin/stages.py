@@ -61,7 +61,7 @@ CODE_IS_LOST = "Its code was lost with its supervisor. Deploy it again, and then
 
 
 class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit_defaults=True):
-    """What a stage has done in one partition of its source.
+    """What a stage has done in one partition of its input topic.
 
     Attributes:
         target: The topics that the stage writes, as `join_targets` returns them. It is "" for a sink.

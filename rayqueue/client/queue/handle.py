@@ -387,7 +387,7 @@ class Task:
         delivery_count: The number of this delivery, starting at 1.
         offset: The position of the item in its queue. It is the same for every delivery.
         timestamp: The time at which the item was put, in milliseconds since the epoch.
-        headers: The headers of the record. Those of a dead letter name its source and its last error.
+        headers: The headers of the record. Those of a dead letter name its origin and its last error.
     """
 
     def __init__(self, session: QueueSession, message: Message, value: Any, request: ItemRequest) -> None:

@@ -112,7 +112,7 @@ class HoldManager:
                 await self._call_controller(METADATA, MetadataRequest([]))  # The source may just have been created.
                 source = self._metadata().topics.get(deployment.source)
                 if source is None:
-                    raise UnknownTopicOrPartition(f"The source {deployment.source!r} does not exist.")
+                    raise UnknownTopicOrPartition(f"The input topic {deployment.source!r} does not exist.")
                 await self._reset(ResetHoldRequest(group_id, deployment.name, source.topic_id, [*deployment.targets]))
             hold = self._metadata().holds.get(group_id)
             response = await shard.call(request)

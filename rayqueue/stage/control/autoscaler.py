@@ -139,6 +139,6 @@ def explain_idle_workers(workers: int, partitions: int, is_source: bool = False)
     if is_source:
         return f"Only {partitions} of its {workers} workers can get work, because its ledger has that many shards."
     return (
-        f"Only {partitions} of its {workers} workers can get work, because each needs a partition of the source. Pass "
-        "ordered_calls=False if the function does not rely on the order of its calls."
+        f"Only {partitions} of its {workers} workers can get work, because each needs a partition of the input topic. "
+        "Pass ordered_calls=False if the function does not rely on the order of its calls."
     )

@@ -98,7 +98,7 @@ def check_tombstones(spec: StageSpec, source: TopicInfo, targets: Sequence[Topic
             )
     if policy is TombstonePolicy.STOP and spec.on_tombstone is None and TopicConfig.parse(source.configs).compacted:
         raise ConfigError(
-            f"The source {source.name!r} is compacted, so it can contain tombstones. The stage forwards them by "
+            f"The input topic {source.name!r} is compacted, so it can contain tombstones. The stage forwards them by "
             f"default only to a single target with the same keys. {describe_choices(spec)}"
         )
 

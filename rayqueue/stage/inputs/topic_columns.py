@@ -223,6 +223,6 @@ class TopicColumns:
         omitted = set(added) - set(passed) - self._omitted
         if omitted and self._spec.columns is None:
             self._omitted |= omitted
-            message = "The stage %r omits the fields %s, which its source did not have when it was deployed."
+            message = "The stage %r omits the fields %s, which its input topic did not have when it was deployed."
             log.warning(message, self._spec.label, ", ".join(sorted(omitted)))
         return [*current[: self._leading_count], *deployed, *passed, *current[end:]]

@@ -157,7 +157,7 @@ class TopicInput:
             self._pause_only(paused)
             table = self._consumer.consume_arrow(max_records, timeout_s)
         except OffsetOutOfRange as error:
-            reason = f"The source no longer has the stage's next record{self._describe_missed()}"
+            reason = f"The input topic no longer has the stage's next record{self._describe_missed()}"
             advice = "To continue with its oldest record, deploy the stage with on_missing='earliest'."
             raise InputFailed(CallFailed.of_deployment(reason, advice, error)) from error
         except UndecodableValue as error:  # Decoding the record again would have the same result.

@@ -146,7 +146,7 @@ class OutputProducer(InternalProducer):
             self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
 
     def _route(self, result: Result) -> list[TopicBatch]:
-        """Rows without keys follow their source partition, which keeps their order, or else go to the next one."""
+        """Rows without keys follow their input partition, which keeps their order, or else go to the next one."""
         target = self.find_target(result.topic)
         rows = result.rows
         if result.partition is not None:

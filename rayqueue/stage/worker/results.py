@@ -122,7 +122,7 @@ class ResultBuilder:
         return rows
 
     def _implied_partitions(self, start: int, count: int) -> npt.NDArray[np.int64]:
-        """Returns the source partitions of results that lack the column `partition`."""
+        """Returns the input partitions of results that lack the column `partition`."""
         sources = self._metadata[PARTITION]
         if self._spec.batch_by_partition:
             return np.full(count, sources[0].as_py(), np.int64)

@@ -234,7 +234,7 @@ class CallRunner:
             reason = f"The function's result does not fit the stage. {str(error).rstrip('.')}"
             advice = (
                 "Fix the function or the target, and deploy the stage again. If the function passes on a new column of "
-                "the source, select its input with columns."
+                "the input topic, select its input with columns."
             )
             return CallFailed.of_deployment(reason, advice, error.__cause__ or error)
         return classify(error, self._spec.retry_exceptions)

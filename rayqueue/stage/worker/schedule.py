@@ -158,7 +158,7 @@ class CallSchedule:
             lane.append(run)
 
     def _can_extend(self, run: Run, records: Records) -> bool:
-        if records.is_resent:  # Each part has the letters of one source partition.
+        if records.is_resent:  # Each part has the letters of one input partition.
             return False
         return run.is_untried and len(run.records) < self._spec.batch_size and run.records.has_columns_of(records)
 

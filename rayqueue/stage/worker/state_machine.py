@@ -3,7 +3,7 @@
 The caller passes each event to one of the `on_` methods. It then performs the result of `actions`, and calls that
 again after the next event or at `deadline_s`. Reading, calling and committing are separate actions, so they overlap.
 
-A *lane* is a partition of the source topic, the resent dead letters, or a shard of a source. A *peer* is another worker
+A *lane* is a partition of the input topic, the resent dead letters, or a shard of a source. A *peer* is another worker
 of the same stage.
 
 These rules make the results exact:
