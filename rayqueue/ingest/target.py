@@ -2,7 +2,7 @@
 
 # Decision: The serialized columns of a new topic or field have a mark in their Arrow metadata. Without it, a type
 #   counts as declared.
-# Reason: The mark is stored atomically with the field, so it holds forevery worker, deployment and source. An entry in
+# Reason: The mark is stored atomically with the field, so it holds for every worker, deployment and source. An entry in
 #   the ledger would not. Release 0.4 ignores the mark, and the topics that its coordinator has created lack it.
 
 from __future__ import annotations

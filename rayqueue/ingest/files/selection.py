@@ -27,7 +27,7 @@ _GLOB_PARTS = re.compile(r"\*\*/|\*\*|\*|\?|\[!?[^\]]+\]|[^*?\[]+|\[")
 _WILDCARDS = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
 # Spark, Hadoop and operating systems keep their own files under these names.
 _BOOKKEEPING = re.compile(
-    r"_(SUCCESS|temporary|delta_log|(common_|spark_)?metadata|(started|committed)_.*|_MACOSX)|\._.*|lost\+found"
+    r"_(SUCCESS|temporary|delta_log|(common_|spark_)?metadata|(started|committed)_.*|_MACOSX)|\._.*"
 )
 _TABLE_LOG = re.compile(
     r"(?<![^/])(?:(?P<Delta>_delta_log/)|(?P<Hudi>\.hoodie/)"
@@ -105,6 +105,7 @@ class FileSelection:
 
         # The log of a table can follow its data files, so the listing must end first.
         found = {file.path: file for file in islice(store.list_files(is_wanted, self.prefix), limit)}
+        tables = tuple(logs)
         for file in found.values():
             if self._is_hidden(file.path):
                 if self._looks_like_data(file.path):
@@ -113,7 +114,7 @@ class FileSelection:
                 listing.ignored[file.path] = "The link leads out of the directory. Pass follow_links=True to read it."
             elif file.error:
                 listing.unlisted[file.path] = file.error
-            elif not file.path.startswith(tuple(logs)):
+            elif not file.path.startswith(tables):
                 listing.files.append(file)
         for table, kind in logs.items():
             if any(path.startswith(table) and not self._is_hidden(path) for path in directories):
@@ -130,9 +131,13 @@ class FileSelection:
     def _is_hidden(self, path: str) -> bool:
         """Returns whether a file is hidden, or whether all files of a directory are."""
         for name in path.split("/"):
-            if name.lower().endswith(_TEMPORARY_SUFFIXES) or _BOOKKEEPING.fullmatch(name):
+            if name.lower().endswith(_TEMPORARY_SUFFIXES) or name == "lost+found":
                 return True
-            if name.startswith((".", "_")) and not any(part.fullmatch(name) for part in self._revealing):
+            if not name.startswith((".", "_")):
+                continue
+            if _BOOKKEEPING.fullmatch(name):
+                return True
+            if not any(part.fullmatch(name) for part in self._revealing):
                 # Cameras write names such as _DSC1.JPG, and Hive writes directories such as _day=1.
                 may_be_medium = path.endswith("/") or (self._format or format_of(path)) in ("binary", "paths")
                 if name[0] == "." or not (may_be_medium or "=" in name):

@@ -248,7 +248,8 @@ class FileSource:
     def _list_files(self, shards: list[Shard]) -> tuple[dict[Shard, list[ListedFile]], Listing]:
         """Runs on the thread of a listing."""
         found: dict[Shard, list[ListedFile]] = {shard: [] for shard in shards}
-        needs_all = self._options.track_changes  # The witness of a deletion can belong to another worker.
+        # With `track_changes`, the witness of a deletion can belong to another worker.
+        needs_all = self._options.track_changes or len(shards) == self._options.shards
         listing = self._selection.list_files(self._store, lambda path: needs_all or self._shard_of(path) in found)
         for file in listing.files:
             if (shard := self._shard_of(file.path)) in found:
@@ -366,7 +367,7 @@ class FileSource:
             if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
                 return
             if listed.is_growing:
-                listed = listed._replace(size=size_of_complete_lines(content, listed))
+                listed = replace(listed, size=size_of_complete_lines(content, listed))
                 if not listed.size:
                     raise TruncatedFile
             elif self._is_reading_recent_file and looks_unfinished(content, listed, self._options.format):

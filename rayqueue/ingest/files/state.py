@@ -453,7 +453,7 @@ class FileSourceState:
             self._note_change(file, now_s)
         has_no_pause = now_s - self.changing_since_s.get(file, now_s) > max(self._unfinished_timeout_s, MIN_GROWTH_S)
         if has_no_pause and listed.settle_s and self._has_lines(file.path):
-            listed = listed._replace(is_growing=True, settle_s=0.0)
+            listed = replace(listed, is_growing=True, settle_s=0.0)
         file.listed = listed
         file.modified_s = now_s - listed.age_s
         file.settled_s = now_s + listed.settle_s
@@ -481,7 +481,7 @@ class FileSourceState:
         """Lets a recent file wait for a new version. Without one, it is read as it is after the timeout."""
         self.reading = None
         self.read_errors.pop(file, None)
-        file.listed = file.listed and file.listed._replace(is_growing=False)
+        file.listed = file.listed and replace(file.listed, is_growing=False)
         file.settled_s = file.modified_s + max(self._unfinished_timeout_s, RETRY_DELAY_S)
         self.queue.add(file, file.settled_s)
         self._update(file, error=_UNFINISHED, is_settling=not file.entry.rows)

@@ -10,7 +10,9 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Any, BinaryIO, NamedTuple, Protocol
+from typing import Any, BinaryIO, Protocol
+
+import msgspec
 
 from rayqueue._internal.error_text import printable
 from rayqueue.format.tiered.retries import reason_of
@@ -44,7 +46,8 @@ class FileChanged(Exception):
     """A file no longer has the version that was listed, or no longer exists."""
 
 
-class ListedFile(NamedTuple):
+# A listing creates one instance for each file. The garbage collector would scan all of them several times.
+class ListedFile(msgspec.Struct, frozen=True, order=True, gc=False):
     """One version of a file.
 
     Attributes:
@@ -194,8 +197,7 @@ class DirectoryFiles:
         # A pipe or a link may have taken the file's place since the listing.
         with _file_errors(path):
             descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        opened = f"/proc/self/fd/{descriptor}"  # Linux shows the open file there, whatever happens to its path.
-        if self._is_outside(os.readlink(opened) if os.path.islink(opened) else os.path.realpath(path)):
+        if self._is_outside(_real_path(descriptor, path)):
             os.close(descriptor)
             raise FileChanged
 
@@ -208,6 +210,14 @@ class DirectoryFiles:
             return data
 
         return _open_ranges(file.size, read_range, lambda: os.close(descriptor))
+
+
+def _real_path(descriptor: int, path: str) -> str:
+    """Returns the location of an open file. Linux reports it, whatever has happened to `path` in the meantime."""
+    try:
+        return os.readlink(f"/proc/self/fd/{descriptor}")
+    except OSError:
+        return os.path.realpath(path)
 
 
 def _version_of(status: os.stat_result) -> str:

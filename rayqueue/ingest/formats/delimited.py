@@ -79,7 +79,7 @@ class CsvReader(FileReader):
                 records.append(record)
         parse_options = _parse_options(self._options)
         parse_options.invalid_row_handler = lambda row: "skip"
-        fields = self._read_fields(pa.array(records, pa.binary()), parse_options)
+        fields = self._read_fields(_join_lines(pa.array(records, pa.binary())), parse_options)
         for name, texts in zip(fields.column_names, fields.columns, strict=True):
             inference.add_texts(name, single_array(texts), self._options)
 
@@ -89,12 +89,14 @@ class CsvReader(FileReader):
         records = records_of(raw)
         offsets = stored_offsets(records)
         text = records.buffers()[2][offsets[0] : offsets[-1]].to_pybytes()
+        lines = _join_lines(records)
         if (quote := str(self._options.quote_char or "").encode()) and quote in text:
-            self._check_quotes(records, quote)
+            if not _splitter(self._options).has_only_enclosing_quotes(lines):
+                self._check_quotes(records, quote)
             if b"\n" in text or b"\r" in text:
                 self._check_line_breaks(records)
         try:
-            fields = self._read_fields(records, _parse_options(self._options))
+            fields = self._read_fields(lines, _parse_options(self._options))
         except pa.ArrowInvalid as error:
             reason = re.sub(r"^CSV parse error: (Row #\d+: )?", "", str(error))
             raise UnfitRows(
@@ -146,16 +148,20 @@ class CsvReader(FileReader):
                     f"option newlines_in_values to True. {_QUOTE_ADVICE}"
                 )
 
-    def _read_fields(self, records: pa.Array, parse_options: pyarrow.csv.ParseOptions) -> pa.Table:
+    def _read_fields(self, lines: pa.Buffer, parse_options: pyarrow.csv.ParseOptions) -> pa.Table:
         """Returns the fields of the records as strings, without checking that they are UTF-8."""
-        # Without a line break at the start, pyarrow would remove a byte order mark from the first record. Without one
-        # at the end, it would take an empty last field for a quoted one if the field before it is quoted.
-        lines = pa.concat_arrays([_EMPTY_LINE, records, _EMPTY_LINE])
-        offsets = pa.py_buffer(np.array([0, len(lines)], np.int32))
-        one_list = pa.Array.from_buffers(_LINES_TYPE, 1, [None, offsets], children=[lines])
-        text = pc.binary_join(one_list, _LINE_BREAK)[0].as_buffer()
         convert_options = _convert_options(self._names, self._options.null_values)
-        return self._selected(_read_csv(text, self._names, parse_options, convert_options).slice(1))
+        return self._selected(_read_csv(lines, self._names, parse_options, convert_options).slice(1))
+
+
+def _join_lines(records: pa.Array) -> pa.Buffer:
+    """Returns the records as one text, with a line break before and after each of them."""
+    # Without a line break at the start, pyarrow would remove a byte order mark from the first record. Without one
+    # at the end, it would take an empty last field for a quoted one if the field before it is quoted.
+    lines = pa.concat_arrays([_EMPTY_LINE, records, _EMPTY_LINE])
+    offsets = pa.py_buffer(np.array([0, len(lines)], np.int32))
+    one_list = pa.Array.from_buffers(_LINES_TYPE, 1, [None, offsets], children=[lines])
+    return pc.binary_join(one_list, _LINE_BREAK)[0].as_buffer()
 
 
 def _number_types(schema: LogSchema) -> dict[str, tuple[pa.DataType, bool]]:

@@ -21,7 +21,9 @@ _UP_TO_BRACKET = re.compile(rb'(?:[^"{}\[\]]++|%b)*+' % _STRING, re.DOTALL)
 # A number is complete only if something follows it.
 _SCALAR = re.compile(rb'%b|[^\s"{}\[\],:]++(?=.)' % _STRING, re.DOTALL)
 _ARRAY_OF_OBJECTS = re.compile(rb"\s*\[\s*[{\]]")
-_IRREGULAR_LINE = re.compile(rb"\}[ \t]*\{|\n(?!\{)\s*\S")
+# A search is much faster if its expression begins with a fixed character, so these two are separate.
+_ADJACENT_OBJECTS = re.compile(rb"\}[ \t]*\{")
+_IRREGULAR_LINE = re.compile(rb"\n(?!\{)\s*\S")
 
 
 def is_document(head: bytes, expects_lines: bool) -> bool:
@@ -37,7 +39,7 @@ def is_document(head: bytes, expects_lines: bool) -> bool:
         return True
     if not expects_lines and (first.startswith(b"[") or first.endswith((b"[", b"{")) or len(first) == HEAD_BYTES):
         return True
-    if not first.startswith(b"{") or not _IRREGULAR_LINE.search(head):
+    if not first.startswith(b"{") or not (_ADJACENT_OBJECTS.search(head) or _IRREGULAR_LINE.search(head)):
         return False
     whole_lines = set(map(bytes.strip, lines))
     with suppress(UnreadableFile, InvalidJson):

@@ -119,7 +119,7 @@ class ParquetReader(FileReader):
         raw = self._selected(_with_exact_times(raw, may_round=False))
         check_values(raw)
         for name, field in known_fields(schema.root).items():
-            if raw.schema.get_field_index(name) >= 0:
+            if (field.is_inferred or field.children) and raw.schema.get_field_index(name) >= 0:
                 check_array(single_array(raw[name]), field)
         return raw.replace_schema_metadata(None)  # `TableConverter` would look for the index of pandas in it.
 
@@ -167,11 +167,7 @@ class ParquetReader(FileReader):
         self, parquet: pq.ParquetReader, source: pa.NativeFile, number: int, first_rows: int
     ) -> Iterator[pa.RecordBatch]:
         """Yields the batches of a row group, with an auxiliary column in microseconds for each one with INT96."""
-        names = [path[0] for path in parquet.column_paths]
-        with_int96 = {
-            name for name, leaf in zip(names, parquet.metadata.schema, strict=True) if leaf.physical_type == "INT96"
-        }
-        leaves = [index for index, name in enumerate(names) if name in with_int96 and self._is_selected(name)]
+        leaves = self._int96_leaves(parquet)
         if leaves:
             coarse = _open(source, parquet.metadata, int96_unit="us")
             coarse_batches = coarse.iter_batches(first_rows, [number], leaves, use_threads=False)
@@ -182,6 +178,14 @@ class ParquetReader(FileReader):
                 for field, column in zip(times.schema, times.columns, strict=True):
                     batch = batch.append_column(field.with_name(AUXILIARY_PREFIX + field.name), column)
             yield batch
+
+    def _int96_leaves(self, parquet: pq.ParquetReader) -> list[int]:
+        """Returns the positions of all leaves of the selected columns that contain INT96."""
+        names = [path[0] for path in parquet.column_paths]
+        # `metadata.schema` would create a reference cycle for each file, which only the garbage collector frees.
+        schema = pq.ParquetSchema(parquet.metadata)
+        with_int96 = {name for index, name in enumerate(names) if schema.column(index).physical_type == "INT96"}
+        return [index for index, name in enumerate(names) if name in with_int96 and self._is_selected(name)]
 
     def _prepare_requests(self, columns: list[Any]) -> None:
         """Requests a small row group at once. pyarrow reads the columns of a large one through its own buffers."""
@@ -213,8 +217,11 @@ class ParquetReader(FileReader):
 
 def _with_exact_times(raw: pa.Table, may_round: bool) -> pa.Table:
     """Keeps one unit of each column with INT96. It prefers microseconds, in which later rows can have any year."""
-    for name in raw.schema.names:
-        position, index = map(raw.schema.get_field_index, (name, AUXILIARY_PREFIX + name))
+    for auxiliary in raw.schema.names:
+        if not auxiliary.startswith(AUXILIARY_PREFIX):
+            continue
+        name = auxiliary.removeprefix(AUXILIARY_PREFIX)
+        position, index = map(raw.schema.get_field_index, (name, auxiliary))
         if not 0 <= position < index:
             continue
         field, micros, nanos = raw.field(index), raw.column(index), raw.column(position)

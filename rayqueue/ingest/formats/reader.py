@@ -104,13 +104,15 @@ class FileReader(ABC):
 
     def _selected(self, table: pa.Table) -> pa.Table:
         """Returns the columns of a file that the user wants, or raises `UnreadableFile` if there are none."""
+        if self._columns is None:
+            return table
         names = [name for name in table.schema.names if self._is_selected(name)]
-        if self._columns is not None and not names:
+        if not names:
             raise UnreadableFile(
                 f"The file has none of the selected columns, but {', '.join(table.schema.names):.300}. Correct the "
                 "source's columns, or exclude the file with a pattern."
             )
-        return table if self._columns is None else table.select(names)
+        return table.select(names)
 
     def _with_directories(self, table: pa.Table, schema: LogSchema) -> pa.Table:
         """Adds the column of each directory, unless the file has that column."""

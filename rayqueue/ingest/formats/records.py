@@ -75,8 +75,8 @@ class CsvSplitter(LineSplitter):
         self._quote = quote
         self._escape = escape
         # A quote has a meaning only at the start of a field, or as the second half of a doubled quote.
-        self._can_precede_quote = np.zeros(256, np.bool_)
-        self._can_precede_quote[list(b"\r\n" + delimiter + (quote if double_quote else b""))] = True
+        self._can_adjoin_quote = np.zeros(256, np.bool_)
+        self._can_adjoin_quote[list(b"\r\n" + delimiter + (quote if double_quote else b""))] = True
 
         escaped = b"|%b." % re.escape(escape) if escape else b""
         unquoted = rb"(?:[^\r\n%b]++%b)*+" % (re.escape(delimiter + escape), escaped)
@@ -105,11 +105,25 @@ class CsvSplitter(LineSplitter):
         codes = np.frombuffer(text, np.uint8)
         quotes = np.flatnonzero(codes == ord(self._quote))
         opening = quotes[::2]
-        if not self._can_precede_quote[codes[opening[opening > 0] - 1]].all():
+        if not self._can_adjoin_quote.take(codes.take(opening[opening > 0] - 1)).all():
             return self._split_slowly(text)
         breaks = np.append(lines, used)[1:].reshape(-1, 2)  # The start and the end of each line break.
         bounds = np.append(0, breaks.compress(np.searchsorted(quotes, breaks[:, 0]) % 2 == 0, axis=0))
         return bounds[:-1].astype(np.int32), int(bounds[-1])
+
+    def has_only_enclosing_quotes(self, lines: pa.Buffer) -> bool:
+        """Returns whether all quotes enclose whole fields or are doubled. Each record must be between line breaks.
+
+        Such records match `regular_record`, which takes several times as long to test.
+        """
+        codes = np.frombuffer(lines, np.uint8)
+        if self._escape and ord(self._escape) in codes:
+            return False
+        # These become the positions before each opening quote and after each closing one.
+        neighbours = np.flatnonzero(codes == ord(self._quote))
+        neighbours[::2] -= 1
+        neighbours[1::2] += 1
+        return bool(self._can_adjoin_quote.take(codes.take(neighbours)).all())
 
     def _split_slowly(self, text: bytes) -> tuple[Bounds, int]:
         bounds: list[int] = []

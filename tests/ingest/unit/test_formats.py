@@ -5,9 +5,11 @@ from __future__ import annotations
 import bz2
 import gzip
 import io
+import itertools
 import json
 import lzma
 import random
+import re
 import uuid
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -254,6 +256,18 @@ def test_csv_is_split_as_pyarrow_splits_it(text: str, quote: Any, escape: Any, d
     # The handler's text lacks an escaped line break at its end.
     assert [text.rstrip(b"\r\n") for text in found] == [text.rstrip(b"\r\n") for text in expected[:-1]]
     assert is_complete == (expected[-1] == b"end")
+
+
+@pytest.mark.parametrize("escape", [b"", b"\\"])
+@pytest.mark.parametrize("double_quote", [False, True])
+def test_fast_check_of_quotes_accepts_only_regular_records(escape: bytes, double_quote: bool) -> None:
+    splitter = records.CsvSplitter(b",", b'"', escape, double_quote)
+    assert splitter.has_only_enclosing_quotes(pa.py_buffer(b'\n"a,",b,""\n"c"\n'))
+    for characters in itertools.product(b'a,"\n' + escape, repeat=6):
+        text = bytes(characters)
+        is_one_record = splitter.record.fullmatch(text + b"\n")
+        if is_one_record and not re.fullmatch(splitter.regular_record, text):
+            assert not splitter.has_only_enclosing_quotes(pa.py_buffer(b'\n"a"\n%b\n"a"\n' % text))
 
 
 @settings(max_examples=200, deadline=None)
