@@ -74,8 +74,6 @@ START_TIMEOUT_S = 90.0
 # An exiting process releases its lock and its port within this time. After that, another program is using them.
 MAX_WAITING_S = 15.0
 EXIT_TIMEOUT_S = 10.0
-# A start waits this long for the store of the backup.
-STORE_TIMEOUT_S = OUTAGE_TIMEOUT_S
 # The time for Ray to deliver a call of `finish_backup`. It is short, because a drain has a deadline.
 FINISH_MARGIN_S = 1.0
 
@@ -358,7 +356,7 @@ def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
     """Calls `Coordinator.complete_start`, and logs why the cluster does not accept writes yet."""
     complete = partial(call_active, request.name, "complete_start", request.restore in COPY_MODES)
     try:
-        final_uploads.wait_for_store(partial(complete, False), STORE_TIMEOUT_S, log.info)
+        final_uploads.wait_for_store(partial(complete, False), OUTAGE_TIMEOUT_S, log.info)
     except (ConfigError, RemoteStorageError) as error:
         # At a boot, the store may come up later than the cluster, which keeps trying to reach it.
         if not request.is_unattended or not (error.retriable or is_rejected(error)):
@@ -367,7 +365,7 @@ def _wait_for_backup(request: StartRequest, is_fresh: bool) -> None:
         return
     # A new cluster still needs its first backup, and a restored one must spread its leaders.
     if is_fresh:
-        complete(True, STORE_TIMEOUT_S, timeout_s=STORE_TIMEOUT_S + START_TIMEOUT_S)
+        complete(True, OUTAGE_TIMEOUT_S, timeout_s=OUTAGE_TIMEOUT_S + START_TIMEOUT_S)
 
 
 def _is_active(name: str) -> bool:

@@ -53,10 +53,11 @@ def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None
         if (current := admin.describe_health().backup) is not None:
             output.info(f"Taking a backup. {current.cause or 'Run rayqueue status to see the progress of a long one.'}")
         backup = admin.create_backup(timeout)
-    if as_json:
-        output.write_json(backup.to_dict())
-    else:
-        output.write(f"Backup {backup.number} in {backup.uri} is complete. It has {output.size_text(backup.size)}.")
+    output.write_result(
+        as_json,
+        backup.to_dict(),
+        f"Backup {backup.number} in {backup.uri} is complete. It has {output.size_text(backup.size)}.",
+    )
 
 
 @backup_commands.command()

@@ -77,10 +77,11 @@ def add(node: str | None, cluster: str, as_json: bool) -> None:
         from rayqueue import cluster as api
 
         broker_id = api.connect(cluster).add_broker(node)
-    if as_json:
-        output.write_json({"broker_id": broker_id})
-    else:
-        output.write(f"Added broker {broker_id}. To move existing partitions to it, run 'rayqueue broker rebalance'.")
+    output.write_result(
+        as_json,
+        {"broker_id": broker_id},
+        f"Added broker {broker_id}. To move existing partitions to it, run 'rayqueue broker rebalance'.",
+    )
 
 
 @broker_commands.command()
@@ -114,10 +115,11 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluste
         else:
             with output.on_interrupt(note):
                 running.remove_broker(broker_id, throttle)
-    if as_json:
-        output.write_json({"broker_id": broker_id, "removed": not cancel})
-    else:
-        output.write(f"Broker {broker_id} stays in the cluster." if cancel else f"Removed broker {broker_id}.")
+    output.write_result(
+        as_json,
+        {"broker_id": broker_id, "removed": not cancel},
+        f"Broker {broker_id} stays in the cluster." if cancel else f"Removed broker {broker_id}.",
+    )
 
 
 @broker_commands.command()
@@ -141,10 +143,11 @@ def rebalance(throttle: int | None, cluster: str, as_json: bool) -> None:
         running = api.connect(cluster)
         with output.on_interrupt("The moves that have started continue. 'rayqueue topic reassignments' lists them."):
             changed = running.rebalance(throttle)
-    if as_json:
-        output.write_json({"reassigned": changed})
-    else:
-        output.write(f"Reassigned {output.count_text(changed, 'partition')}. The cluster is balanced.")
+    output.write_result(
+        as_json,
+        {"reassigned": changed},
+        f"Reassigned {output.count_text(changed, 'partition')}. The cluster is balanced.",
+    )
 
 
 @click.group("quorum")

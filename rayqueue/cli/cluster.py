@@ -279,10 +279,11 @@ def restart(cluster: str, brokers: tuple[int, ...], timeout: float, as_json: boo
         from rayqueue import cluster as api
 
         restarted = api.restart(cluster, list(brokers) or None, timeout)
-    if as_json:
-        output.write_json({"name": cluster, "restarted": restarted})
-    else:
-        output.write(f"Restarted {output.count_text(len(restarted), 'broker')}. All replicas are in sync.")
+    output.write_result(
+        as_json,
+        {"name": cluster, "restarted": restarted},
+        f"Restarted {output.count_text(len(restarted), 'broker')}. All replicas are in sync.",
+    )
 
 
 @click.command()
@@ -372,10 +373,7 @@ def shutdown(cluster: str, timeout: float, as_json: bool) -> None:
         rayqueue shutdown
     """
     output.reserve_stdout()
-    if as_json:
-        _shut_down(cluster, timeout, lambda fields, _: output.write_json(fields))
-    else:
-        _shut_down(cluster, timeout, lambda _, message: output.write(message))
+    _shut_down(cluster, timeout, lambda fields, message: output.write_result(as_json, fields, message))
 
 
 def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], str], None]) -> None:

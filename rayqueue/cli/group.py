@@ -17,6 +17,7 @@ from rayqueue.cli.options import (
     confirm,
     connection_options,
     json_option,
+    parse_changes,
     parse_setting,
     parsed_by,
     unique,
@@ -336,10 +337,7 @@ def alter_config(
         rayqueue group alter-config models share.auto.offset.reset=earliest share.retry.backoff.ms=2s
         rayqueue group alter-config models --reset share.retry.backoff.ms
     """
-    pairs = [*map(parse_setting, settings), *((setting, None) for setting in reset)]
-    changes = unique((setting.replace("_", "."), value) for setting, value in pairs)
-    if not changes:
-        raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
+    changes = parse_changes(map(parse_setting, settings), reset)
     with connection.admin() as admin:
         admin.alter_group_config(group, changes)
         entries = admin.describe_group_config(group)

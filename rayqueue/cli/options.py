@@ -300,6 +300,15 @@ def parse_setting(text: str) -> tuple[str, str]:
     return name.strip(), value.strip()
 
 
+def parse_changes(settings: Iterable[tuple[str, str]], reset: Iterable[str]) -> dict[str, str | None]:
+    """Return the changes of an `alter-config` command. The value `None` restores the default of a setting."""
+    pairs = [*settings, *((setting, None) for setting in reset)]
+    changes = unique((setting.replace("_", "."), value) for setting, value in pairs)
+    if not changes:
+        raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
+    return changes
+
+
 def unique(pairs: Iterable[tuple[K, V]]) -> dict[K, V]:
     """Convert pairs to a dict.
 

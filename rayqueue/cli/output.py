@@ -80,6 +80,14 @@ def write_json(value: Any) -> None:
     write(json.dumps(value, indent=2, default=str))
 
 
+def write_result(as_json: bool, value: Any, text: str) -> None:
+    """Print `value` if the command has the option --json, and `text` otherwise."""
+    if as_json:
+        write_json(value)
+    else:
+        write(text)
+
+
 def info(text: str) -> None:
     """Print a message on standard error."""
     click.echo(text, err=True)

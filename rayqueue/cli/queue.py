@@ -222,10 +222,9 @@ def purge(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) ->
     from rayqueue.client.queue.handle import QueueHandle, run
 
     count = run(QueueHandle(name, "bytes", connection.settings()).purge())
-    if as_json:
-        output.write_json({"name": name, "removed": count})
-    else:
-        output.write(f"Removed {output.count_text(count, 'item')} from {name}.")
+    output.write_result(
+        as_json, {"name": name, "removed": count}, f"Removed {output.count_text(count, 'item')} from {name}."
+    )
 
 
 @queue_commands.command()

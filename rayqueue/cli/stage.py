@@ -310,10 +310,11 @@ def scale(name: str, minimum: int, maximum: int | None, as_json: bool, connectio
         raise click.UsageError(f"MAX must be at least {minimum}, not {maximum}.")
     with connection.admin() as admin:
         admin.scale_stage(name, (minimum, maximum))
-    if as_json:
-        output.write_json({"name": name, "concurrency": [minimum, maximum]})
-    else:
-        output.write(f"Set the concurrency of stage {name} to {_concurrency_text(minimum, maximum)}.")
+    output.write_result(
+        as_json,
+        {"name": name, "concurrency": [minimum, maximum]},
+        f"Set the concurrency of stage {name} to {_concurrency_text(minimum, maximum)}.",
+    )
 
 
 @stage_commands.command()
@@ -450,10 +451,7 @@ def discard(name: str, yes: bool, as_json: bool, connection: ConnectionOptions) 
             letters = output.count_text(admin.describe_stage(name).waiting_dead_letters, "dead letter")
             confirm(f"Discard {letters} of stage {name}?")
         count = admin.discard_dead_letters(name)
-    if as_json:
-        output.write_json({"discarded": count})
-    else:
-        output.write(f"Discarded {output.count_text(count, 'dead letter')}.")
+    output.write_result(as_json, {"discarded": count}, f"Discarded {output.count_text(count, 'dead letter')}.")
 
 
 @stage_commands.command()

@@ -18,6 +18,7 @@ from rayqueue.cli.options import (
     confirm,
     connection_options,
     json_option,
+    parse_changes,
     parse_setting,
     throttle_option,
     unique,
@@ -193,10 +194,7 @@ def create(
         try:
             topic = admin.describe_topic(name)
         except TopicAuthorizationFailed:  # The permission to create a topic does not include that to describe it.
-            if as_json:
-                output.write_json({"name": name})
-            else:
-                output.write(f"Created topic {name}.")
+            output.write_result(as_json, {"name": name}, f"Created topic {name}.")
             return
     if as_json:
         output.write_json(topic.to_dict())
@@ -405,10 +403,7 @@ def alter_config(
         rayqueue topic alter-config clicks retention.ms=12h retention.bytes=1GiB
         rayqueue topic alter-config clicks --reset retention.ms
     """
-    pairs = [*map(parse_setting, settings), *config.items(), *((setting, None) for setting in reset)]
-    changes = unique((setting.replace("_", "."), value) for setting, value in pairs)
-    if not changes:
-        raise click.UsageError("Pass at least one SETTING=VALUE or --reset SETTING.")
+    changes = parse_changes([*map(parse_setting, settings), *config.items()], reset)
     with connection.admin() as admin:
         if not yes:
             confirm_deletions(admin, changes, name)
@@ -633,7 +628,4 @@ def elect_leaders(
         if unclean and not yes:
             confirm(f"Elect leaders of {name} that may lack acknowledged records?")
         moved = admin.elect_leaders(selected, unclean)
-    if as_json:
-        output.write_json({"moved": moved})
-    else:
-        output.write(f"Changed the leader of {output.count_text(moved, 'partition')}.")
+    output.write_result(as_json, {"moved": moved}, f"Changed the leader of {output.count_text(moved, 'partition')}.")

@@ -156,7 +156,4 @@ def abort(
                 output.info(_format_transaction(transaction))
             confirm(f"Abort {subject} and discard the records and offsets?")
         admin.abort_transaction(transactional_id, partition=key, group=group)
-    if as_json:
-        output.write_json({"aborted": transactional_id or aborted})
-    else:
-        output.write(f"Aborted {subject}.")
+    output.write_result(as_json, {"aborted": transactional_id or aborted}, f"Aborted {subject}.")

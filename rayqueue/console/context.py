@@ -33,7 +33,6 @@ class ConsoleContext:
     Attributes:
         options: The options of the broker on whose node the console runs. They include the cluster's settings.
         connector: Opens connections to the cluster's processes, with the member credential.
-        coordinator: The client for the active coordinator.
         access: Creates callers, slows guessing down, and has the audit log.
         ready: Set when the metadata has been loaded.
         metadata_listeners: Functions that are called after each change of the metadata, with the arguments of
@@ -44,7 +43,6 @@ class ConsoleContext:
         self.ray_dashboard_url = ray_dashboard_url
         self.options = actor.options
         self.connector = actor.connector
-        self.coordinator = actor.coordinator
         self.access = actor.server.access
         self.ready = asyncio.Event()
         self.metadata_listeners: list[MetadataListener] = []

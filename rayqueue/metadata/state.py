@@ -595,6 +595,14 @@ class ClusterState:
             return queue_defaults(defaults, group_id, self.group_overrides.get(group_id, {}))
         return defaults
 
+    def topic(self, name: str) -> Topic:
+        """Returns a topic, or raises `UnknownTopicOrPartition`."""
+        if name not in self.topics:
+            raise UnknownTopicOrPartition(
+                f"Topic {name!r} does not exist. Run `rayqueue topic list` to see all topics."
+            )
+        return self.topics[name]
+
     def topic_name(self, topic_id: bytes) -> str | None:
         """Returns the name of the topic with an id, or None if there is no such topic."""
         topic = self.topics_by_id.get(topic_id)

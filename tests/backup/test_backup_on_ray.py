@@ -116,7 +116,7 @@ def test_disks_win_and_a_lost_cluster_needs_force(tmp_path, config, store):
 
 @pytest.mark.soak
 def test_cluster_that_waits_for_its_store_can_continue_without_it(tmp_path, config, store, topic, monkeypatch):
-    monkeypatch.setattr("rayqueue.actors.deployment.lifecycle.STORE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("rayqueue.actors.deployment.lifecycle.OUTAGE_TIMEOUT_S", 1.0)
     with unmounted(store):
         with pytest.raises(errors.RemoteStorageError):
             rayqueue.start(data_dir=tmp_path / "original", config=config)

@@ -174,16 +174,7 @@ class AdminCore:
         async def locate() -> Endpoint:
             return coordinator_endpoint(await self.metadata.call_broker(FIND_GROUP_COORDINATOR, find))
 
-        async def attempt() -> T:
-            endpoint = await locate()
-
-            async def check() -> None:
-                if await locate() != endpoint:
-                    raise NotGroupCoordinator("Another group coordinator has taken over.")
-
-            return await self.metadata.unless_replaced(self.network.call(endpoint, api, request), check)
-
-        return await self.network.retry(attempt)
+        return await self.metadata.call_with_failover(locate, NotGroupCoordinator, api, request)
 
 
 def check_results(results: list[NamedError], verb: str) -> None:

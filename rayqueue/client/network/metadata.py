@@ -419,18 +419,33 @@ class ClusterMetadata:
             response = await self.refresh([])
             return Endpoint(-1, response.coordinator_host, response.coordinator_port, "")
 
+        return await self.call_with_failover(locate, NotController, api, request, timeout)
+
+    async def call_with_failover(
+        self,
+        locate: Callable[[], Operation[Endpoint]],
+        replaced: type[RayQueueError],
+        api: Api[Any, T],
+        request: Any,
+        timeout: float | None = None,
+    ) -> T:
+        """Sends a request to the coordinator that `locate` returns, and repeats it if that coordinator changes.
+
+        `replaced` is the retriable error that ends the call to the previous coordinator.
+        """
+
         async def attempt() -> T:
             endpoint = await locate()
 
             async def check() -> None:
                 if await locate() != endpoint:
-                    raise NotController("Another coordinator has become active.")
+                    raise replaced("Another coordinator has become active.")
 
-            return await self.unless_replaced(self.network.call(endpoint, api, request, timeout), check)
+            return await self._unless_replaced(self.network.call(endpoint, api, request, timeout), check)
 
         return await self.network.retry(attempt)
 
-    async def unless_replaced(self, call: Operation[T], check: Callable[[], Operation[None]]) -> T:
+    async def _unless_replaced(self, call: Operation[T], check: Callable[[], Operation[None]]) -> T:
         """Awaits a call to a server that may be frozen, and runs `check` every second meanwhile.
 
         `check` raises an error if another server has taken over. That error then ends the call.
@@ -488,7 +503,7 @@ class ClusterMetadata:
                     raise NotLeaderOrFollower("Another replica has become the leader.")
 
             try:
-                results = await self.unless_replaced(send(endpoint, batch), check)
+                results = await self._unless_replaced(send(endpoint, batch), check)
             except RayQueueError as error:
                 outcomes.update(dict.fromkeys(numbers, error))
             else:

@@ -41,7 +41,6 @@ class FileReader(ABC):
         columns: Sequence[str] | None,
     ) -> None:
         self._file = file
-        self._path = path
         self._options = options
         self._path_column_value = path_column_value
         self._columns = columns

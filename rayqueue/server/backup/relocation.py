@@ -22,7 +22,7 @@ from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import ConfigError, StorageError
 from rayqueue.format.tiered.manifests import topic_directories
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
-from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, decode_record, encode_record
+from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, RestoreRecord, decode_record, encode_record
 from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.restore import ChosenBackup
 
@@ -114,11 +114,16 @@ def _protect_original(state: ClusterState, backup_uri: str, store_uri: str | Non
         stores |= {old.backup_uri, old.remote_storage_uri}
         stores.update(remote.store_uri for remote in state.owned_remote_logs())
         stores.update(split_topic_uri(uri)[0] for uri in state.remote_deletions)
-    namespaces = state.restore.original_namespaces
-    if old.iceberg_catalog_uri is not None:
-        namespaces += ((old.iceberg_catalog_uri, old.iceberg_namespace),)
+    state.replay(with_original_locations(state.restore, state, stores))
+
+
+def with_original_locations(restore: RestoreRecord, original: ClusterState, stores: set[str | None]) -> RestoreRecord:
+    """Returns a record that protects the given stores and the Iceberg namespaces of the original cluster."""
+    namespaces = original.restore.original_namespaces
+    if original.config.iceberg_catalog_uri is not None:
+        namespaces += ((original.config.iceberg_catalog_uri, original.config.iceberg_namespace),)
     uris = tuple(sorted(filter(None, stores)))
-    state.replay(replace(state.restore, original_stores=uris, original_namespaces=namespaces))
+    return replace(restore, original_stores=uris, original_namespaces=namespaces)
 
 
 def _protect_alias(state: ClusterState, store_uri: str | None) -> None:

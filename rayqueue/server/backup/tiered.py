@@ -47,7 +47,7 @@ from rayqueue.metadata.records import (
     decode_record,
 )
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
-from rayqueue.server.backup.relocation import reserve_store
+from rayqueue.server.backup.relocation import reserve_store, with_original_locations
 from rayqueue.server.backup.restore import ChosenBackup, check_claim
 from rayqueue.server.controller.tiering import pointer_record
 from rayqueue.server.tiering.publisher import first_descriptor
@@ -254,11 +254,7 @@ def records_for_copy(original: ClusterState, restore: RestoreRecord) -> list[Rec
         records += _as_read_only(original.topics_by_id[remote.topic_id], remote.uri, remote.generation)
     for deletion in original.remote_deletions.values():
         records.append(replace(deletion, is_finished=True))
-    namespaces = original.restore.original_namespaces
-    if original.config.iceberg_catalog_uri is not None:
-        namespaces += ((original.config.iceberg_catalog_uri, original.config.iceberg_namespace),)
-    uris = tuple(sorted(filter(None, stores)))
-    return [*records, replace(restore, original_stores=uris, original_namespaces=namespaces)]
+    return [*records, with_original_locations(restore, original, stores)]
 
 
 def _as_read_only(topic: Topic, uri: str, generation: int) -> list[Record]:

@@ -398,7 +398,7 @@ def _new_partitions(
 def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> ControllerResult:
     """Increases the number of partitions of a topic. The current number is accepted, so that a retry succeeds."""
     try:
-        topic = _find_topic(state, request.name)
+        topic = state.topic(request.name)
         if topic.name in INTERNAL_TOPICS:
             raise InvalidTopic(f"Cannot add partitions to the internal topic {topic.name!r}. Its groups would move.")
         if state.is_queue(topic.name):
@@ -447,7 +447,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
     dependent_queues = _queues_by_dead_letter_topic(state, named | implied)
     for name in request.names:
         try:
-            topic = _find_topic(state, name)
+            topic = state.topic(name)
             if request.topic_ids.get(name, topic.topic_id) != topic.topic_id:
                 raise UnknownTopicOrPartition(f"Topic {name!r} has been deleted and created again.")
             if name in INTERNAL_TOPICS:
@@ -508,7 +508,7 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
 
 def config_records(state: ClusterState, request: AlterConfigRequest, context: ControllerContext) -> list[Record]:
     """Validates a change of a topic's settings, and returns its records."""
-    topic = _find_topic(state, request.name)
+    topic = state.topic(request.name)
     changes = {TopicConfig.lookup(key).name: value for key, value in request.configs.items()}
     if len(changes) < len(request.configs):
         raise ConfigError("A setting is given twice, with different spellings. Remove one of them.")
@@ -574,7 +574,7 @@ def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: Cont
     `partition.by` follows its column through a rename, in the same entry of the metadata log.
     """
     try:
-        topic = _find_topic(state, request.name)
+        topic = state.topic(request.name)
         if topic.topic_id != request.topic_id:
             raise UnknownTopicOrPartition(f"Topic {topic.name!r} has been deleted and created again.")
         records = [] if _was_applied(topic.schema, request) else _schema_records(state, topic, request, context)
@@ -646,13 +646,6 @@ def _check_history_size(topic: Topic, changes: Sequence[FieldChange]) -> None:
             f"The schema changes of topic {topic.name!r} would have {size} bytes, but the limit is "
             f"{MAX_HISTORY_BYTES}. {advice}"
         )
-
-
-def _find_topic(state: ClusterState, name: str) -> Topic:
-    topic = state.topics.get(name)
-    if topic is None:
-        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist. Run `rayqueue topic list` to see all topics.")
-    return topic
 
 
 # --- Responses ---

@@ -44,7 +44,7 @@ from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.format.schema.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
 from rayqueue.format.schema.type_text import format_schema, parse_schema
 from rayqueue.metadata.records import PartitionRecord
-from rayqueue.metadata.state import ClusterState, Topic, effective_configs
+from rayqueue.metadata.state import ClusterState, effective_configs
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol import controller as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, decode, encode
@@ -282,7 +282,7 @@ class AdminApis:
             count = topic["count"]
             assignments = topic["assignments"]
             # The controller accepts the current number, because native clients retry.
-            if count == len(_find_topic(await calls.current_state(), name).partitions):
+            if count == len((await calls.current_state()).topic(name).partitions):
                 raise InvalidPartitions(f"Topic {name!r} already has {count} partitions.")
             chosen = None if assignments is None else [_assignment(one["broker_ids"]) for one in assignments]
             native = rpc.CreatePartitionsRequest(name, count, calls.wait_ms, request.body["validate_only"], chosen)
@@ -375,7 +375,7 @@ class AdminApis:
         state = self._loader.state
         if kind == ConfigResource.TOPIC:
             check_topic_name(name)
-            topic = _find_topic(state, name)
+            topic = state.topic(name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
         if kind == ConfigResource.GROUP:
             return _group_settings(_group_overrides(state, name), state.group_defaults(name))
@@ -406,7 +406,7 @@ class AdminApis:
             state = await calls.current_state()
             if kind == ConfigResource.TOPIC:
                 check_topic_name(name)
-                topic = _find_topic(state, name)
+                topic = state.topic(name)
                 # AlterConfigs removes the overrides that the request lacks, except those described as read-only.
                 changes = {} if is_incremental else dict.fromkeys(topic.overrides.keys() - NATIVE_SETTINGS)
                 changes |= _changed_settings(entries, TopicConfig.find, state.configs(topic), self._config)
@@ -557,12 +557,6 @@ def _by_topic(results: Mapping[tuple[str, int], Message], number_field: str) -> 
     for (name, number), result in results.items():
         topics.setdefault(name, []).append({number_field: number, **result})
     return topics
-
-
-def _find_topic(state: ClusterState, name: str) -> Topic:
-    if name not in state.topics:
-        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
-    return state.topics[name]
 
 
 def _find_partitions(

@@ -74,9 +74,7 @@ async def list_remote_files(services: ManifestServices, name: str) -> ListRemote
         UnknownTopicOrPartition: The topic does not exist.
         ConfigError: It is not tiered.
     """
-    topic = services.state.topics.get(name)
-    if topic is None:
-        raise UnknownTopicOrPartition(f"Topic {name!r} does not exist.")
+    topic = services.state.topic(name)
     remote = services.state.remote_logs.get(topic.topic_id)
     if remote is None:
         raise ConfigError(f"Topic {name!r} has no remote files. Set its remote.storage.enable to true.")
