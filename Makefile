@@ -20,7 +20,7 @@
 #   make chaos-check     Run fixed chaos seeds and planted bugs
 #   make chaos-restore   Kill a pipeline ten times, delete all disks, and restore it from its backup
 #   make bench           Run the benchmarks
-#   make bench-multihost Run the benchmarks on three hosts in network namespaces (requires root)
+#   make bench-multihost Measure the scale-out on hosts in network namespaces (requires root)
 #   make lint            Check the style and the import rules
 #   make format          Format the code, and update the generated references in docs/
 #   make types           Check the types

@@ -6,7 +6,7 @@ Run `python -m benchmarks --help` from the root of the repository. To read the c
 * `session.py` provides the clusters and the alternating rounds that the workloads use.
 * `systems/` starts rayqueue and Kafka behind one interface.
 * `nodes.py` runs servers and load generators on the nodes of a Ray cluster.
-* `multihost.py` builds a Ray cluster of three hosts on one machine, and runs the benchmarks on it.
+* `multihost.py` builds hosts with limited links on one machine, and runs the benchmark of scale-out on them.
 * `metrics.py` and `results.py` define what is recorded. `report.py` and `chart.py` present it.
 
 The load generator is `rayqueue.cli.perf`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import functools
 import re
 import shlex
 import shutil
@@ -174,16 +175,21 @@ def publish() -> None:
     """Update the tables and the charts in the documentation and the README from the files in benchmarks/results.
 
     A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
+    Each page describes a run only below its first table.
     """
 
-    def replace(match: re.Match[str]) -> str:
+    def replace(earlier_notes: set[str], match: re.Match[str]) -> str:
         parameters = report.make_context("report", shlex.split(match[2])).params
         del parameters["chart"]
-        return f"{match[1]}\n{_format_file(**parameters)}\n\n{match[3]}"
+        table, notes = _format_file(**parameters).split("\n\n")
+        if notes not in earlier_notes:
+            earlier_notes.add(notes)
+            table += f"\n\n{notes}"
+        return f"{match[1]}\n{table}\n\n{match[3]}"
 
     with contextlib.chdir(_PACKAGE / "results"):
         for page in _PAGES:
-            page.write_text(_TABLE.sub(replace, page.read_text()))
+            page.write_text(_TABLE.sub(functools.partial(replace, set()), page.read_text()))
     published = Results.load(_PUBLISHED_RESULTS)
     summary = format_summary(published, _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))

@@ -1,4 +1,4 @@
-"""Draws the chart of rayqueue against Kafka, and the chart of growth."""
+"""Draws the chart of rayqueue against Kafka, and the charts of growth and scale-out."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from matplotlib.patches import Patch
 from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
-from benchmarks.workloads import growth
+from benchmarks.workloads import growth, scale_out
 
 _WIN, _LOSS, _TEXT, _MUTED = "#1f6fb2", "#d9730d", "#1f2328", "#59636e"
 _TIMES = "\N{MULTIPLICATION SIGN}"
@@ -153,6 +153,34 @@ def draw_growth_chart(results: Results, path: Path) -> None:
     for axes, dimension in zip(grid[-1], dimensions, strict=True):
         axes.set_xlabel(dimension.name.capitalize())
     grid[0][0].legend(frameon=False)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    canvas.savefig(path)
+
+
+def draw_scale_out_chart(results: Results, path: Path) -> None:
+    """Draws each rate of the workloads 'scale-out-*' next to its limit. The results must contain all sizes."""
+    sizes = scale_out.SIZES
+    all_series = (*scale_out.TRANSFERS, scale_out.PIPELINE)
+    canvas = Canvas(figsize=(9, 3.4), dpi=180, facecolor="white", layout="constrained")
+    plots = canvas.subplots(1, len(all_series))
+    for axes, series in zip(plots, all_series, strict=True):
+        limits = [size * series.limit_per_host for size in sizes]
+        axes.plot(limits, "--", label="Limit of the links, or of the pipeline's model", color=_MUTED)
+        if series.against_kafka(sizes[0]).key in results.figures:
+            kafka_rounds = [results.figures[series.against_kafka(size).key].peer_values for size in sizes]
+            _plot_rounds(axes, kafka_rounds, 1, "Kafka", _LOSS)
+        rounds = [results.figures[series.against_limit(size).key].values for size in sizes]
+        _plot_rounds(axes, rounds, 1, "rayqueue", _WIN)
+        axes.set_title(f"{series.title}, {series.unit}", fontsize=11, weight="bold", color=_TEXT)
+        axes.set_xticks(range(len(sizes)), [f"{size} hosts" for size in sizes])
+        axes.set_ylim(0, 1.05 * limits[-1])
+        axes.spines[["top", "right"]].set_visible(False)
+    canvas.legend(*plots[0].get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
+    footnote = (
+        f"The hosts are network namespaces on one machine, with links of {scale_out.LINK_MB_PER_S} MB/s. "
+        f"Three replicas. Median and range of {results.environment['rounds']} rounds."
+    )
+    canvas.supxlabel(footnote, fontsize=9, color=_MUTED)
     path.parent.mkdir(parents=True, exist_ok=True)
     canvas.savefig(path)
 

@@ -119,6 +119,11 @@ class Node:
         return self.run(Path("/proc/sys/kernel/random/boot_id").read_text)
 
 
+def label_selector(nodes: list[Node]) -> dict[str, str]:
+    """Returns a selector of Ray's labels that matches exactly these nodes."""
+    return {"ray.io/node-id": f"in({','.join(node.id for node in nodes)})"}
+
+
 def one_per_host(nodes: list[Node]) -> list[Node]:
     """Returns one node for each IP address."""
     return list({node.address: node for node in nodes}.values())

@@ -10,8 +10,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+
+from rayqueue.client.producer.partitioner import partitions_of_keys
 
 MAX_MESSAGE_BYTES = 64 << 20
 _TIMEOUT_S = 60.0
@@ -75,6 +78,16 @@ class KafkaWriter:
                 return
             except BufferError:
                 self._producer.poll(_QUEUE_FULL_WAIT_S)
+
+    def send_table_by_key(self, table: pa.Table, key_column: str, partitions: int) -> None:
+        """Sends one message with the rows of each partition. The table must have one chunk."""
+        (keys,) = table[key_column].chunks
+        targets = partitions_of_keys(keys, partitions).astype(np.uint16)
+        ordered = table.take(np.argsort(targets, kind="stable"))
+        start = 0
+        for partition, count in enumerate(np.bincount(targets).tolist()):
+            self.send_table_to(partition, ordered.slice(start, count))
+            start += count
 
     def flush(self) -> None:
         unacknowledged = self._producer.flush(_TIMEOUT_S)

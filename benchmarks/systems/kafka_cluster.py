@@ -1,4 +1,4 @@
-"""Apache Kafka as a system under test. Every node is both a broker and a KRaft controller."""
+"""Apache Kafka as a system under test. The first three brokers are also the KRaft controllers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import contextlib
 import socket
 import subprocess
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     import ray.data
 
 _ADMIN_TIMEOUT_S = 60.0
+_CONTROLLERS = 3
 
 # The options that Kafka's own start script sets.
 _JVM_OPTIONS = (
@@ -39,7 +40,6 @@ _JVM_OPTIONS = (
 )
 
 _BROKER_SETTINGS = {
-    "process.roles": "broker,controller",
     "controller.listener.names": "CONTROLLER",
     "auto.create.topics.enable": "false",
     "offsets.topic.replication.factor": 1,
@@ -149,8 +149,13 @@ class KafkaSystem(System):
 
 
 @contextlib.contextmanager
-def start_kafka(nodes: list[Node], brokers: int, cache_dir: Path) -> Iterator[KafkaSystem]:
-    """Starts a cluster whose brokers are spread over the nodes, and kills it afterwards."""
+def start_kafka(
+    nodes: list[Node], brokers: int, cache_dir: Path, jvm_options: Sequence[str] = ()
+) -> Iterator[KafkaSystem]:
+    """Starts a cluster whose brokers are spread over the nodes, and kills it afterwards.
+
+    `jvm_options` override the options of Kafka's start script.
+    """
     cluster_id = uuid.uuid4()
     placement = [nodes[broker_id % len(nodes)] for broker_id in range(brokers)]
     is_local = len(one_per_host(nodes)) == 1
@@ -160,22 +165,28 @@ def start_kafka(nodes: list[Node], brokers: int, cache_dir: Path) -> Iterator[Ka
         return f"{address}:{node.run(_reserve_port, address)}"
 
     client_addresses = [reserve_address(node) for node in placement]
-    controller_addresses = [reserve_address(node) for node in placement]
+    controller_addresses = [reserve_address(node) for node in placement[:_CONTROLLERS]]
     voters = ",".join(f"{broker_id}@{address}" for broker_id, address in enumerate(controller_addresses))
 
     with contextlib.ExitStack() as stack:
         started = []
         for broker_id, node in enumerate(placement):
             directory = node.directory / f"kafka-{cluster_id.hex[:8]}-{broker_id}"
+            roles = "broker"
+            listeners = f"PLAINTEXT://{client_addresses[broker_id]}"
+            if broker_id < _CONTROLLERS:
+                roles += ",controller"
+                listeners += f",CONTROLLER://{controller_addresses[broker_id]}"
             settings = {
                 **_BROKER_SETTINGS,
                 "node.id": broker_id,
                 "controller.quorum.voters": voters,
-                "listeners": f"PLAINTEXT://{client_addresses[broker_id]},CONTROLLER://{controller_addresses[broker_id]}",
+                "process.roles": roles,
+                "listeners": listeners,
                 "log.dirs": directory / "data",
             }
             stack.callback(node.run, _kill_broker, directory)
-            pid = node.run(_start_broker, directory, settings, cluster_id, cache_dir)
+            pid = node.run(_start_broker, directory, settings, cluster_id, cache_dir, jvm_options)
             started.append(_Broker(node, pid, directory))
         system = KafkaSystem(started, ",".join(client_addresses))
         wait_until(system.is_ready, "Kafka to start", timeout=180)
@@ -237,7 +248,9 @@ def _reserve_port(address: str) -> int:
     return int(reservation.getsockname()[1])
 
 
-def _start_broker(directory: Path, settings: Settings, cluster_id: uuid.UUID, cache_dir: Path) -> int:
+def _start_broker(
+    directory: Path, settings: Settings, cluster_id: uuid.UUID, cache_dir: Path, jvm_options: Sequence[str] = ()
+) -> int:
     """Formats the broker's storage, starts the broker and returns its process id."""
     directory.mkdir()
     properties = directory / "broker.properties"
@@ -250,7 +263,7 @@ def _start_broker(directory: Path, settings: Settings, cluster_id: uuid.UUID, ca
     if formatting.returncode != 0:
         raise RuntimeError(f"Failed to format Kafka's storage:\n{formatting.stdout}{formatting.stderr}")
 
-    return _run_broker(directory, [*java, *_JVM_OPTIONS, "kafka.Kafka", str(properties)])
+    return _run_broker(directory, [*java, *_JVM_OPTIONS, *jvm_options, "kafka.Kafka", str(properties)])
 
 
 def _run_broker(directory: Path, command: Any) -> int:

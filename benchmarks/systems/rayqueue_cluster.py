@@ -139,17 +139,24 @@ class RayqueueSystem(System):
 
 
 @contextlib.contextmanager
-def start_rayqueue(nodes: list[Node], brokers: int, uses_sockets: bool = False) -> Iterator[RayqueueSystem]:
-    """Starts a cluster with default settings and shuts it down afterwards.
+def start_rayqueue(
+    nodes: list[Node],
+    brokers: int,
+    uses_sockets: bool = False,
+    config: Settings | None = None,
+    node_selector: dict[str, str] | None = None,
+) -> Iterator[RayqueueSystem]:
+    """Starts a cluster and shuts it down afterwards.
 
     A cluster with several brokers uses sockets for all traffic, even on one machine. A cluster with one broker keeps
     the shortcuts that rayqueue takes for clients on the same machine, unless `uses_sockets` is set.
     """
     name = f"bench-{uuid.uuid4().hex[:8]}"
     shares_host = (brokers > 1 or uses_sockets) and len(one_per_host(nodes)) == 1
-    config = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_host else {}
+    listener = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_host else {}
+    settings = {**listener, **(config or {})}
     try:
-        cluster = rayqueue.start(name, brokers, nodes[0].directory / name, config)
+        cluster = rayqueue.start(name, brokers, nodes[0].directory / name, settings, node_selector=node_selector)
         with rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers, token=cluster.token) as admin:
             yield RayqueueSystem(cluster, admin, nodes, brokers)
     finally:

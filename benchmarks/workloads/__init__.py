@@ -21,6 +21,7 @@ from benchmarks.workloads import (
     queues,
     ray_data,
     records,
+    scale_out,
     security,
     share_groups,
     sources,
@@ -105,4 +106,6 @@ WORKLOADS: list[Workload] = [
     growth.BROKERS,
     growth.PRODUCERS,
     growth.WORKERS,
+    # Hosts with limited links
+    *scale_out.WORKLOADS.values(),
 ]

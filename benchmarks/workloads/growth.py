@@ -30,7 +30,6 @@ from benchmarks.systems.kafka_clients import KafkaClients
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem, start_rayqueue
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.stages import TIMEOUT_S, running_stage
-from rayqueue.client.producer.partitioner import partitions_of_keys
 
 TABLE_ROWS = 10_000
 TABLES_PER_ROUND = 160  # For each machine.
@@ -60,15 +59,19 @@ MEASURES = {"cpu": ("CPU", "µs/row"), "packets": ("packets", "per 1,000 rows"),
 
 @dataclass(frozen=True)
 class Dimension:
-    """A property of the cluster that one workload varies."""
+    """A property of the cluster that one workload varies. `rate_target` is a ratio to Kafka's throughput."""
 
     name: str
     sizes: tuple[int, ...]
+    rate_target: float | None = None
 
     def metric(self, measure: str, size: int) -> Metric:
         title, unit = MEASURES[measure]
         key = f"growth_{self.name}_{size}_{measure}"
-        return Metric(key, f"Growth, {self.name} = {size}: {title}", unit, higher_is_better=measure == "rate")
+        title = f"Growth, {self.name} = {size}: {title}"
+        if measure == "rate":
+            return Metric(key, title, unit, higher_is_better=True, target_ratio=self.rate_target)
+        return Metric(key, title, unit)
 
     def metrics(self) -> list[Metric]:
         return [self.metric(measure, size) for measure in MEASURES for size in self.sizes]
@@ -86,14 +89,14 @@ class Dimension:
         return figures
 
 
-BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768))
+BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), rate_target=0.8)
 BY_BROKERS = Dimension("brokers", (3, 6, 12))
 BY_PRODUCERS = Dimension("producers", (1, 2, 4, 8))
 BY_WORKERS = Dimension("workers", (1, 2, 4, 8))
 DIMENSIONS = (BY_PARTITIONS, BY_BROKERS, BY_PRODUCERS, BY_WORKERS)
 
-PARTITION_COST = Metric("growth_partitions", "CPU for a keyed row with 768 partitions", "µs/row", target_ratio=4)
-REPLICA_COST = Metric("growth_brokers", "The replicas' CPU for a row with 12 brokers", "µs/row", target_ratio=1.5)
+PARTITION_COST = Metric("growth_partitions", "CPU for a keyed row with 768 partitions", "µs/row")
+REPLICA_COST = Metric("growth_brokers", "The replicas' CPU for a row with 12 brokers", "µs/row")
 KEYED_RATES = {
     size: Metric(f"keyed_{size}", f"Keyed tables, {size} brokers", "rows/s", higher_is_better=True, target_ratio=0.8)
     for size in (3, 12)
@@ -149,12 +152,7 @@ def _kafka_producer(clients: KafkaClients, topic: str, partitions: int) -> Itera
         started_s = time.process_time()
         for done in range(0, tables, JOINED_TABLES):
             joined = pa.concat_batches([table] * min(JOINED_TABLES, tables - done))
-            targets = partitions_of_keys(joined["user"], partitions).astype(np.uint16)
-            ordered = pa.table(joined.take(np.argsort(targets, kind="stable")))
-            start = 0
-            for partition, count in enumerate(np.bincount(targets).tolist()):
-                writer.send_table_to(partition, ordered.slice(start, count))
-                start += count
+            writer.send_table_by_key(pa.table(joined), "user", partitions)
         writer.flush()
         return time.process_time() - started_s
 

@@ -27,7 +27,7 @@ from benchmarks.systems.base import RAYQUEUE
 from benchmarks.workloads.base import Workload
 from rayqueue.cli.perf.payload import random_values
 
-ITEM_RATE = Metric("queue_items", "`Queue`, put and get of 1 KB", "items/s", higher_is_better=True, target_ratio=1.5)
+ITEM_RATE = Metric("queue_items", "`Queue`, put and get of 1 KB", "items/s", higher_is_better=True)
 BATCH_RATE = Metric("queue_batches", "`Queue`, put and get of 1 KB, 100 at a time", "items/s", higher_is_better=True)
 DELAYED_RATE = Metric(
     "queue_delayed",

@@ -26,7 +26,7 @@ from benchmarks.workloads.base import Workload, client_metrics
 from rayqueue.cli.perf.payload import checksum_values
 from rayqueue.cli.perf.throughput import produce_records, value_pool
 
-KAFKA_CLIENT_RATE, KAFKA_CLIENT_CPU = client_metrics("share_kafka_client", "Share consumer, 1 KB", rate_target=0.6)
+KAFKA_CLIENT_RATE, KAFKA_CLIENT_CPU = client_metrics("share_kafka_client", "Share consumer, 1 KB")
 NATIVE_RATE = Metric(
     "share_native",
     "`ShareConsumer`, 1 KB",

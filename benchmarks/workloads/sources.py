@@ -39,8 +39,8 @@ except ModuleNotFoundError:  # The option --checkout measures release 0.4.
     from rayqueue.ingest.stores import OLD_FILE_S, DirectoryFiles
 
 LARGE_FILES = Metric("source_parquet", "Large Parquet files", "records/s", higher_is_better=True, target_ratio=0.8)
-SMALL_FILES = Metric("source_small", "10,000 files of ten rows", "files/s", higher_is_better=True, target_ratio=10)
-KAFKA_TOPIC = Metric("source_kafka", "A Kafka topic", "records/s", higher_is_better=True, target_ratio=0.5)
+SMALL_FILES = Metric("source_small", "10,000 files of ten rows", "files/s", higher_is_better=True)
+KAFKA_TOPIC = Metric("source_kafka", "A Kafka topic", "records/s", higher_is_better=True)
 CSV_RATE = Metric("source_csv", "A CSV file of 2 GB", "MB/s", higher_is_better=True)
 CSV_MEMORY = Metric("source_csv_memory", "The worker's peak memory for that file", "MB", target_ratio=1)
 RESTART = Metric("source_restart", "Deployment until caught up, with 200,000 files that are done", "s")

@@ -75,7 +75,7 @@ def _sleep(batch: pa.Table, call_s: float, row_s: float) -> pa.Table:
 
 @contextlib.contextmanager
 def running_stage(
-    system: RayqueueSystem, function: Any, source: str, target: str, workers: int = 1, **options: Any
+    system: RayqueueSystem, function: Any, source: str, target: str | None, workers: int = 1, **options: Any
 ) -> Iterator[rayqueue.Stage]:
     """Yields a stage whose workers are all ready, and have divided the partitions."""
     group_id = f"model{next(_group_numbers)}"

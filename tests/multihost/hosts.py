@@ -216,6 +216,13 @@ class Host:
         if not keep_disk:
             shutil.rmtree(self.directory / "disk")
 
+    def limit_link(self, bytes_per_s: int) -> None:
+        """Limits the host's link in each direction until the host is powered off. The rate includes packet headers."""
+        assert self._namespaces is not None, f"{self} is not running."
+        token_bucket = f"root tbf rate {8 * bytes_per_s}bit burst 256kb latency 20ms"
+        self._switch.configure_network(f"qdisc replace dev {self.name} {token_bucket}", program="tc")
+        self._namespaces.configure_network(f"qdisc replace dev eth0 {token_bucket}", program="tc")
+
     # Commands and functions
 
     def spawn(self, *command: object, directory: Path = DISK, **options: Any) -> subprocess.Popen[str]:
@@ -350,9 +357,9 @@ class _Namespaces:
             raise HostError(f"Failed to create the namespaces. unshare exited with status {self._process.wait()}.")
         self.pid = self._process.pid
 
-    def configure_network(self, *commands: str) -> None:
-        """Runs commands of ip(8) in the network namespace."""
-        command = ["nsenter", f"--target={self.pid}", "--net", "ip", "-batch", "-"]
+    def configure_network(self, *commands: str, program: str = "ip") -> None:
+        """Runs commands of ip(8) or tc(8) in the network namespace."""
+        command = ["nsenter", f"--target={self.pid}", "--net", program, "-batch", "-"]
         subprocess.run(command, input="\n".join(commands) + "\n", text=True, check=True)
 
     def close(self) -> None:
