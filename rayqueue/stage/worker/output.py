@@ -16,6 +16,7 @@ from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
+from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CommitOutcomeUnknown,
@@ -49,6 +50,9 @@ log = logging.getLogger("rayqueue.stage")
 _OWNERSHIP_ERRORS = (PartitionNotOwned, StaleMemberEpoch, UnknownMember)
 # A topic rejects a record with these errors.
 _REJECTIONS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
+# Results linger until `write` has added all of them. Otherwise the first results of each transaction would be sent
+# alone, as a small batch for each partition.
+MAX_LINGER_MS = 1000
 
 
 def check_rows(target: ProducerTopic, rows: pa.RecordBatch) -> None:
@@ -66,7 +70,8 @@ class OutputProducer(InternalProducer):
     """The transactional producer of a stage's worker."""
 
     def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
-        super().__init__(config)
+        linger_ms = min(MAX_LINGER_MS, ProducerConfig.parse(config).delivery_timeout_ms / 4)
+        super().__init__({"linger_ms": linger_ms, **config})
         self._spec = spec
         self._checked_names: set[tuple[str, str]] = set()
 
@@ -144,6 +149,7 @@ class OutputProducer(InternalProducer):
         for letter in checkpoint.letters:
             assert self._spec.dead_letter_topic is not None
             self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
+        self.flush(0)  # The results stop lingering, so the brokers store them while the caller adds the offsets.
 
     def _route(self, result: Result) -> list[TopicBatch]:
         """Rows without keys follow their input partition, which keeps their order, or else go to the next one."""

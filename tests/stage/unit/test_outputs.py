@@ -15,12 +15,15 @@ from typing import Any
 from unittest.mock import Mock
 from urllib.error import HTTPError
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
 from rayqueue import errors
 from rayqueue.ingest.target import Target
+from rayqueue.stage.calls import Result
+from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.waiting import ClusterWait
 from rayqueue.stage.worker.output import OutputProducer
 from rayqueue.stage.worker.threads import StageWorker
@@ -181,6 +184,22 @@ def test_source_finds_the_same_rows(env: Env, config: Any, fields: Any) -> None:
         target = Target(spec, producer, ClusterWait("source", threading.Event()))
         parts = target.convert(pa.table({"n": range(4)}), lambda raw, _: with_bad_row(raw, fields), "file")
         assert [part.raw["n"].to_pylist() for part in parts if part.error] == [[2]]
+
+
+def test_results_of_one_transaction_share_their_batches(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayqueue.stage.worker.output.MAX_LINGER_MS", 600_000)
+    spec = new_spec(env, len, count=0, partitions=2)
+    config = {**spec.connection, "transactional_id": spec.transactional_id(0), "delivery_timeout_ms": 3_600_000}
+    with OutputProducer(spec, config) as producer:
+        producer.init_transactions()
+        target = producer.find_target(spec.targets[0])
+        rows = producer.convert_result(target, [{"n": 0}, {"n": 1}], None)
+        for _ in range(2):  # Only the second transaction finds an open connection.
+            batches_before = producer.core.sender.sent_batches
+            producer.write(Checkpoint([Result(target.name, rows, np.arange(2))] * 20))
+            wait_until(lambda: len(producer) == 0, TIMEOUT, "the results to be stored before the commit")
+            producer.commit_transaction()
+        assert producer.core.sender.sent_batches - batches_before == 2
 
 
 # Several targets

@@ -173,7 +173,8 @@ def test_outage_of_a_service_is_reported_and_gives_up_no_record(env: Env) -> Non
         assert "RuntimeError" in wait_until(lambda: worker.report().problem, TIMEOUT, "the report")
         is_up.set()
         assert wait_for_records(env, spec, run, 20) == list(range(20))
-        assert not worker.report().problem and "RuntimeError" in worker.report().error
+        wait_until(lambda: not worker.report().problem, TIMEOUT, "the next report")
+        assert "RuntimeError" in worker.report().error
     assert env.read(spec.dead_letter_topic) == []
 
 
