@@ -185,6 +185,9 @@ class FailurePolicy:
         self._deadline = Timer()  # It is set while records keep failing, and no call succeeds in any worker.
         self._last_report_s = 0.0
 
+    def assume_has_worked(self) -> None:
+        self._has_worked = True
+
     def on_process_started(self, slot: int) -> None:
         self._slots.setdefault(slot, _Slot()).successes = 0
 

@@ -155,6 +155,10 @@ class WorkerPool:
 
     # Commands of the supervisor
 
+    def assume_has_worked(self) -> None:
+        """Makes the pool treat calls that all fail as an outage, even if none has succeeded yet."""
+        self._policy.assume_has_worked()
+
     def resize(self, size: int, reason: str, surplus_timeout_s: float = math.inf) -> None:
         """Sets the number of workers. A surplus worker is killed if it has not committed within the timeout."""
         self._surplus_timeout_s = surplus_timeout_s

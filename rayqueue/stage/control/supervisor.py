@@ -212,6 +212,8 @@ class Supervisor:
         self._rollout = Rollout(time.monotonic(), predecessor_id, self._is_restarted)
         self._preemption = Preemption()
         self._successors = Successors()
+        self._predecessor_state: StageState | None = None  # Its last report, if the stage has ever had a success.
+        self._inherits_success = False
         self._replacing: asyncio.Task[None] | None = None
         self._recounting: asyncio.Task[None] | None = None
         self._recount_problem = ""
@@ -430,6 +432,8 @@ class Supervisor:
             self._changed.clear()
             await self._pool.check_resources()
             self._check_start()
+            if self._inherits_success and self._pool.has_constructed:  # `map_topic` must still report a broken class.
+                self._pool.assume_has_worked()
             report = self._report()
             self._log_change("State", f"{report.state}. {report.reason}")
             is_sent = await self._send(report)
@@ -574,6 +578,9 @@ class Supervisor:
         self._phase = Phase.STORING
         previous = self._cluster.entry
         letters = self._old_letters if previous is None else []
+        stage = self._cluster.stage
+        if previous is not None and stage is not None and stage.records_in > stage.dead_letters:
+            self._predecessor_state = previous.report.state
         try:
             await self._cluster.update(
                 deployment=deployment_of(self._spec), letters=letters, holds_source=self._spec.wants_hold
@@ -603,6 +610,10 @@ class Supervisor:
         """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
         had_workers = self._cluster.has_active_workers and not self._is_restarted
         stops = await asyncio.to_thread(_plan_stops, self._name, self._rollout.successor_ids)
+        # The boot script deploys the version that was lost with Ray, and a service may be down at that moment. A
+        # deployment can also meet an outage that its predecessor was waiting for. Neither shows a broken version.
+        was_lost = bool(self._spec.name) and not stops and self._predecessor_state not in (None, *FINAL_STATES)
+        self._inherits_success = was_lost or self._predecessor_state == "retrying"
         if had_workers and not stops:
             log.info(
                 "Waiting for the old workers to leave the group, because their supervisor is not in this Ray cluster."

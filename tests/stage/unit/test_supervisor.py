@@ -22,6 +22,7 @@ from rayqueue.stage.control import pool, rollout, supervisor
 from rayqueue.stage.control.cluster_client import deployment_of
 from rayqueue.stage.control.first_offsets import FirstOffsets
 from rayqueue.stage.control.supervisor import Supervisor
+from rayqueue.stage.failures import FailureReport, Verdict
 from rayqueue.stage.messages import Fields, Message, fields_of
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.threads import WorkerReport
@@ -215,6 +216,41 @@ def test_busy_stage_grows_only_after_its_rate_limit_has_ended(
 
 def store_remote_deployment(cluster: FakeCluster, deployment_id: str) -> None:
     cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id=deployment_id))))
+
+
+@pytest.mark.parametrize(
+    ("state", "has_supervisor", "records", "expected"),
+    [
+        ("running", False, 5, Verdict.BACK_OFF),
+        ("retrying", True, 5, Verdict.BACK_OFF),
+        ("running", True, 5, Verdict.NEVER_WORKED),
+        ("failed", False, 5, Verdict.NEVER_WORKED),
+        ("running", False, 0, Verdict.NEVER_WORKED),
+    ],
+)
+def test_deployment_outlasts_unknown_errors_only_after_a_boot_or_during_an_outage(
+    cluster: FakeCluster,
+    workers: FakeWorkers,
+    monkeypatch: pytest.MonkeyPatch,
+    state: Any,
+    has_supervisor: bool,
+    records: int,
+    expected: Verdict,
+) -> None:
+    store_remote_deployment(cluster, "old")
+    cluster.update(UpdateStageRequest("group", deployment_id="old", report=StageReport(state)))
+    status = StageStatus("model", "group", "source", "target", state, records_in=records)
+    monkeypatch.setattr(cluster, "find", lambda *_: status)
+    monkeypatch.setattr(supervisor, "_plan_stops", lambda *_: [mock.Mock()] if has_supervisor else [])
+
+    async def fail_all_calls(running: Supervisor) -> None:
+        await pass_rounds(cluster)
+        (worker_id,) = running._pool._workers
+        report = fields_of(FailureReport(0, 100, list(range(100)), has_other_records=True))
+        assert await running.judge(worker_id, report) == Verdict.REPLACE
+        assert await running.judge(worker_id, report) == expected
+
+    deploy(replace(SPEC, name="model"), fail_all_calls)
 
 
 def test_deployment_waits_until_the_workers_of_another_ray_cluster_have_left(cluster: FakeCluster) -> None:
