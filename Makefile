@@ -263,7 +263,8 @@ overload: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/overload $(ARGS)
 
 # Injects random faults into a cluster on Ray for MINUTES, or for ROUNDS rounds. As root, ARGS="--disk 64" adds a disk
-# that fills up. chaos-check runs fixed seeds and checks that the suite finds planted bugs.
+# that fills up. chaos-check runs fixed seeds and checks that the suite finds planted bugs. Also as root,
+# ARGS="--workload month" takes a pipeline through 30 shortened days of ordinary events.
 chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 

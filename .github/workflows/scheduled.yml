@@ -27,6 +27,7 @@ jobs:
           - { name: Chaos of a stage, make: "chaos SEED=$GITHUB_RUN_NUMBER MINUTES=20 ARGS='--workload stage --partitions 32 --out build/chaos'" }
           - { name: Chaos of a source, make: "chaos SEED=$GITHUB_RUN_NUMBER MINUTES=10 ARGS='--workload files --out build/chaos'" }
           - { name: Chaos of restores, make: "chaos-restore SEED=$GITHUB_RUN_NUMBER ARGS='--out build/chaos'" }
+          - { name: A month without a person, make: "chaos SEED=$GITHUB_RUN_NUMBER ARGS='--workload month --out build/chaos'", root: true }
           - { name: Compatibility, make: compat, packages: kcat maven postgresql }
           - { name: Coverage, make: coverage }
           - { name: Tests that need root, make: test-as-root, packages: iproute2 nftables redis-server, root: true }

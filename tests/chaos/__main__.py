@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import shutil
 import sys
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.chaos.features import TOKEN
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
+from tests.chaos.month.run import DAYS, MIN_DAYS, run_month
 from tests.chaos.nemesis import FAULTS, SOURCE_FAULTS, STAGE_FAULTS, STORE_FAULTS
 from tests.chaos.run import WORKLOADS, run
 from tests.chaos.settings import Settings
@@ -30,12 +33,14 @@ def build_parser() -> argparse.ArgumentParser:
     add("seed", type=int, help="Determines the order of the faults and their targets.")
     add(
         "--workload",
-        choices=[*WORKLOADS],
+        choices=[*WORKLOADS, "month"],
         default="log",
         help="log runs producers, consumers and consumer groups. queue runs a Queue and a share group. "
         "transaction runs transactional producers and an exactly-once loop. stage runs map_topic instead of that loop, "
         "and replaces and scales it at random. files does the same with ingest_files, while files keep arriving. "
-        "tiering runs the clients of log on a tiered topic with an unreliable object store. Default: log.",
+        "tiering runs the clients of log on a tiered topic with an unreliable object store. month takes a pipeline "
+        "through 30 days of ordinary events. It requires root, and uses only --out and --rounds, which counts its days. "
+        "Default: log.",
     )
     add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
     add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")
@@ -78,10 +83,45 @@ def default_faults(args: argparse.Namespace) -> tuple[str, ...]:
     return tuple(faults)
 
 
+@contextlib.contextmanager
+def workspace(out: Path | None) -> Iterator[tuple[Path, Interruption]]:
+    """Yields the directory of a run. The end of the block ends all processes, and deletes a temporary directory."""
+    os.environ["RAYQUEUE_VALIDATE"] = "1"  # Ray's processes and the clients inherit this variable.
+    directory = out or Path(tempfile.mkdtemp(prefix="rayqueue-chaos-"))
+    directory.mkdir(parents=True, exist_ok=True)
+    try:
+        with Interruption(log) as interruption:
+            yield directory.resolve(), interruption
+            interruption.raise_if_interrupted()
+    finally:
+        if out is None:
+            shutil.rmtree(directory)
+
+
 def main() -> int:
     """Performs a run and prints its report. Returns the exit status."""
     parser = build_parser()
     args = parser.parse_args()
+    if args.out is not None and args.out.exists():
+        parser.error(f"{args.out} already exists. Pass a new directory to --out.")
+    try:
+        return perform_month(parser, args) if args.workload == "month" else perform_rounds(parser, args)
+    except Interrupted:
+        log("The run was interrupted, so the histories were not checked.")
+        return INTERRUPTED_STATUS
+
+
+def perform_month(parser: argparse.ArgumentParser, args: argparse.Namespace) -> int:
+    days = args.rounds or DAYS
+    if days < MIN_DAYS:
+        parser.error(f"The workload month needs at least {MIN_DAYS} rounds.")
+    if os.geteuid() != 0:
+        parser.error("The workload month mounts small disks. Run it as root.")
+    with workspace(args.out) as (directory, interruption):
+        return 0 if run_month(args.seed, days, directory, log, interruption.install_handlers) else 1
+
+
+def perform_rounds(parser: argparse.ArgumentParser, args: argparse.Namespace) -> int:
     faults = tuple(args.faults.split(",")) if args.faults else default_faults(args)
     if unknown := set(faults) - set(FAULTS):
         parser.error(f"Unknown faults: {', '.join(sorted(unknown))}. Use --help to list the faults.")
@@ -90,8 +130,6 @@ def main() -> int:
         parser.error(f"The workload {args.workload} supports only --clients {', '.join(workload.client_libraries)}.")
     if args.planted and args.planted not in workload.planted_bugs:
         parser.error(f"The workload {args.workload} can plant only these bugs: {', '.join(workload.planted_bugs)}.")
-    if args.out is not None and args.out.exists():
-        parser.error(f"{args.out} already exists. Pass a new directory to --out.")
     settings = Settings(
         seed=args.seed,
         workload=args.workload,
@@ -107,21 +145,10 @@ def main() -> int:
         clients=args.clients,
         all_features=args.all_features,
     )
-    os.environ["RAYQUEUE_VALIDATE"] = "1"  # Ray's processes and the clients inherit this variable.
     if settings.all_features:
         os.environ["RAYQUEUE_TOKEN"] = TOKEN
-    directory = args.out or Path(tempfile.mkdtemp(prefix="rayqueue-chaos-"))
-    directory.mkdir(parents=True, exist_ok=True)
-    try:
-        with Interruption(log) as interruption:
-            report = run(settings, directory.resolve(), log, interruption.install_handlers)
-            interruption.raise_if_interrupted()
-    except Interrupted:
-        log("The run was interrupted, so the histories were not checked.")
-        return INTERRUPTED_STATUS
-    finally:
-        if args.out is None:
-            shutil.rmtree(directory)
+    with workspace(args.out) as (directory, interruption):
+        report = run(settings, directory, log, interruption.install_handlers)
     print(report)
     if args.out is not None:
         report.write(args.out / "report.json")

@@ -12,6 +12,7 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +20,7 @@ from typing import Any
 
 import ray
 from ray.cluster_utils import Cluster as RayCluster
+from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 import rayqueue
 from rayqueue.errors import RayQueueError
@@ -69,6 +71,14 @@ class Node:
         raylets = [info.process.pid for info in self.ray_node.all_processes.get("raylet", [])]
         return [pid for raylet in raylets for pid in descendants(raylet)]
 
+    def erase_disk(self) -> None:
+        """Deletes the node's files. The home directory itself stays, because it may be a mount point."""
+        for entry in self.home.iterdir():
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+
     def count_in_logs(self, text: str) -> int:
         """Returns how often `text` occurs in the log files of the node's servers."""
         return sum(line.count(text) for line in self._log_lines())
@@ -109,8 +119,19 @@ class ChaosCluster:
     start_options: dict[str, Any] = field(default_factory=dict)
     _ray: RayCluster | None = None
 
+    @property
+    def ray_address(self) -> str:
+        assert self._ray is not None
+        return self._ray.address
+
     def start(self) -> None:
         """Starts all Ray nodes and rayqueue. A later call reuses the directories of the first one."""
+        self.start_ray(self.node_count)
+        running = rayqueue.start(CLUSTER_NAME, data_dir=DATA_DIR, config=self.config, **self.start_options)
+        self.bootstrap_servers = running.bootstrap_servers
+
+    def start_ray(self, node_count: int) -> None:
+        """Starts the first nodes of a new Ray cluster, and connects to it."""
         if not self.nodes:
             self.nodes = [Node(number, self.directory / f"node-{number}") for number in range(self.node_count)]
             for node in self.nodes:
@@ -118,12 +139,10 @@ class ChaosCluster:
             for node, size_bytes in zip(reversed(self.nodes), self.disk_bytes, strict=False):
                 _mount_tmpfs(node.home, size_bytes)
         self._ray = RayCluster()
-        for node in self.nodes:
+        for node in self.nodes[:node_count]:
             self.start_node(node)
         ray.init(address=self._ray.address, log_to_driver=False, logging_level=logging.ERROR)
         self.on_ray_start()
-        running = rayqueue.start(CLUSTER_NAME, data_dir=DATA_DIR, config=self.config, **self.start_options)
-        self.bootstrap_servers = running.bootstrap_servers
 
     def start_node(self, node: Node) -> None:
         """Starts a Ray node. If its disk has a broker's directory, that broker starts again."""
@@ -143,14 +162,17 @@ class ChaosCluster:
         send_signal(pids, signal.SIGKILL)
         wait_for(lambda: not any(map(is_running, pids)), EXIT_TIMEOUT_S, f"the processes of node {node.number} to exit")
         if delete_disk:
-            for entry in node.home.iterdir():  # The home directory itself stays, because it may be a mount point.
-                if entry.is_dir():
-                    shutil.rmtree(entry)
-                else:
-                    entry.unlink()
+            node.erase_disk()
         self._ray.remove_node(node.ray_node, allow_graceful=False)
         node.ray_node = None
         return pids
+
+    def drain(self, duration_s: float) -> None:
+        """Sends for each node the request that `ray start --block` sends when it receives SIGTERM."""
+        gcs = ray._raylet.GcsClient(address=self.ray_address)
+        deadline_ms = int((time.time() + duration_s) * 1000)
+        for node in self.nodes:
+            gcs.drain_node(node.node_id, DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION, b"SIGTERM", deadline_ms)
 
     def kill_ray(self) -> list[int]:
         """Kills all nodes and ends the GCS. Returns the pids of the nodes' processes.

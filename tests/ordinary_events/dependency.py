@@ -17,7 +17,7 @@ State = Literal["down", "hanging", "slow", "holding the GIL", "loading", "missin
 class Dependency:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        directory.mkdir()
+        directory.mkdir(exist_ok=True)
 
     def being(self, state: State) -> AbstractContextManager[None]:
         """Puts the service into a state for the duration of a block."""

@@ -79,7 +79,7 @@ def fill_disk(context: FaultContext) -> Outcome:
     filler = node.home / "filler"
     try:
         with filler.open("wb", buffering=0) as file:
-            written_bytes = _write_until_full(file.fileno())
+            written_bytes = write_until_full(file.fileno())
         pause(DISK_FULL_S)
         free_blocks = os.statvfs(node.home).f_bavail
         logged_errors = node.count_in_logs("No space left")
@@ -92,7 +92,7 @@ def fill_disk(context: FaultContext) -> Outcome:
     )
 
 
-def _write_until_full(descriptor: int) -> int:
+def write_until_full(descriptor: int) -> int:
     """Writes zeros until the disk is full. Returns the number of bytes written."""
     written_bytes = 0
     for size in FILL_CHUNK_BYTES:

@@ -1,0 +1,168 @@
+"""Takes the pipeline through the days of a calendar, and reports what it has made of the files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from rayqueue.health.status import ClusterStatus
+from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
+from tests.chaos.month.events import EVENTS, Day, Night, Occurrence, draw_calendar
+from tests.chaos.month.landing import Expectation
+from tests.chaos.month.site import Site
+from tests.chaos.waiting import pause, wait_for
+
+DAYS = 30
+MIN_DAYS = 6  # The checker compares two days at the least.
+DAY_S = 30.0
+DELIVERIES_PER_DAY = 15
+# The timeouts of rayqueue and Ray are not shortened, so the recovery from an event can take several of these days.
+MAX_DAYS_WITHOUT_PROGRESS = 5
+CATCH_UP_TIMEOUT_S = 240.0
+MODELS_AND_SINK = ("price", "embed", "save")
+
+
+class Month:
+    """One run. A stage that needs a person raises `AssertionError` at once, because the next boot would hide it."""
+
+    def __init__(self, site: Site, log: Callable[[str], None]) -> None:
+        self.samples: list[Sample] = []
+        self._site = site
+        self._log = log
+        self._progress: dict[str, tuple[int, int]] = {}  # The records of each stage, and the day of their last change.
+
+    def spend_day(self, day: Day) -> None:
+        self._log(f"Day {day.number}: {', '.join(occurrence.name for occurrence in day.events)}.")
+        with ThreadPoolExecutor() as pool:
+            events = [pool.submit(self._play, occurrence) for occurrence in day.events]
+            for _ in range(DELIVERIES_PER_DAY):
+                self._site.landing.deliver()
+                self.samples.append(self._site.measure(day.number))
+                pause(DAY_S / DELIVERIES_PER_DAY)
+        for event in events:
+            event.result()
+        self._check_stages(day.number)
+
+    def spend_night(self, day: int, night: Night) -> None:
+        site = self._site
+        end = "drained" if night.is_clean else "killed"
+        self._log(f"Night {day}: all nodes are {end}, and {'lose' if night.loses_disks else 'keep'} their disks.")
+        if night.is_clean:
+            site.drain()
+        site.cluster.kill_ray()
+        site.collect_logs(f"night-{day}")
+        if night.loses_disks:
+            for node in site.cluster.nodes:
+                node.erase_disk()
+        site.landing.deliver()
+        if night.has_outage:
+            self._log("  The server responds with 500 during the boot.")
+            with site.server.failing(day + 0.5):
+                site.boot()
+                pause(DAY_S)
+            self._check_stages(day)
+            # A release of the next day would otherwise replace the workers before they can show their recovery.
+            self._await_progress("price")
+        else:
+            site.boot()
+
+    def finish(self) -> dict[str, str]:
+        """Waits until the results are right or the time is over, and returns their anomalies."""
+        expected = self._site.landing.compute_expectation()
+        deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
+        while True:
+            status = self._site.status()
+            outcome = wait_for(self._read_outcome, CATCH_UP_TIMEOUT_S, "the dead letters")
+            anomalies = check_outcome(expected, outcome) | _check_final_status(status)
+            if not anomalies or time.monotonic() > deadline:
+                self._log(f"{status}\n{_summarize(expected, outcome)}")
+                return anomalies
+            pause(2)
+
+    def _play(self, occurrence: Occurrence) -> None:
+        pause(occurrence.start * DAY_S)
+        EVENTS[occurrence.name](self._site, occurrence)
+
+    def _await_progress(self, name: str) -> None:
+        def has_progressed() -> bool:
+            stages = self._site.status().stages
+            return any(stage.name == name and stage.records_in > self._progress[name][0] for stage in stages)
+
+        wait_for(has_progressed, CATCH_UP_TIMEOUT_S, f"the stage {name} to continue")
+
+    def _check_stages(self, day: int) -> None:
+        status = self._site.status()
+        sizes = self.samples[-1].sizes
+        stages = ", ".join(f"{stage.name} {stage.state} with lag {stage.lag}" for stage in status.stages)
+        self._log(f"  Disk 0 has {sizes['disk 0'] >> 20} MiB, and the backup {sizes['the backup'] >> 20} MiB. {stages}")
+        for stage in status.stages:
+            assert stage.state != "failed", f"The stage {stage.name} needs a person.\n{stage.error}\n{status}"
+            assert not stage.missed_records, f"The input of the stage {stage.name} has expired.\n{status}"
+            if stage.name not in self._progress or self._progress[stage.name][0] != stage.records_in:
+                self._progress[stage.name] = (stage.records_in, day)
+        for name, (_, last_day) in self._progress.items():
+            assert day - last_day < MAX_DAYS_WITHOUT_PROGRESS, f"The stage {name} is stuck.\n{status}"
+
+    def _read_outcome(self) -> Outcome:
+        stages = self._site.status().stages
+        letters = []
+        for name in MODELS_AND_SINK:
+            letters += [Letter.of(name, one.key, one.value, one.error) for one in self._site.dead_letters(name)]
+        with self._site.database() as database:
+            return Outcome(
+                database=dict(database.execute("SELECT name, digest FROM results")),
+                priced=sum(stage.records_in for stage in stages if stage.name == "price"),
+                source_letters=sum(stage.dead_letters for stage in stages if stage.name not in MODELS_AND_SINK),
+                letters=letters,
+            )
+
+
+def _check_final_status(status: ClusterStatus) -> dict[str, str]:
+    anomalies = {}
+    if busy := [stage.name for stage in status.stages if stage.state != "running" or stage.lag != 0]:
+        anomalies["unfinished stages"] = f"These stages have not caught up: {busy}."
+    if status.problems:
+        anomalies["unhealthy cluster"] = " ".join(status.problems)
+    return anomalies
+
+
+def _summarize(expected: Expectation, outcome: Outcome) -> str:
+    return (
+        f"The database has {len(outcome.database)} of {len(expected.database)} rows. The files have "
+        f"{expected.malformed + len(expected.rejected)} bad rows. {len(outcome.good_letters(expected))} good records "
+        "have become dead letters."
+    )
+
+
+def run_month(
+    seed: int, days: int, directory: Path, log: Callable[[str], None], on_ray_start: Callable[[], None]
+) -> bool:
+    """Performs a run in a directory, and returns whether it has passed."""
+
+    def log_with_time(text: str) -> None:
+        log(f"{time.strftime('%H:%M:%S')} {text}")
+
+    with contextlib.closing(Site(directory, seed, DAY_S, on_ray_start)) as site:
+        month = Month(site, log_with_time)
+        site.boot()
+        for day in draw_calendar(seed, days):
+            month.spend_day(day)
+            (directory / "samples.json").write_text(json.dumps(month.samples))
+            if day.night is not None:
+                month.spend_night(day.number, day.night)
+        anomalies = month.finish()
+    growth = measure_growth(month.samples, days)
+    for name, (earlier, later) in growth.items():
+        log(f"The lowest size of {name} went from {earlier / 1e6:.1f} MB to {later / 1e6:.1f} MB.")
+    if days >= DAYS:  # A shorter run ends before the buffers and the caches are full.
+        anomalies |= check_growth(growth)
+    if site.failed_assertions:
+        anomalies["failed assertion"] = " ".join(site.failed_assertions)
+    for kind, description in anomalies.items():
+        log(f"{kind}: {description}")
+    log_with_time(f"The run of {days} days with the seed {seed} has {'FAILED' if anomalies else 'passed'}.")
+    return not anomalies

@@ -1,0 +1,67 @@
+"""The month draws every event, and its checker finds each kind of anomaly."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
+from tests.chaos.month.events import EVENTS, EXCLUSIVE, NIGHTS, draw_calendar
+from tests.chaos.month.landing import Expectation
+from tests.chaos.month.model_server import UNKNOWN_OUTAGE
+
+pytestmark = pytest.mark.slow  # The modules import Ray.
+
+ROWS = {str(number): "value" for number in range(20)}
+EXPECTED = Expectation(ROWS, rides=21, malformed=1, rejected={"bad"})
+CORRECT = Outcome(ROWS, priced=21, source_letters=1, letters=[Letter("price", "bad", "ValueError")])
+
+
+def given_up(count: int, error: str) -> dict[str, Any]:
+    names = list(ROWS)
+    letters = [Letter("price", name, error) for name in names[:count]]
+    return {"database": dict.fromkeys(names[count:], "value"), "letters": CORRECT.letters + letters}
+
+
+@pytest.mark.parametrize(
+    ("changes", "anomalies"),
+    [
+        ({}, []),
+        (given_up(10, f"{UNKNOWN_OUTAGE} 3"), []),
+        (given_up(11, f"{UNKNOWN_OUTAGE} 3"), ["premature dead letter"]),
+        (given_up(1, "HTTP Error 429"), ["premature dead letter"]),
+        ({"database": {}}, ["wrong rows"]),
+        ({"database": {**ROWS, "0": "old value"}}, ["wrong rows"]),
+        ({"database": {**ROWS, "deleted": "value"}}, ["wrong rows"]),
+        ({"priced": 22}, ["wrong count"]),
+        ({"letters": CORRECT.letters * 2}, ["wrong letters"]),
+        ({"source_letters": 0}, ["wrong letters"]),
+    ],
+)
+def test_checker_compares_the_results_with_the_files(changes: dict[str, Any], anomalies: list[str]) -> None:
+    assert list(check_outcome(EXPECTED, replace(CORRECT, **changes))) == anomalies
+
+
+def test_checker_reports_a_leak_but_not_a_backlog() -> None:
+    samples = []
+    for day in range(1, 31):
+        backlog = 40 << 20 if day > 27 else 0
+        samples.append(Sample(day, {"disk": backlog, "backup": day << 21, "PartitionReplica": 50 << 20}))
+    assert list(check_growth(measure_growth(samples, 30))) == ["growth of backup"]
+
+
+def test_checker_reports_that_restarts_have_hidden_the_memory() -> None:
+    samples = [Sample(day, {f"PartitionReplica {day}": 1}) for day in range(1, 31)]
+    assert list(check_growth(measure_growth(samples, 30))) == ["unobserved memory"]
+
+
+def test_every_month_has_all_events_and_nights() -> None:
+    for seed in range(50):
+        calendar = draw_calendar(seed, 30)
+        assert calendar == draw_calendar(seed, 30)
+        assert {event.name for day in calendar for event in day.events} == set(EVENTS)
+        assert {day.night for day in calendar} == {None, *NIGHTS}
+        for day in calendar:
+            assert all(sum(event.name in names for event in day.events) <= 1 for names in EXCLUSIVE)
