@@ -39,8 +39,8 @@ def build_parser() -> argparse.ArgumentParser:
         "transaction runs transactional producers and an exactly-once loop. stage runs map_topic instead of that loop, "
         "and replaces and scales it at random. files does the same with ingest_files, while files keep arriving. "
         "tiering runs the clients of log on a tiered topic with an unreliable object store. month takes a pipeline "
-        "through 30 days of ordinary events. It requires root, and uses only --out and --rounds, which counts its days. "
-        "Default: log.",
+        "through 30 days of ordinary events. It requires root, and uses only --out and --rounds, which counts its "
+        "days. Default: log.",
     )
     add("--seconds", type=float, default=60.0, help="Time for which faults are injected. Default: 60.")
     add("--rounds", type=int, help="Number of rounds, each with at most one fault. Overrides --seconds.")
