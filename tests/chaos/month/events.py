@@ -6,14 +6,16 @@ import signal
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from tests.chaos import s3_server
 from tests.chaos.faults.nodes import write_until_full
 from tests.chaos.month.checker import observed_days
-from tests.chaos.month.site import Site
+from tests.chaos.month.site import BOOT_TIMEOUT_S, Site
 from tests.chaos.processes import send_signal
-from tests.chaos.waiting import pause
+from tests.chaos.waiting import pause, wait_for
+from tests.ordinary_events.dependency import State
 
 EVENTS_PER_DAY = 3
 BURST_FILES = 60
@@ -59,16 +61,12 @@ def kill_worker(site: Site, occurrence: Occurrence) -> None:
     send_signal([workers[occurrence.choice % len(workers)]], signal.SIGKILL)
 
 
-def deploy_slow_model(site: Site, occurrence: Occurrence) -> None:
+def deploy_release(state: State, site: Site, occurrence: Occurrence) -> None:
+    """Deploys a release whose constructors wait or fail for some time. The boot script repeats a failed deployment."""
     site.release += 1
-    with site.booting(), site.server.being("loading"):
-        pause(occurrence.duration * site.day_s)
-
-
-def deploy_before_model(site: Site, occurrence: Occurrence) -> None:
-    """Deploys a release whose constructors fail until its model has arrived. The boot script repeats the deployment."""
-    site.release += 1
-    with site.booting(), site.server.being("missing its model"):
+    before = site.server.count_affected(state)
+    with site.booting(), site.server.being(state):
+        wait_for(lambda: site.server.count_affected(state) > before, BOOT_TIMEOUT_S, "a worker to load its model")
         pause(occurrence.duration * site.day_s)
 
 
@@ -103,8 +101,8 @@ def upload_slowly(site: Site, occurrence: Occurrence) -> None:
 
 UNKNOWN_ERRORS = "the server responds with 500"
 DEPLOYMENTS: dict[str, Action] = {
-    "a release loads slowly": deploy_slow_model,
-    "a release lacks its model": deploy_before_model,
+    "a release loads slowly": partial(deploy_release, "loading"),
+    "a release lacks its model": partial(deploy_release, "missing its model"),
 }
 NODE_EVENTS: dict[str, Action] = {"a node reboots": reboot_node, "a disk fills up": fill_disk}
 EVENTS: dict[str, Action] = {

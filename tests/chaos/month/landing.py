@@ -104,7 +104,7 @@ class Landing:
 
     def compute_expectation(self) -> Expectation:
         """Reads the files with the standard library."""
-        expected = Expectation({path.name: digest(path.read_bytes()) for path in self._directory.glob("documents/*")})
+        expected = Expectation({str(path): digest(path.read_bytes()) for path in self._directory.glob("documents/*")})
         for path in self._directory.glob("rides/*"):
             for row in csv.DictReader(path.read_text(encoding="utf-8").splitlines()):
                 if row["km"] == "far":

@@ -8,9 +8,10 @@ from contextlib import AbstractContextManager
 from email.message import Message
 from http import HTTPStatus
 from pathlib import Path
+from typing import get_args
 from urllib.error import HTTPError
 
-from tests.ordinary_events.dependency import Dependency
+from tests.ordinary_events.dependency import Dependency, State
 
 # The error of an outage that a stage cannot recognize has this text, and then the day on which the outage began.
 UNKNOWN_OUTAGE = "The outage of day"
@@ -34,6 +35,14 @@ class ModelServer(Dependency):
     def break_next_caller(self) -> None:
         (self._directory / "breaking").touch()
 
+    def count_affected(self, state: str) -> int:
+        """Returns how often the workers have met the states that begin with a text."""
+        return sum(path.stat().st_size for path in self._directory.glob(f"met {state}*"))
+
+    def states_without_effect(self) -> list[str]:
+        states = [*get_args(State), "down for", "limiting its rate", UNKNOWN_OUTAGE, "breaking"]
+        return [state for state in states if not self.count_affected(state)]
+
     def call(self, ids: Collection[int]) -> None:
         self._check_device()
         self.hold_gil()
@@ -48,10 +57,15 @@ class ModelServer(Dependency):
         self._last_accepted_s = time.monotonic()
 
     def _check_device(self) -> None:
-        try:
-            (self._directory / "breaking").unlink()  # Only one process succeeds.
-        except FileNotFoundError:
-            if not ModelServer._is_device_broken:
-                return
-        ModelServer._is_device_broken = True
-        raise RuntimeError("CUDA error: an illegal memory access was encountered")
+        if not ModelServer._is_device_broken and self._meets("breaking"):
+            (self._directory / "breaking").unlink(missing_ok=True)
+            ModelServer._is_device_broken = True
+        if ModelServer._is_device_broken:
+            raise RuntimeError("CUDA error: an illegal memory access was encountered")
+
+    def _meets(self, state: str) -> bool:
+        if not super()._meets(state):
+            return False
+        with open(self._directory / f"met {state}", "a") as counter:
+            counter.write("x")
+        return True

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rayqueue.health.status import ClusterStatus
 from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
-from tests.chaos.month.events import EVENTS, Day, Night, Occurrence, draw_calendar
+from tests.chaos.month.events import EVENTS, NODE_EVENTS, Day, Night, Occurrence, draw_calendar
 from tests.chaos.month.landing import Expectation
 from tests.chaos.month.site import Site
 from tests.chaos.waiting import pause, wait_for
@@ -37,14 +37,14 @@ class Month:
 
     def spend_day(self, day: Day) -> None:
         self._log(f"Day {day.number}: {', '.join(occurrence.name for occurrence in day.events)}.")
+        # Ray starts a node only from the main thread, and a day has at most one event of a node.
+        *others, last = sorted(day.events, key=lambda occurrence: occurrence.name in NODE_EVENTS)
         with ThreadPoolExecutor() as pool:
-            events = [pool.submit(self._play, occurrence) for occurrence in day.events]
-            for _ in range(DELIVERIES_PER_DAY):
-                self._site.landing.deliver()
-                self.samples.append(self._site.measure(day.number))
-                pause(DAY_S / DELIVERIES_PER_DAY)
-        for event in events:
-            event.result()
+            tasks = [pool.submit(self._deliver_and_measure, day.number)]
+            tasks += [pool.submit(self._play, occurrence) for occurrence in others]
+            self._play(last)
+        for task in tasks:
+            task.result()
         self._check_stages(day.number)
 
     def spend_night(self, day: int, night: Night) -> None:
@@ -82,6 +82,12 @@ class Month:
                 self._log(f"{status}\n{_summarize(expected, outcome)}")
                 return anomalies
             pause(2)
+
+    def _deliver_and_measure(self, day: int) -> None:
+        for _ in range(DELIVERIES_PER_DAY):
+            self._site.landing.deliver()
+            self.samples.append(self._site.measure(day))
+            pause(DAY_S / DELIVERIES_PER_DAY)
 
     def _play(self, occurrence: Occurrence) -> None:
         pause(occurrence.start * DAY_S)
@@ -160,6 +166,8 @@ def run_month(
         log(f"The lowest size of {name} went from {earlier / 1e6:.1f} MB to {later / 1e6:.1f} MB.")
     if days >= DAYS:  # A shorter run ends before the buffers and the caches are full.
         anomalies |= check_growth(growth)
+        if states := site.server.states_without_effect():
+            anomalies["event without effect"] = f"No worker has met these states of the server: {states}."
     if site.failed_assertions:
         anomalies["failed assertion"] = " ".join(site.failed_assertions)
     for kind, description in anomalies.items():
