@@ -176,12 +176,15 @@ class StageControl(FrozenApiMessage, frozen=True):
     Attributes:
         is_followed: Whether the current supervisor reads this state. One of release 0.4 does not.
         deployments: The last deployments, the oldest first.
+        working_version: The digest of the last version of the code that has had a successful call. It is "" after the
+            stage has failed.
     """
 
     is_followed: bool = False
     is_paused: bool = False
     account: LetterAccount = LetterAccount()
     deployments: list[RecordedDeployment] = []
+    working_version: Name = ""
 
     @property
     def excludes_workers(self) -> bool:
@@ -249,6 +252,7 @@ class UpdateStageRequest(ApiMessage):
         follows_control: Whether the supervisor of `deployment_id` reads the `StageControl`.
         function: The name of the function of `deployment_id`. It records the deployment with the group's offsets.
         change: A change of the `StageControl`.
+        working_version: The digest of the code of `deployment_id`, if one of its calls has succeeded.
     """
 
     group_id: Name
@@ -267,6 +271,7 @@ class UpdateStageRequest(ApiMessage):
     follows_control: Annotated[bool, Since(4, ignorable=True)] = False
     function: Annotated[Name, Since(4, ignorable=True)] = ""
     change: Annotated[ControlChange | None, Since(4)] = None
+    working_version: Annotated[Name, Since(4, ignorable=True)] = ""
 
     @property
     def scales_to_zero(self) -> bool:

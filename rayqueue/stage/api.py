@@ -178,7 +178,7 @@ def map_topic(
         max_consecutive_failures: A deployment that has had no successful call fails after this many records. So does
             any deployment after that many records in a row that are undecodable or kill their workers. `None` sets no
             limit, and also gives up the records instead of failing the stage after 15 minutes of unknown errors.
-            A deployment inherits the successes of a predecessor that was lost with Ray or is in the state `retrying`.
+            A named stage also counts the successes of its earlier deployments with the same code and arguments.
         batch_timeout: The time after which a call gets its worker replaced. A record fails if that happens four times.
             `None` sets no limit.
         dead_letter_topic: The untyped topic that receives the failed records, with the headers of KIP-1191. It is

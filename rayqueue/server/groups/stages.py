@@ -96,6 +96,10 @@ def updated_control(
         control = replace(control, is_followed=request.follows_control)
     elif request.follows_control and request.deployment_id == deployment.deployment_id:
         control = replace(control, is_followed=True)  # The upgrade was finalized after the deployment.
+    if entry.report.state == "failed":  # A person now deploys the stage, and should learn promptly whether that helps.
+        control = replace(control, working_version="")
+    elif request.working_version and request.deployment_id == deployment.deployment_id:
+        control = replace(control, working_version=request.working_version)
     if request.change is not None:
         control = _apply_change(control, deployment, request.change)
     if previous is not None and previous.deployment.dead_letter_topic not in ("", deployment.dead_letter_topic):

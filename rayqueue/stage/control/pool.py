@@ -108,6 +108,7 @@ class WorkerPool:
     Attributes:
         is_stopping: Whether `stop` has been called.
         has_constructed: Whether any worker has ever constructed the class.
+        has_succeeded: Whether any call has ever succeeded.
         restarts: The number of workers that have died, or were replaced because all their calls failed.
         error: The last error of a call or a worker, or "".
         missing_resources: Why Ray has not started some of the workers, or "".
@@ -125,6 +126,7 @@ class WorkerPool:
     ) -> None:
         self.is_stopping = False
         self.has_constructed = False
+        self.has_succeeded = False
         self.restarts = 0
         self.error = ""
         self.missing_resources = ""
@@ -500,6 +502,7 @@ class WorkerPool:
             self.error = new.error
         self._failures.observe(worker.worker_id, new.successes)
         self._policy.observe(worker.slot, new.successful_calls, new.survived)
+        self.has_succeeded |= new.successful_calls > 0
         worker.report = new
         self._note_progress(worker, new.is_constructed, new.is_ready)
 

@@ -7,10 +7,14 @@ its deployments. The supervisor's argument then has a small object that any rele
 
 from __future__ import annotations
 
+import hashlib
+import inspect
 import io
 import pickle
+import re
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import ray
@@ -23,6 +27,8 @@ from rayqueue.stage.messages import fields_of, fields_of_spec
 from rayqueue.stage.spec import StageSpec
 
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
+# cloudpickle gives each class a random id, and the path of a job's script contains the name of Ray's session.
+_VARYING_TEXT = re.compile(r"[0-9a-f]{32}|.*\.py")
 
 
 class _TrialPickler(cloudpickle.CloudPickler):
@@ -30,6 +36,17 @@ class _TrialPickler(cloudpickle.CloudPickler):
 
     def persistent_id(self, value: object) -> str | None:
         return "reference" if isinstance(value, ray.ObjectRef | ray.actor.ActorHandle) else None
+
+
+class _VersionPickler(_TrialPickler):
+    """Also skips what differs between two runs of the same script."""
+
+    def persistent_id(self, value: object) -> str | None:
+        if isinstance(value, set | frozenset):  # Each process orders a set of strings differently.
+            return repr(sorted(map(repr, value)))
+        if isinstance(value, str) and _VARYING_TEXT.fullmatch(value):
+            return ""
+        return super().persistent_id(value)
 
 
 class _Call:
@@ -59,6 +76,20 @@ def check_portable(spec: StageSpec) -> int:
         ) from error
     _check_loadable(file.getvalue(), spec.actor_options.get("runtime_env"))
     return file.tell()
+
+
+def version_of(spec: StageSpec) -> str:
+    """Returns a digest of the function and its arguments, by which a deployment recognizes a version that has worked.
+
+    It misses a change in another module than the function's. Such a broken version fails after `MAX_FAILING_S`.
+    """
+    file = io.BytesIO()
+    code = (spec.fn, spec.fn_args, spec.fn_kwargs, spec.fn_constructor_args, spec.fn_constructor_kwargs)
+    _VersionPickler(file).dump(code)  # type: ignore[no-untyped-call]
+    if module := inspect.getmodule(spec.fn):  # A function that can be imported is pickled only by its name.
+        with suppress(OSError, TypeError):  # The module has no source file.
+            file.write(inspect.getsource(module).encode())
+    return hashlib.sha256(file.getbuffer()).hexdigest()
 
 
 def _check_loadable(pickled: bytes, runtime_env: Any) -> None:

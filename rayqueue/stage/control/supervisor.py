@@ -208,12 +208,11 @@ class Supervisor:
         self._pool = WorkerPool(self._spec, worker_class, self._changed.set, self._fail, self._is_restarted)
         self._autoscaler = Autoscaler(self._spec.min_workers, self._spec.max_workers, self._spec.downscale_delay)
         self._phase = Phase.CANDIDATE
+        self._version = ""  # The digest of a named stage's code.
         # These objects decide how the deployment replaces its predecessor, and how it makes way for a successor.
         self._rollout = Rollout(time.monotonic(), predecessor_id, self._is_restarted)
         self._preemption = Preemption()
         self._successors = Successors()
-        self._predecessor_state: StageState | None = None  # Its last report, if the stage has ever had a success.
-        self._inherits_success = False
         self._replacing: asyncio.Task[None] | None = None
         self._recounting: asyncio.Task[None] | None = None
         self._recount_problem = ""
@@ -420,7 +419,11 @@ class Supervisor:
             activity = StageActivity(0.0, 0.0)  # It distinguishes an idle stage from one whose workers cannot connect.
         has_failed_to_start = self._has_failed_to_deploy and not self._is_restarted
         return await self._cluster.try_update(
-            report=report, busy_actors=busy_actors, activity=activity, has_failed_to_start=has_failed_to_start
+            report=report,
+            busy_actors=busy_actors,
+            activity=activity,
+            has_failed_to_start=has_failed_to_start,
+            working_version=self._version if self._pool.has_succeeded else "",
         )
 
     # The loop
@@ -428,12 +431,12 @@ class Supervisor:
     async def _run(self) -> None:
         # The first request imports further modules. Later, an upgrade may have replaced their files.
         await self._cluster.describe()
+        if self._spec.name:
+            self._version = await asyncio.to_thread(stored_spec.version_of, self._spec)
         while True:
             self._changed.clear()
             await self._pool.check_resources()
             self._check_start()
-            if self._inherits_success and self._pool.has_constructed:  # `map_topic` must still report a broken class.
-                self._pool.assume_has_worked()
             report = self._report()
             self._log_change("State", f"{report.state}. {report.reason}")
             is_sent = await self._send(report)
@@ -455,6 +458,10 @@ class Supervisor:
     def _check_start(self) -> None:
         """Fails a deployment whose workers keep dying, and notes for how long it has been blocked otherwise."""
         pool = self._pool
+        # A boot script deploys the same version again, possibly while a service is down. Errors of the calls then show
+        # no broken version. An error of the first constructor must still reach the script, which repeats the call.
+        if pool.has_constructed and self._version and self._version == self._cluster.control.working_version:
+            pool.assume_has_worked()
         # After a restart, the class may have worked for months, so the supervisor keeps trying.
         if not pool.has_constructed and not self._is_restarted and pool.keeps_dying:
             # The caller keeps waiting, so that it gets the error instead of a warning.
@@ -578,9 +585,6 @@ class Supervisor:
         self._phase = Phase.STORING
         previous = self._cluster.entry
         letters = self._old_letters if previous is None else []
-        stage = self._cluster.stage
-        if previous is not None and stage is not None and stage.records_in > stage.dead_letters:
-            self._predecessor_state = previous.report.state
         try:
             await self._cluster.update(
                 deployment=deployment_of(self._spec), letters=letters, holds_source=self._spec.wants_hold
@@ -610,10 +614,6 @@ class Supervisor:
         """Lets the old workers commit. The new ones would fence them, and their calls would then be repeated."""
         had_workers = self._cluster.has_active_workers and not self._is_restarted
         stops = await asyncio.to_thread(_plan_stops, self._name, self._rollout.successor_ids)
-        # The boot script deploys the version that was lost with Ray, and a service may be down at that moment. A
-        # deployment can also meet an outage that its predecessor was waiting for. Neither shows a broken version.
-        was_lost = bool(self._spec.name) and not stops and self._predecessor_state not in (None, *FINAL_STATES)
-        self._inherits_success = was_lost or self._predecessor_state == "retrying"
         if had_workers and not stops:
             log.info(
                 "Waiting for the old workers to leave the group, because their supervisor is not in this Ray cluster."

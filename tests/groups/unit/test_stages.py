@@ -204,6 +204,16 @@ def test_pause_outlasts_a_deployment_and_a_failover_and_keeps_workers_out(shard:
     assert not worker.join().error
 
 
+def test_working_version_outlasts_a_deployment_and_a_failover_but_not_a_failure(shard: Shard):
+    update(shard, "first", working_version="good")
+    deploy(shard, "second")
+    update(shard, "first", working_version="replaced")
+    successor = shard.successor(TOPICS)
+    assert control(successor).working_version == "good"
+    update(successor, "second", report=StageReport("failed"), working_version="good")
+    assert control(successor).working_version == ""
+
+
 def test_workers_wait_for_a_count_that_began_after_the_last_seek(shard: Shard):
     update(shard, "first", follows_control=True)
     shard.set_offsets({"t": 5})

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import subprocess
+import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
@@ -218,30 +220,11 @@ def store_remote_deployment(cluster: FakeCluster, deployment_id: str) -> None:
     cluster.update(UpdateStageRequest("group", deployment_of(replace(SPEC, deployment_id=deployment_id))))
 
 
-@pytest.mark.parametrize(
-    ("state", "has_supervisor", "records", "expected"),
-    [
-        ("running", False, 5, Verdict.BACK_OFF),
-        ("retrying", True, 5, Verdict.BACK_OFF),
-        ("running", True, 5, Verdict.NEVER_WORKED),
-        ("failed", False, 5, Verdict.NEVER_WORKED),
-        ("running", False, 0, Verdict.NEVER_WORKED),
-    ],
-)
-def test_deployment_outlasts_unknown_errors_only_after_a_boot_or_during_an_outage(
-    cluster: FakeCluster,
-    workers: FakeWorkers,
-    monkeypatch: pytest.MonkeyPatch,
-    state: Any,
-    has_supervisor: bool,
-    records: int,
-    expected: Verdict,
+@pytest.mark.parametrize(("arguments", "expected"), [((), Verdict.BACK_OFF), (("new",), Verdict.NEVER_WORKED)])
+def test_deployment_outlasts_unknown_errors_only_if_its_version_has_worked(
+    cluster: FakeCluster, arguments: tuple[str, ...], expected: Verdict
 ) -> None:
-    store_remote_deployment(cluster, "old")
-    cluster.update(UpdateStageRequest("group", deployment_id="old", report=StageReport(state)))
-    status = StageStatus("model", "group", "source", "target", state, records_in=records)
-    monkeypatch.setattr(cluster, "find", lambda *_: status)
-    monkeypatch.setattr(supervisor, "_plan_stops", lambda *_: [mock.Mock()] if has_supervisor else [])
+    cluster.control = StageControl(working_version=supervisor.stored_spec.version_of(SPEC))
 
     async def fail_all_calls(running: Supervisor) -> None:
         await pass_rounds(cluster)
@@ -250,7 +233,34 @@ def test_deployment_outlasts_unknown_errors_only_after_a_boot_or_during_an_outag
         assert await running.judge(worker_id, report) == Verdict.REPLACE
         assert await running.judge(worker_id, report) == expected
 
-    deploy(replace(SPEC, name="model"), fail_all_calls)
+    deploy(replace(SPEC, name="model", fn_args=arguments), fail_all_calls)
+    assert not any(request.working_version for request in cluster.requests)
+
+
+SCRIPT = """
+import pickle
+from ray import cloudpickle
+from rayqueue.stage.control.stored_spec import version_of
+from rayqueue.stage.spec import StageSpec
+
+def is_known(city):
+    return city in {"Oslo", "Bern", "Rome", "%s"}
+
+class Model:
+    def __call__(self, batch):
+        return [is_known(city) for city in batch]
+
+print(version_of(pickle.loads(cloudpickle.dumps(StageSpec(Model, "in", (), "group")))))
+"""
+
+
+@pytest.mark.slow
+def test_version_depends_on_the_code_but_not_on_its_process_or_its_path() -> None:
+    def version(city: str, path: str) -> str:
+        code = f"exec(compile({SCRIPT % city!r}, {path!r}, 'exec'))"
+        return subprocess.check_output([sys.executable, "-c", code], text=True)
+
+    assert version("Riga", "monday/job.py") == version("Riga", "tuesday/job.py") != version("Lima", "tuesday/job.py")
 
 
 def test_deployment_waits_until_the_workers_of_another_ray_cluster_have_left(cluster: FakeCluster) -> None:
