@@ -45,12 +45,14 @@ class Outcome:
     Attributes:
         database: The value of each row, by name.
         priced: The number of rides that the model's stage has committed. The upserts would hide a repeated one.
+        surplus_results: How many more results the sink has read than the models have committed.
         source_letters: The number of dead letters of the sources.
         letters: The dead letters of the other stages.
     """
 
     database: dict[str, str]
     priced: int
+    surplus_results: int
     source_letters: int
     letters: list[Letter]
 
@@ -64,10 +66,14 @@ def check_outcome(expected: Expectation, outcome: Outcome) -> dict[str, str]:
     anomalies = {}
     good_letters = outcome.good_letters(expected)
     different = {name for name, _ in expected.database.items() ^ outcome.database.items()}
-    if wrong := different - {letter.name for letter in good_letters}:
+    # A dead letter leaves a ride without a row, and a document with its previous version.
+    excused = {one.name for one in good_letters if one.stage == "embed" or one.name not in outcome.database}
+    if wrong := different - excused:
         anomalies["wrong rows"] = f"{len(wrong)} rows differ from the files, such as {sorted(wrong)[:5]}."
     if outcome.priced != expected.rides:
         anomalies["wrong count"] = f"The files have {expected.rides} rides, but the stage has counted {outcome.priced}."
+    if outcome.surplus_results:
+        anomalies["wrong count"] = f"The sink's count differs from that of the models by {outcome.surplus_results}."
     reported = sorted(letter.name for letter in outcome.letters if letter.name in expected.rejected)
     if reported != sorted(expected.rejected) or outcome.source_letters != expected.malformed:
         anomalies["wrong letters"] = (
@@ -107,6 +113,7 @@ def check_growth(growth: Mapping[str, tuple[int, int]]) -> dict[str, str]:
     for name, (earlier, later) in growth.items():
         if later > earlier * (1 + GROWTH_SHARE) + GROWTH_BYTES:
             anomalies[f"growth of {name}"] = f"Its lowest size has risen from {earlier} to {later} bytes."
-    if not any("PartitionReplica" in name for name in growth):
-        anomalies["unobserved memory"] = "No replica actor has run through the observed days."
+    for actor in ("PartitionReplica", "StageWorkerActor"):
+        if not any(actor in name for name in growth):
+            anomalies["unobserved memory"] = f"No {actor} has run through the observed days."
     return anomalies

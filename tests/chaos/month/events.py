@@ -127,11 +127,11 @@ EVENTS: dict[str, Action] = {
     "the files gain a column": lambda site, _: site.landing.add_column(),
     "a document is large": lambda site, _: site.landing.enlarge_a_document(),
 }
-# A day has at most one event of each set. The guarantees cover the failure of one node at a time. A release whose
-# first calls all fail with an unknown error counts as broken, which needs a person.
-EXCLUSIVE = [{*NODE_EVENTS}, {*DEPLOYMENTS, UNKNOWN_ERRORS}]
-# These events replace many processes, which would hide a leak of memory.
-RESTARTS = {*DEPLOYMENTS, "a node reboots"}
+# A day has at most one event of each set. The guarantees cover the failure of one node at a time. A worker that breaks
+# during an outage would give the outage's letters another error, so that the checker could not attribute them.
+EXCLUSIVE = [{*NODE_EVENTS}, {*DEPLOYMENTS}, {UNKNOWN_ERRORS, "a worker breaks"}]
+# These events replace processes, which would hide a leak of memory.
+RESTARTS = {*DEPLOYMENTS, UNKNOWN_ERRORS, "a node reboots", "a worker breaks", "a worker is killed"}
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ DEFECT_SHARE = 0.0005
 DOCUMENTS = 100
 MAX_DOCUMENT_BYTES = 20_000
 LARGE_DOCUMENT_BYTES = 700_000
-EDITS_PER_DELIVERY = 4
+FINAL_VERSION_BYTES = 100
+EDITS_PER_DELIVERY = 3
 
 
 @dataclass
@@ -49,7 +50,7 @@ class Landing:
         self._lock = threading.RLock()
         self._columns = ["ride", "km", "route"]
         self._csv_files: list[tuple[Path, int]] = []  # Each has its number of columns.
-        self._documents: list[Path] = []  # The oldest one is first.
+        self._documents: list[Path] = []  # Those that can still change, with the oldest one first.
         for name in ("rides", "documents"):
             (directory / name).mkdir(parents=True)
         for _ in range(DOCUMENTS):
@@ -62,6 +63,9 @@ class Landing:
             self.add_csv_file()
             for path in self._random.sample(self._documents, EDITS_PER_DELIVERY):
                 self._write_document(path)
+            # A later version would hide the loss of this one, so the document never changes again.
+            self._write(self._documents.pop(DOCUMENTS // 2), self._random.randbytes(FINAL_VERSION_BYTES))
+            self._write_document(self._new_document())
             oldest = self._documents.pop(0)
             if self._random.random() < 0.5:
                 oldest.rename(self._new_document())

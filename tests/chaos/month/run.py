@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -115,13 +116,16 @@ class Month:
 
     def _read_outcome(self) -> Outcome:
         stages = self._site.status().stages
+        read = Counter({stage.name: stage.records_in for stage in stages})
+        written = Counter({stage.name: stage.records_out for stage in stages})
         letters = []
         for name in MODELS_AND_SINK:
             letters += [Letter.of(name, one.key, one.value, one.error) for one in self._site.dead_letters(name)]
         with self._site.database() as database:
             return Outcome(
                 database=dict(database.execute("SELECT name, digest FROM results")),
-                priced=sum(stage.records_in for stage in stages if stage.name == "price"),
+                priced=read["price"],
+                surplus_results=read["save"] - written["price"] - written["embed"],
                 source_letters=sum(stage.dead_letters for stage in stages if stage.name not in MODELS_AND_SINK),
                 letters=letters,
             )

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow  # The modules import Ray.
 
 ROWS = {str(number): "value" for number in range(20)}
 EXPECTED = Expectation(ROWS, rides=21, malformed=1, rejected={"bad"})
-CORRECT = Outcome(ROWS, priced=21, source_letters=1, letters=[Letter("price", "bad", "ValueError")])
+CORRECT = Outcome(ROWS, priced=21, surplus_results=0, source_letters=1, letters=[Letter("price", "bad", "ValueError")])
 
 
 def given_up(count: int, error: str) -> dict[str, Any]:
@@ -35,6 +35,8 @@ def given_up(count: int, error: str) -> dict[str, Any]:
         ({"database": {}}, ["wrong rows"]),
         ({"database": {**ROWS, "0": "old value"}}, ["wrong rows"]),
         ({"database": {**ROWS, "deleted": "value"}}, ["wrong rows"]),
+        ({**given_up(1, UNKNOWN_OUTAGE), "database": {**ROWS, "0": "garbage"}}, ["wrong rows"]),
+        ({"surplus_results": 1}, ["wrong count"]),
         ({"priced": 22}, ["wrong count"]),
         ({"letters": CORRECT.letters * 2}, ["wrong letters"]),
         ({"source_letters": 0}, ["wrong letters"]),
@@ -48,7 +50,9 @@ def test_checker_reports_a_leak_but_not_a_backlog() -> None:
     samples = []
     for day in range(1, 31):
         backlog = 40 << 20 if day > 27 else 0
-        samples.append(Sample(day, {"disk": backlog, "backup": day << 21, "PartitionReplica": 50 << 20}))
+        samples.append(
+            Sample(day, {"disk": backlog, "backup": day << 21, "PartitionReplica": 1, "StageWorkerActor": 1})
+        )
     assert list(check_growth(measure_growth(samples, 30))) == ["growth of backup"]
 
 
