@@ -322,7 +322,8 @@ def _keep_last(errors: list[KafkaError]) -> Callable[[KafkaError], None]:
     """Returns an error callback. A bound method would create a cycle, which would keep the connections open."""
 
     def on_error(error: KafkaError) -> None:
-        if error.code() != KafkaError._ALL_BROKERS_DOWN or not errors:  # That error lacks the reason.
+        # That error lacks the reason, and librdkafka also reports it when no connection has failed.
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
             errors[:] = [error]
 
     return on_error
