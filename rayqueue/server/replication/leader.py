@@ -297,7 +297,9 @@ class Leader:
             )
         is_new_producer = batch.producer_id != NO_PRODUCER and batch.producer_id not in producers.entries
         # A gap cannot cause duplicates for a transactional producer, because it aborts its transaction.
-        if batch.is_pipelined and (is_new_producer or not batch.transactional_id):
+        may_overtake = batch.is_pipelined and (is_new_producer or not batch.transactional_id)
+        # A native producer pipelines after its first acknowledgement, but the partition may have forgotten it since.
+        if may_overtake or (is_new_producer and not batch.transactional_id and pending.origin is AppendOrigin.CLIENT):
             producers.check_pipelined(batch.producer_id, batch.producer_epoch, batch.base_sequence)
         if request.acks == ACKS_ALL and len(self.tracker.isr) < self._partition.config.min_insync_replicas:
             raise NotEnoughReplicas(self._describe_small_isr())

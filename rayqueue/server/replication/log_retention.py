@@ -222,7 +222,7 @@ class LogRetention:
         if offset <= old_start:
             return
         # Without this snapshot, a retry of a deleted batch would not be recognized after a restart.
-        await self._unified.save_producers(log, offset, durable=True)
+        is_saved = await self._unified.save_producers(log, offset, durable=True)
         await self._disk.run(log.delete_before, offset)
         level = logging.DEBUG if log.config.queue_enable else logging.INFO  # A busy queue deletes every few seconds.
         message = "Deleted offsets %d to %d of partition %s, because %s"
@@ -230,6 +230,8 @@ class LogRetention:
         self._unified.update_durable_offset(log)
         self._on_deleted()
         self._health.records_deleted(log)
+        if not is_saved and self._unified.is_usable(log):  # The disk was full, and the deletion may have made room.
+            await self._unified.save_producers(log, offset, durable=True)
 
     async def delete_for_client(self, log: Log, offset: int, is_leader: Callable[[], bool]) -> RayQueueError | None:
         """Deletes the records below `offset`, unless the leadership ends first. Returns the error if that fails."""

@@ -99,14 +99,14 @@ class ProducerStateManager:
         self._quota = ProducerQuota()
 
     def check_pipelined(self, producer_id: int, producer_epoch: int, base_sequence: int) -> None:
-        """Keeps a Kafka client's batch from overtaking one that has failed or has gone to another leader.
+        """Keeps a client's batch from overtaking one that has failed or has gone to another leader.
 
         Such a batch leaves a gap in the sequence numbers. `check` would accept it from an unknown producer, and would
         otherwise raise `OutOfOrderSequence`. After that error, librdkafka sends all unacknowledged batches under a new
         epoch, which duplicates those that are already in a log.
 
         A gap can also be permanent, for example if the producer has expired. A retry distinguishes the two cases,
-        because a Kafka client retries its oldest unacknowledged batch first. So such a batch is rejected once.
+        because a client retries its oldest unacknowledged batch first. So such a batch is rejected once.
 
         Raises:
             NotLeaderOrFollower: The client must send the batch again. Every client retries after this error.

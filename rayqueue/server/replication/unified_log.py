@@ -214,13 +214,18 @@ class UnifiedLog:
         self._schedule_flush()
         self._on_rolled()
 
-    async def save_producers(self, log: Log, offset: int, durable: bool) -> None:
-        """Writes a snapshot of the producer states below `offset`. The caller must hold the disk's lock."""
+    async def save_producers(self, log: Log, offset: int, durable: bool) -> bool:
+        """Writes a snapshot of the producer states below `offset`, and returns False if that fails.
+
+        The caller must hold the disk's lock.
+        """
         if self.producers.entries or self.producers.transactions.last_marker_offset >= log.start_offset:
             try:
                 await self._disk.run(log.write_snapshot, offset, self.producers.snapshot(offset), durable)
             except StorageError as error:  # A full disk must not stop retention. The index is the fallback.
                 self._on_error(log, "write a producer snapshot", error)
+                return False
+        return True
 
     # Flushing
 

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, time, timedelta
+from time import sleep
 
 import pyarrow as pa
 import pytest
@@ -268,3 +269,16 @@ def test_only_a_delivery_timeout_leaves_the_outcome_unknown(replicated: Env):
     replicated.wait_for_isr(topic)
     replicated.fill(topic, 1, start=3)
     assert replicated.read_numbers(topic) == [0, 1, 3]
+
+
+@pytest.mark.slow
+def test_producer_continues_after_the_leader_has_forgotten_it(start_cluster):
+    env = start_cluster(config={"producer.id.expiration.ms": 50, "log.retention.check.interval.ms": 10})
+    topic = env.topic()
+    producer = env.producer()
+    for number in range(20):
+        producer.produce_batch(topic, pa.table({"value": [b"%d" % number]}))
+        if number % 5 == 4:
+            assert producer.flush(TIMEOUT) == 0
+            sleep(0.2)  # The producer expires.
+    assert env.read_numbers(topic) == list(range(20))

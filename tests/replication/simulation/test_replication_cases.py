@@ -16,6 +16,7 @@ from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.errors import (
     FencedLeaderEpoch,
     NotEnoughReplicasAfterAppend,
+    NotLeaderOrFollower,
     RayQueueError,
     StorageError,
     UnknownLeaderEpoch,
@@ -409,6 +410,39 @@ def test_new_replica_of_a_log_with_deleted_records_recognizes_duplicates(start, 
     cluster.converge()
     assert [cluster.send(batch) for batch in batches] == [0, 4]
     assert log_of(replaced).end_offset == 8
+
+
+def test_batch_does_not_overtake_another_one_after_the_leader_has_forgotten_the_producer(start) -> None:
+    cluster = start()
+    leader = cluster.roles[0]
+    cluster.produce(cluster.records(1))
+    leader.process.partitions[0].unified_log.producers.expire(before_ms=0, limit=0)
+    first, second = (cluster.producer.build(cluster.records(1)) for _ in range(2))
+    assert isinstance(cluster.send(second), NotLeaderOrFollower)
+    assert isinstance(cluster.send(first), NotLeaderOrFollower)
+    assert [cluster.send(first), cluster.send(second)] == [1, 2]
+
+
+def test_producer_state_is_saved_after_a_deletion_has_made_room(start, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = start()
+    leader = cluster.roles[0]
+    batch = cluster.produce(cluster.records(2))
+    log = log_of(leader)
+    write_snapshot = log.write_snapshot
+
+    def write_if_room(*arguments: object) -> None:
+        if log.start_offset == 0:
+            raise StorageError("No space left on device.")
+        write_snapshot(*arguments)
+
+    monkeypatch.setattr(log, "write_snapshot", write_if_room)
+    cluster.delete_records(2)
+    leader.kill()
+    leader.start()
+    cluster.converge()
+    cluster.elect(leader)
+    cluster.converge()
+    assert cluster.send(batch) == 0
 
 
 def test_retry_of_a_truncated_batch_is_appended_again(start) -> None:
