@@ -35,6 +35,9 @@ BACKUP_INTERVAL_MS = 2000
 BOOT_TIMEOUT_S = 300.0
 STATUS_TIMEOUT_S = 120.0
 DRAIN_S = 30.0  # This is Ray's default.
+# By default, the allocators keep freed blocks for each thread. The size of a replica actor then rises by tens of MB with
+# each larger backlog, which the checker could not distinguish from a leak.
+RETURN_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(128 << 10), "ARROW_DEFAULT_MEMORY_POOL": "system"}
 
 
 class Site:
@@ -57,6 +60,7 @@ class Site:
         self._directory = directory
         os.environ.pop("RAY_ADDRESS", None)
         os.environ.update(**QUIET_RAY, **python_environment(), **self.store.environment, RAY_worker_niceness="0")
+        os.environ.update(RETURN_FREED_MEMORY)
         with self.database() as database:
             database.execute("PRAGMA journal_mode = WAL")  # The run can then read while an event holds the lock.
             database.execute("CREATE TABLE results (name TEXT PRIMARY KEY, digest TEXT)")
@@ -80,6 +84,7 @@ class Site:
             "backup.retention.ms": day_ms,
             "delete.retention.ms": day_ms,
             "segment.ms": day_ms,
+            "port": 0,  # Another program could take port 9092 during a night.
             "offsets.topic.num.partitions": 3,
         }
         command = ["bash", "deploy/boot.sh", f"--name={CLUSTER_NAME}", f"--min-nodes={NODES}", "--restore=force"]
