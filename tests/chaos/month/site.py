@@ -84,7 +84,6 @@ class Site:
             "backup.retention.ms": day_ms,
             "delete.retention.ms": day_ms,
             "segment.ms": day_ms,
-            "port": 0,  # Another program could take port 9092 during a night.
             "offsets.topic.num.partitions": 3,
         }
         command = ["bash", "deploy/boot.sh", f"--name={CLUSTER_NAME}", f"--min-nodes={NODES}", "--restore=force"]
