@@ -35,8 +35,8 @@ BACKUP_INTERVAL_MS = 2000
 BOOT_TIMEOUT_S = 300.0
 STATUS_TIMEOUT_S = 120.0
 DRAIN_S = 30.0  # This is Ray's default.
-# By default, the allocators keep freed blocks for each thread. The size of a replica actor then rises by tens of MB with
-# each larger backlog, which the checker could not distinguish from a leak.
+# By default, the allocators keep freed blocks for each thread. The size of a replica actor then rises by tens of MB
+# with each larger backlog, which the checker could not distinguish from a leak.
 RETURN_FREED_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(128 << 10), "ARROW_DEFAULT_MEMORY_POOL": "system"}
 
 
