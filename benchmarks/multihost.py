@@ -35,7 +35,7 @@ _PARALLEL_STARTS = 3
 def main(sizes: Sequence[str], output: Path, update: bool, quick: bool, rounds: int | None, kafka: bool) -> None:
     """Measure the given numbers of hosts, or all of them, and print the report.
 
-    A full run takes about 25 minutes. It requires root and 16 GB of memory.
+    A full run takes about 35 minutes. It requires root and 16 GB of memory.
     """
     host_counts = [int(size) for size in sizes] or scale_out.SIZES
     if (problem := hosts.missing_requirement()) is not None:

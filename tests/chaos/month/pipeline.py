@@ -13,6 +13,7 @@ import hashlib
 import sqlite3
 import sys
 import time
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -32,7 +33,7 @@ ROW_DURATION_S = 0.001
 WIDER_RELEASE = 3
 
 
-class Model:
+class Model(ABC):
     def __init__(self, directory: Path) -> None:
         self._server = ModelServer(directory / "server")
         self._server.load_model()
@@ -44,9 +45,9 @@ class Model:
         vectors = [hashlib.shake_128(name.encode()).digest(VECTOR_BYTES) for name in names]
         return pa.table({"name": names, "digest": pa.array(digests, pa.string()), "vector": vectors})
 
+    @abstractmethod
     def predict(self, row: dict[str, Any]) -> tuple[str, str | None]:
         """Returns the name of a row in the database, and its value. None deletes the row."""
-        raise NotImplementedError
 
 
 class Price(Model):

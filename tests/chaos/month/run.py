@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from rayqueue.health.status import ClusterStatus
@@ -77,7 +78,7 @@ class Month:
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S
         while True:
             status = self._site.status()
-            outcome = wait_for(self._read_outcome, CATCH_UP_TIMEOUT_S, "the dead letters")
+            outcome = wait_for(partial(self._read_outcome, status), CATCH_UP_TIMEOUT_S, "the dead letters")
             anomalies = check_outcome(expected, outcome) | _check_final_status(status)
             if not anomalies or time.monotonic() > deadline:
                 self._log(f"{status}\n{_summarize(expected, outcome)}")
@@ -114,8 +115,8 @@ class Month:
         for name, (_, last_day) in self._progress.items():
             assert day - last_day < MAX_DAYS_WITHOUT_PROGRESS, f"The stage {name} is stuck.\n{status}"
 
-    def _read_outcome(self) -> Outcome:
-        stages = self._site.status().stages
+    def _read_outcome(self, status: ClusterStatus) -> Outcome:
+        stages = status.stages
         read = Counter({stage.name: stage.records_in for stage in stages})
         written = Counter({stage.name: stage.records_out for stage in stages})
         letters = []

@@ -121,7 +121,13 @@ class Site:
                 shutil.copytree(node.data_dir / "logs", self._directory / "logs" / name / node.home.name)
 
     def status(self) -> ClusterStatus:
-        return wait_for(self.cluster.status, STATUS_TIMEOUT_S, "the status")
+        """Waits for a status that lists the stages. Without them, every check of the stages would pass."""
+
+        def with_stages() -> ClusterStatus | None:
+            status = self.cluster.status()
+            return status if status.stages else None
+
+        return wait_for(with_stages, STATUS_TIMEOUT_S, "a status with the stages")
 
     def dead_letters(self, stage: str) -> list[rayqueue.DeadLetter]:
         with rayqueue.AdminClient(cluster=CLUSTER_NAME) as admin:
