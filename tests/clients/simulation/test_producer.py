@@ -30,7 +30,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.codec import partition_of
+from rayqueue.format.codec import SMALL_BATCH_RECORDS, partition_of
 from rayqueue.format.ipc import split_message
 from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer, Transport
 from tests.support.seeds import seeded_random
@@ -586,7 +586,8 @@ def test_full_batch_of_records_does_not_linger_behind_a_table() -> None:
     for _ in range(15):
         producer.produce(b"x" * 68)
     producer.advance(1)
-    assert record_counts(cluster) == [1, 10]
+    # Without the extension, ten records are converted to a table, which the producer joins with the first one.
+    assert record_counts(cluster) == ([1, 10] if SMALL_BATCH_RECORDS >= 10 else [11])
 
 
 def test_table_does_not_linger_while_a_caller_waits_for_memory() -> None:
