@@ -478,6 +478,7 @@ def test_offline_partition_is_named_as_the_cause(site: Site) -> None:
 def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: str) -> None:
     with site.cluster() as cluster:
         cli = Cli(cluster.bootstrap_servers)
+        back_up(cluster)  # The cluster's own first backup could otherwise come before or after the first write.
         write(cluster, b"first")
         back_up(cluster)
         write(cluster, b"second")
@@ -486,10 +487,11 @@ def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: st
     damaged = max(site.store.glob(pattern))
     damaged.write_bytes(damaged.read_bytes()[:-5])
 
-    newest, previous = cli.json("backup", "verify", site.store, status=1)
+    newest, *older = cli.json("backup", "verify", site.store, status=1)
 
     assert damaged.name in newest["problems"][0]
-    assert not previous["problems"]
+    assert older
+    assert not any(backup["problems"] for backup in older)
 
 
 def test_status_advises_to_deploy_a_restored_stage(site: Site) -> None:
