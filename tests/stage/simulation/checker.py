@@ -50,6 +50,7 @@ class Checker:
         committed: The committed position of each lane.
         blamed_for_crash: The records that a worker had announced when a fault killed it.
         unproven: The records that a verdict has allowed a worker to give up.
+        triggers: The records that the stage has suspected of breaking a process.
         letters: The error of each record that a worker has given up.
     """
 
@@ -59,6 +60,7 @@ class Checker:
         self.blamed_for_crash: set[Record] = set()
         self.max_delay_s = MAX_DELAY_S
         self.unproven: set[Record] = set()
+        self.triggers: set[Record] = set()
         self.letters: dict[Record, CallFailed] = {}
         self._world = world
         self._source = world.source
@@ -144,8 +146,10 @@ class Checker:
 
     def on_released(self, owner: Ownership, lanes: Collection[Lane]) -> None:
         """Records that a worker has handed over some lanes. Only a failure makes it discard results."""
+        # A record that has failed in an earlier process waits until later records have proved this one healthy.
+        has_waiting_trigger = any(not self.is_committed(record) for record in self.triggers - owner.finished)
         # In a sink, the later records of a failed key can still be waiting when others have passed them.
-        if owner.failed or (owner.has_letters and self._world.spec.keeps_key_order):
+        if owner.failed or has_waiting_trigger or (owner.has_letters and self._world.spec.keeps_key_order):
             self.allow_repeats(owner)
         owner.finished = {record for record in owner.finished if record.lane not in lanes}
         owner.failed = {record: outcome for record, outcome in owner.failed.items() if record.lane not in lanes}

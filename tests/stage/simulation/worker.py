@@ -75,6 +75,7 @@ class Supervisor:
         verdict = self.policy.judge(self.world.now_s, worker.slot, report)
         if verdict is Verdict.REPLACE:
             self.checker.on_disturbance()
+            self.checker.triggers.update(self._find(self.policy.triggers))
             for other in self.workers.values():
                 self.world.after(self.world.latency_s(), other.isolate)
         elif verdict is Verdict.GIVE_UP:
@@ -83,7 +84,10 @@ class Supervisor:
         return verdict
 
     def allow_letters(self, record_ids: Collection[int]) -> None:
-        self.checker.unproven.update(self.world.source.find(*divmod(each, 1 << 64)) for each in record_ids)
+        self.checker.unproven.update(self._find(record_ids))
+
+    def _find(self, record_ids: Collection[int]) -> list[Record]:
+        return [self.world.source.find(*divmod(each, 1 << 64)) for each in record_ids]
 
     def on_ended(self, worker: Worker, has_died: bool) -> None:
         world = self.world
