@@ -25,6 +25,7 @@ import pyarrow.parquet as pq
 import ray
 
 import rayqueue
+from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.nodes import Node, label_selector
 from benchmarks.session import Session, Tunings
@@ -153,15 +154,23 @@ def _measure_transfers(session: Session, head: Node, system: System, settings: S
     tables = partitions * math.ceil(session.scaled(TABLES_PER_PARTITION))
     worker = session.worker(head)
     rates = {}
+
+    def measure(series: Series, transfer: Callable[..., float], *arguments: object) -> None:
+        """Also logs the load of the machine, which shows whether the cores were the limit instead of the links."""
+        busy_s = host.busy_seconds()
+        started_s = time.perf_counter()
+        rate = worker.run(transfer, system.clients, topic, *arguments)
+        cores = (host.busy_seconds() - busy_s) / (time.perf_counter() - started_s)
+        session.log(f"    {series.title} of {system.name}: {rate:.1f} {series.unit}, with {cores:.1f} busy cores")
+        rates[series.against_kafka(size)] = rate
+
     with system.topic(partitions) as topic:
         session.prepare_page_cache(2 * tables * TABLE_ROWS * VALUE_BYTES, system.replication_factor)
         for series, is_keyed in ((WRITES, False), (KEYED_WRITES, True)):
-            rates[series] = worker.run(_write, system.clients, topic, settings, partitions, tables, is_keyed)
+            measure(series, _write, settings, partitions, tables, is_keyed)
             system.wait_until_in_sync(topic)
-        rates[READS] = worker.run(_read, system.clients, topic, _READER_SETTINGS[system.name], 2 * tables)
-    for series, rate in rates.items():
-        session.log(f"    {series.title} of {system.name}: {rate:.1f} {series.unit}")
-    return {series.against_kafka(size): rate for series, rate in rates.items()}
+        measure(READS, _read, _READER_SETTINGS[system.name], 2 * tables)
+    return rates
 
 
 # The pipeline
