@@ -752,7 +752,6 @@ class PartitionQueue:
         if not queue:
             return None
         first = queue[0]
-        data = first.data
         kind = type(first.data)
         slices: list[BatchSlice] = []
         size = count = record_count = 0
@@ -769,16 +768,27 @@ class PartitionQueue:
                 break
             slices.append(piece)
             record_count = count
-        if kind is ProducerBatch:
-            batch: ProducerBatch = msgspec.structs.replace(data, slices=slices)
-        elif kind is RecordBuffer:
-            buffers = [data] if len(slices) == 1 else [piece.data for piece in slices]
-            batch = ProducerBatch(slices, record_count, *write_buffers(buffers))
-        else:
-            batch = _encode_table(slices, _join_slices(slices), first.layout, self.topic.codec, memory)
+        batch = self._encode(slices, record_count, memory)
         for _ in slices:
             queue.popleft()
         return batch
+
+    def split_batch(self, batch: ProducerBatch) -> None:
+        """Replaces a batch of several slices with its two halves. The batch must not be in the log."""
+        middle = len(batch.slices) // 2
+        halves = []
+        for slices in (batch.slices[:middle], batch.slices[middle:]):
+            halves.append(self._encode(slices, sum(len(piece.rows) for piece in slices), None))
+        self.sequence.split(batch, halves)
+
+    def _encode(self, slices: list[BatchSlice], record_count: int, memory: ClientMemory | None) -> ProducerBatch:
+        data = slices[0].data
+        if type(data) is ProducerBatch:
+            return msgspec.structs.replace(data, slices=slices)
+        if type(data) is RecordBuffer:
+            buffers = [data] if len(slices) == 1 else [piece.data for piece in slices]
+            return ProducerBatch(slices, record_count, *write_buffers(buffers))
+        return _encode_table(slices, _join_slices(slices), slices[0].layout, self.topic.codec, memory)
 
 
 class RecordAccumulator:

@@ -138,6 +138,9 @@ class SequenceState:
             return None
         for batch in batches:
             if batch.request is None and (batch.sequence != NO_SEQUENCE or not self._draining):
+                # A split can leave more open batches than the window allows.
+                if batch.sequence == NO_SEQUENCE and batch.number - batches[0].number >= self._window:
+                    return None
                 break
         else:
             # The leader remembers only the last five batches, and the oldest open batch must remain among them.
@@ -193,3 +196,14 @@ class SequenceState:
         """Drains the partition, and then sends a batch that is certainly not in the log under the next epoch."""
         batch.sequence = NO_SEQUENCE
         self._draining = True
+
+    def split(self, batch: ProducerBatch, parts: list[ProducerBatch]) -> None:
+        """Works like `renumber`, but sends the records as several new batches."""
+        position = self.batches.index(batch)
+        self.batches[position : position + 1] = parts
+        self._draining = True
+        for later in self.batches[position + len(parts) :]:
+            later.number += len(parts) - 1
+        for number, part in enumerate(parts, batch.number):
+            part.number = number
+        self._next_number += len(parts) - 1

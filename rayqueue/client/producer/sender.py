@@ -44,11 +44,14 @@ from rayqueue.errors import (
     ClusterRolledBack,
     DeliveryTimeout,
     FencedLeaderEpoch,
+    InvalidRecord,
     NotLeaderOrFollower,
     OutOfOrderSequence,
     ProducerFenced,
     RayQueueError,
+    RecordTooLarge,
     RequestTimeout,
+    SchemaMismatch,
     UnknownTopicOrPartition,
     from_code,
 )
@@ -89,6 +92,8 @@ WRITE_CHECK_S = 0.001
 
 # These errors suggest that the metadata is outdated. Only the metadata can show that a topic was deleted.
 _STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition)
+# A single record can make the leader reject its whole batch with one of these errors.
+_RECORD_ERRORS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
@@ -691,6 +696,13 @@ class Sender:
                 return  # The batch is sent again after the earlier one that is missing.
             if self._identity is None and state.can_renumber(batch):
                 state.renumber(batch)
+                return
+        elif isinstance(error, _RECORD_ERRORS) and len(batch.slices) > 1 and not batch.open_attempts:
+            # A bad row must not fail the other tables that were joined with its own, so the halves are sent again, as
+            # in KIP-126. Only a new epoch keeps them before the later batches.
+            if state.idempotent and self._identity is None:
+                self._counters.retried_records += batch.record_count
+                queue.split_batch(batch)
                 return
         elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
             batch.retries += 1

@@ -17,11 +17,12 @@ import pytest
 
 from rayqueue.client.producer import accumulator
 from rayqueue.client.producer.futures import AsyncBatchFuture
-from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity
+from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.errors import (
     BufferFull,
     ClientClosed,
     DeliveryTimeout,
+    InvalidRecord,
     NotEnoughReplicas,
     NotEnoughReplicasAfterAppend,
     ProducerFenced,
@@ -708,6 +709,37 @@ def test_new_partitions_are_used_after_metadata_max_age_ms() -> None:
 
 
 # Faults
+
+
+@pytest.mark.parametrize("max_in_flight", [1, 5])
+@pytest.mark.parametrize("bad", [0, 37, 63])
+def test_rejected_table_fails_none_of_the_tables_that_were_joined_with_it(bad: int, max_in_flight: int) -> None:
+    cluster, producer = connected(linger_ms=500, max_in_flight=max_in_flight, max_request_size=8000)
+    values = [b"%d" % number for number in range(400)]
+    cluster.before_append = raising(InvalidRecord, lambda batch: values[bad] in batch)
+
+    futures = [producer.produce_table([value]) for value in values]
+    producer.flush()
+
+    assert bad < record_counts(cluster)[0] < len(values) / 2
+    assert [number for number, future in enumerate(futures) if future.exception(0)] == [bad]
+    assert cluster.partitions[0].values == [b"first", *values[:bad], *values[bad + 1 :]]
+
+
+def test_parts_of_a_split_batch_stay_within_the_batches_that_the_leader_remembers() -> None:
+    def new_batch() -> ProducerBatch:
+        return ProducerBatch([], 1, b"", 0, 0, 0)
+
+    state = SequenceState(idempotent=True, window=5)
+    state.set_producer_id(1, 0)
+    state.split(state.next_batch(new_batch), [new_batch() for _ in range(10)])
+    state.acknowledge(state.next_batch(new_batch))
+
+    for _ in range(5):
+        state.next_batch(new_batch).request = object()
+    state.acknowledge(state.batches[1])
+
+    assert state.next_batch(new_batch) is None
 
 
 def test_frozen_leader_does_not_delay_other_partitions() -> None:
