@@ -89,6 +89,7 @@ class TopicColumns:
 
     Attributes:
         selected: The columns that the consumer must return, or None for its default ones.
+        is_outdated: Whether the consumer has seen a schema of the source that is newer than the deployment.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class TopicColumns:
         self._omitted: set[str] = set()
         self._is_typed = source.typed
         self._needed = self._needed_metadata()
+        self.is_outdated = False
         self.selected: tuple[str, ...] | None = None
         if not self._is_decoded:
             layout = self.create_layout(source)
@@ -142,6 +144,7 @@ class TopicColumns:
         if decoding is not None:
             return _DecodedLayout(topic, decoding=decoding)
         version = self._version if topic.typed and topic.topic_id == self._source_id else None
+        self.is_outdated = version is not None and topic.schema.version > version
         return TopicLayout(topic, self._allow_pickle, version)
 
     def records_by_partition(self, table: pa.Table) -> Iterator[ReadRecords]:

@@ -106,6 +106,11 @@ class TopicInput:
         return self._columns.tombstones is TombstonePolicy.FORWARD
 
     @property
+    def misses_schema_change(self) -> bool:
+        """Whether another deployment could give the function other columns."""
+        return self._columns.is_outdated and self._spec.columns is None
+
+    @property
     def problem(self) -> str:
         return self._resending.problem
 

@@ -347,11 +347,21 @@ class StageWorker:
         except Exception as error:
             raise _stage_failed(_failure_of(error)) from error
         if end.failure is not None:
-            raise _stage_failed(end.failure)
+            raise _stage_failed(self._with_schema_advice(end.failure))
         if end.broken_by is not None:
             raise ProcessBroken(end.broken_by.reason)
         if end.is_outcome_unknown:
             raise ProducerFenced("The outcome of a commit is unknown. The stored positions show it to the next worker.")
+
+    def _with_schema_advice(self, failure: CallFailed) -> CallFailed:
+        # A source with add_columns can add the function's new column just after the same script has deployed it.
+        if failure.cause is Cause.RECORD and isinstance(self._input, TopicInput) and self._input.misses_schema_change:
+            advice = (
+                f"{failure.advice} The schema of {self._spec.source!r} has changed since the deployment. If the "
+                "function needs a new column, you only have to deploy it again."
+            )
+            return replace(failure, advice=advice)
+        return failure
 
     def _start(self, clients: ExitStack) -> None:
         retry = self._start_wait.retry

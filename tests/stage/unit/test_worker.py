@@ -85,6 +85,21 @@ def test_failed_records_become_dead_letters(env: Env) -> None:
     assert (headers["__dlq.errors.offset"], headers["__dlq.errors.message"]) == (b"4", b"ValueError: Cannot process 4")
 
 
+@pytest.mark.slow
+def test_failure_mentions_a_schema_change_that_the_deployment_has_missed(env: Env) -> None:
+    def function(batch: pa.Table) -> Any:
+        return [{"n": row["tip"] if row["n"] == 20 else row["n"]} for row in batch.to_pylist()]
+
+    spec = new_spec(env, function)
+    with running(spec) as run:
+        wait_for_records(env, spec, run, 20)
+        env.admin.alter_topic_schema(spec.source, add={"tip": pa.int64()})
+        env.default_producer.produce_batch(spec.source, [{"n": 20, "tip": 7}, {"n": 21}]).result(TIMEOUT)
+        assert "schema" in str(run.exception(TIMEOUT)).splitlines()[0]
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 22)[20:] == [7, 21]
+
+
 def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
     spec = new_spec(env, fail_on(13))
     with running(spec) as run, pytest.raises(errors.StageFailed):
