@@ -65,20 +65,19 @@ class HoldManager:
 
     def commit(self, request: Any) -> Awaitable[Any]:
         """Handles a commit of offsets in any protocol. One that moves forward goes directly to its shard."""
-        shard = self._groups.shard_for(request.group_id)
         if request.group_id in self._metadata().holds:
-            # The request would wait for the load, and then pass without a comparison with the stored offsets.
-            if not shard.machine.is_loaded:
-                raise NotGroupCoordinator("This process is not the coordinator, or is still loading. Retry later.")
-            if stages.moves_back(shard.machine.state.group_or_empty(request.group_id), request.offsets):
+            group = self._groups.shard_for(request.group_id).machine.state.group_or_empty(request.group_id)
+            if stages.moves_back(group, request.offsets):
                 return self._move_back(request)
-        return shard.call(request)
+        return self._change_offsets(request)
 
     def delete(self, request: DeleteGroupRequest) -> Awaitable[Any]:
         """Deletes a group or some offsets. A stage without an offset starts at the beginning of the partition."""
-        if request.partitions is not None and request.group_id in self._metadata().holds:
+        if request.partitions is None:
+            return self._groups.shard_for(request.group_id).call(request)
+        if request.group_id in self._metadata().holds:
             return self._move_back(request)
-        return self._groups.shard_for(request.group_id).call(request)
+        return self._change_offsets(request)
 
     def update_stage(self, request: UpdateStageRequest) -> Awaitable[Any]:
         if request.scales_to_zero and self._metadata().feature_level < RetentionHoldRecord.required_level:
@@ -92,7 +91,13 @@ class HoldManager:
             hold = self._metadata().holds.get(request.group_id)
             if hold is not None:
                 await self._reset(ResetHoldRequest(hold.group_id, hold.name, hold.topic_id, hold.targets))
-            return await self._groups.shard_for(request.group_id).call(request)
+            return await self._change_offsets(request)
+
+    def _change_offsets(self, request: Any) -> Awaitable[Any]:
+        # A request that waits for the shard's load has not been compared with the stored offsets. It may pass only if
+        # the group has no hold after that wait, during which another owner can have accepted a deployment.
+        shard = self._groups.shard_for(request.group_id)
+        return shard.call(request, is_outdated=lambda: request.group_id in self._metadata().holds)
 
     async def _deploy(self, request: UpdateStageRequest) -> Any:
         group_id = request.group_id

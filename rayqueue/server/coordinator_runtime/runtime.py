@@ -210,12 +210,12 @@ class Shard(Generic[Machine]):
         self._log: ShardLog | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline_ms: int | None = None
-        self._waiting: list[Request] = []  # The requests that wait for the load.
+        self._waiting: list[tuple[Request, Callable[[], bool] | None]] = []  # The submissions that wait for the load.
         self._waiting_timer: asyncio.TimerHandle | None = None
 
     # Requests
 
-    def call(self, message: Any) -> asyncio.Future[Any]:
+    def call(self, message: Any, is_outdated: Callable[[], bool] | None = None) -> asyncio.Future[Any]:
         """Submits a request, and returns a future for its response or its error."""
         future: asyncio.Future[Any] = self._host.loop.create_future()
 
@@ -227,15 +227,19 @@ class Shard(Generic[Machine]):
             else:
                 future.set_result(response)
 
-        self.submit(Request(respond, message))
+        self.submit(Request(respond, message), is_outdated)
         return future
 
-    def submit(self, request: Request) -> None:
-        """Passes a request to the state machine, after a short wait if the shard is being loaded."""
+    def submit(self, request: Request, is_outdated: Callable[[], bool] | None = None) -> None:
+        """Passes a request to the state machine, after a short wait if the shard is being loaded.
+
+        Another process can own the shard during that wait. If `is_outdated` then returns true, the request fails with
+        `NotGroupCoordinator`, so that its sender repeats it.
+        """
         if self.machine.is_loaded or self._leader is None or self.problem is not None:
             self.step(request)
             return
-        self._waiting.append(request)
+        self._waiting.append((request, is_outdated))
         if self._waiting_timer is None:
             self._waiting_timer = self._host.loop.call_later(LOAD_WAIT_S, self._release_waiting)
 
@@ -245,8 +249,11 @@ class Shard(Generic[Machine]):
         waiting = self._waiting
         self._waiting = []
         self._waiting_timer = None
-        for request in waiting:
-            self.step(request)
+        for request, is_outdated in waiting:
+            if is_outdated is not None and is_outdated():
+                request.call(NotGroupCoordinator("The coordinator was still loading its state. Retry the request."))
+            else:
+                self.step(request)
 
     # The state machine
 

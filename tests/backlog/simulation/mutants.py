@@ -45,6 +45,10 @@ def expire_on_any_replica(retention: LogRetention, log: Log, is_disk_low: bool) 
     return retention._expired_and_not_held(log, retention._partition.config.local_retention, is_disk_low)
 
 
+def change_offsets_after_any_load(manager: HoldManager, request: Any) -> Any:
+    return manager._groups.shard_for(request.group_id).call(request)
+
+
 async def skip(*_: object) -> None:
     """Replaces a step that the bug leaves out."""
 
@@ -55,6 +59,7 @@ HOLD_MUTANTS: Mutants = {
     "unverified commits are ignored": (stages, "hold_offsets", lambda *arguments: _hold_offsets(*arguments[:2])),
     "no epoch check": (controller, "advance_hold", advance_in_any_epoch),
     "no reset before moving back": (stages, "moves_back", lambda *_: False),
+    "a commit passes after waiting for a load": (HoldManager, "_change_offsets", change_offsets_after_any_load),
     "no reset before a deployment": (HoldManager, "_reset", skip),
     "a hold never advances": (HoldManager, "_is_outdated", lambda *_: False),
     "an idle hold advances": (HoldManager, "_is_outdated", lambda *_: True),

@@ -20,6 +20,7 @@ EXPECTED = {
     "unverified commits are ignored": ("hold ahead", ["slow verification"], 10),
     "no epoch check": ("hold ahead", ["late requests"], 0),
     "no reset before moving back": ("hold ahead", ["kill coordinator"], 1),
+    "a commit passes after waiting for a load": ("hold ahead", [], 87206),
     "no reset before a deployment": ("missing hold", ["lost requests"], 0),
     "a hold never advances": ("stale hold", ["lost responses"], 0),
     "an idle hold advances": ("idle requests", ["pause coordinator"], 0),
