@@ -393,7 +393,8 @@ class Checker:
                 if offset in records:
                     actual[key] = value
         values = {key: value for key, value in actual.items() if value is not None}
-        if not self.histories[replica.index].had_unclean_election:
+        # A shortened log can have lost the records and the markers for which its cleaner had removed earlier records.
+        if not self.histories[replica.index].had_unclean_election and not replica.shortened:
             assert values == {key: value for key, value in expected.items() if value is not None}, (
                 f"{replica} has the values {actual} after compaction, but its latest records are {expected}."
             )

@@ -18,7 +18,7 @@ from typing import Any
 
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import RayQueueError, RequestTimeout
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.transactions import ADD_TO_TRANSACTION, CHECK_TRANSACTIONS, OpenTransaction
@@ -102,6 +102,11 @@ class Cluster:
                         assert is_excused, f"torn transaction: no coordinator will end {found}"
 
         loop.spawn(search())
+
+    def leads_shortened_log(self, broker_id: int) -> bool:
+        records = self.world.coordinator.partitions
+        replicas = self.world.brokers[broker_id].replicas
+        return any(replica.shortened and records[replica.index].leader == broker_id for replica in replicas)
 
     def _has_shortened_leader(self, transaction: OpenTransaction) -> bool:
         """Returns whether a fault has cut the leader's log. The leader can lack the marker until it is replaced."""
@@ -202,6 +207,10 @@ class CoordinatorServices:
     async def _send(self, peer: Any, api: Any, request: Any) -> Any:
         connection = await self._connector.connect(peer.host, peer.port, REQUEST_TIMEOUT_S)
         try:
+            # Like the clients, the coordinator is kept away from such a leader. The leader could take an earlier
+            # transaction for a hanging one and ignore the marker, which needs an operator.
+            if self._cluster.leads_shortened_log(peer.broker_id):
+                raise RequestTimeout("The leader did not respond.")
             return await connection.call(api, request, REQUEST_TIMEOUT_S)
         finally:
             connection.close()
