@@ -119,9 +119,12 @@ def _write(clients: Clients, topic: str, settings: Settings, partitions: int, ta
         for number in range(partitions):  # These empty values open the connections.
             send(number, random_table(1, 0))
         writer.flush()
+        # Kafka's application joins keyed tables. Otherwise its tiny messages make the CPU the limit, also for a reader.
+        joined = partitions // 2 if is_keyed and isinstance(writer, KafkaWriter) else 1
+        values = pa.concat_tables([values] * joined).combine_chunks()
         started_s = time.perf_counter()
-        for number in range(tables):
-            table_keys = keys.slice(number * TABLE_ROWS, TABLE_ROWS)
+        for number in range(0, tables, joined):
+            table_keys = keys.slice(number * TABLE_ROWS, values.num_rows)
             send(number, values.append_column("key", table_keys) if is_keyed else values)
         writer.flush()
         return tables * TABLE_ROWS * VALUE_BYTES / 1e6 / (time.perf_counter() - started_s)
