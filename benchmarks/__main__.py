@@ -35,8 +35,10 @@ _DOCS = _PACKAGE.parent / "docs"
 _PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
 _GROWTH_CHART = _DOCS / "images" / "growth.png"
+_SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
+_SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
@@ -177,6 +179,7 @@ def publish() -> None:
     A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
     Each page describes a run only below its first table.
     """
+    from benchmarks.chart import draw_scale_out_chart  # Importing Matplotlib is slow.
 
     def replace(earlier_notes: set[str], match: re.Match[str]) -> str:
         parameters = report.make_context("report", shlex.split(match[2])).params
@@ -195,7 +198,8 @@ def publish() -> None:
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
     _draw_growth_chart(published, _GROWTH_CHART)
-    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART))
+    draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
+    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART, _SCALE_OUT_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")
 
 
