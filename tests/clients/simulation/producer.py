@@ -128,6 +128,7 @@ class Cluster:
             min(times),
             max(times),
         )
+        appended = False
         try:
             if header.topic_id != self.topic_id:
                 raise UnknownTopicOrPartition("unknown topic id")
@@ -136,9 +137,10 @@ class Cluster:
                 raise NotLeaderOrFollower("another host leads")
             self.before_append(values)
             offset = partition.append(header, values)
+            appended = True
             self.after_append(values)
         except RayQueueError as error:
-            return ProduceResult(-1, -1, error.code, str(error))
+            return ProduceResult(-1, -1, error.code, str(error), appended)
         return ProduceResult(offset, -1)
 
 

@@ -726,6 +726,19 @@ def test_rejected_table_fails_none_of_the_tables_that_were_joined_with_it(bad: i
     assert cluster.partitions[0].values == [b"first", *values[:bad], *values[bad + 1 :]]
 
 
+def test_rejected_retry_of_a_batch_that_may_be_in_the_log_is_not_split() -> None:
+    cluster, producer = connected(linger_ms=500)
+    (partition,) = cluster.partitions
+    cluster.after_append = raising(NotEnoughReplicasAfterAppend, lambda batch: len(batch) == 2)
+    cluster.before_append = raising(InvalidRecord, lambda batch: b"b" in batch and b"b" in partition.values)
+
+    futures = [producer.produce_table([value]) for value in (b"a", b"b")]
+    producer.flush()
+
+    assert partition.values == [b"first", b"a", b"b"]
+    assert all(isinstance(future.exception(0), DeliveryTimeout) for future in futures)
+
+
 def test_parts_of_a_split_batch_stay_within_the_batches_that_the_leader_remembers() -> None:
     def new_batch() -> ProducerBatch:
         return ProducerBatch([], 1, b"", 0, 0, 0)
