@@ -26,6 +26,7 @@ DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
     "0.4.0": "c17f3e84e490e2de94db2ff8fce54f1dc456f9a0497f3497a81ec992767c04fa",
+    "0.5.0": "c0a36113f56692db998acf2e6c48f9d632bd893319d70b76f36272b26849bf0e",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
