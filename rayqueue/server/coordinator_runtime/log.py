@@ -265,6 +265,8 @@ class ShardLog:
         while self._queued and (size := size + encoded_size(self._queued[0].records)) <= self._max_batch_bytes:
             number, more_records, _ = self._queued.popleft()
             records += more_records
+        # The commit of any record proves the ownership, so a read that shares its batch needs no barrier.
+        records = [record for record in records if record != BARRIER] or [BARRIER]
         if records == [BARRIER] and await self._is_confirmed(max(0.0, deadline_s - self._loop.time())):
             return number
         await self._produce(records, self._producer, self._sequence, max(0.0, deadline_s - self._loop.time()))

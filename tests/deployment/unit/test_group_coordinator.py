@@ -108,8 +108,9 @@ class Groups:
             await log.fence(ShardOwner(generation, address.broker_id, "test", address.leader_epoch))
             return connection, log
 
-        def append(records: list[Any]) -> None:
-            log.append(0, records)
+        def append(*appends: list[Any]) -> None:
+            for records in appends:
+                log.append(0, records)
             loop.run_until_complete(log.commit_next())
 
         with closing(asyncio.new_event_loop()) as loop:
@@ -244,6 +245,15 @@ def test_request_waits_for_the_load(groups: Groups, monkeypatch):
     monkeypatch.setattr(runtime, "LOAD_WAIT_S", TIMEOUT_S)
     groups.cluster.start_group_coordinator(0)
     assert call(groups.cluster._groups[0], rpc.OFFSET_FETCH, rpc.OffsetFetchRequest("g", None), None).offsets
+
+
+def test_barrier_is_not_written_together_with_other_records(groups: Groups):
+    record = groups.offset_record(2)
+    with groups.as_owner(5) as append:
+        log_end = groups.log_end()
+        append([BARRIER], [record], [BARRIER])
+        append([record])
+    assert groups.log_end() == log_end + 2
 
 
 def test_unknown_record_stops_only_its_shard(groups: Groups):
