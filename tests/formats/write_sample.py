@@ -7,6 +7,7 @@ release has begun to store. The history of this file shows how the earlier sampl
     store/     the objects of its tiered topic
     backup/    its backup
     landing/   the files of its source
+    documents/ the files of a source that tracks changes
     pickles/   the values that cross Ray
 
 The script sets the wall clock to the year 2100. No retention, expiration or timeout that counts from a stored time has
@@ -28,6 +29,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +56,7 @@ from rayqueue.actors.deployment.portable import Portable
 from rayqueue.data.stream import RangeConsumer, Trigger
 from rayqueue.errors import StorageError
 from rayqueue.health.stages import StageStatus
+from rayqueue.protocol.stages import ControlChange, Deployment
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from rayqueue.server.controller.drains import RemoveBroker
@@ -146,7 +149,6 @@ class SampleWriter:
         config = {"remote.storage.enable": True, "remote.upload.interval.ms": 100}
         self.admin.create_topic("history", schema=pa.schema({"id": pa.int32()}), config=config)
         self.send("history", {"id": 0}, b"k", headers={"h": b"1"})
-        self.admin.reset_group_offsets("historians", {("history", 0): 1})
         self.admin.alter_topic_schema("history", rename={"id": "sensor"}, add={"name": pa.string()})
         self.send("history", {"sensor": 1, "name": "one"})
         self.admin.alter_topic_config("history", {"local.retention.ms": 1})
@@ -154,11 +156,10 @@ class SampleWriter:
         self.admin.alter_topic_config("history", {"local.retention.ms": -1})
         self.send("history", {"sensor": 2, "name": "two"})
 
-        def newest(journal: str) -> dict[str, Any]:
-            return json.loads(max(Path("store").glob(f"history-*/{journal}/*.json")).read_text().splitlines()[0])
+        def newest_manifest() -> dict[str, Any]:
+            return json.loads(max(Path("store").glob("history-*/manifests/0/*.json")).read_text().splitlines()[0])
 
-        wait_until(lambda: newest("manifests/0")["end_offset"] == 3, TIMEOUT, "the upload of the records")
-        wait_until(lambda: newest("topic")["groups"], 3 * TIMEOUT, "the upload of the group's offset")
+        wait_until(lambda: newest_manifest()["end_offset"] == 3, TIMEOUT, "the upload of the records")
         self.admin.alter_topic_config("history", {"remote.upload.interval.ms": 3_600_000})
         self.send("history", {"sensor": 3, "name": "three"})
 
@@ -247,6 +248,38 @@ class SampleWriter:
         with contextlib.closing(Env(self.cluster)) as env:
             file_source(env, path.parent, "landed", name="lander").run_once()
 
+    def write_paused_stage(self) -> None:
+        """The stage has processed 1 of 4 records. Only its hold keeps the next two from retention."""
+        self.admin.create_topic("backlog", config={"segment.bytes": 1024, "retention.records": 1})
+        stage = StoredStage(self.connection, "sleeper", "backlog", "", "sleeper")
+        deployment = Deployment(stage.deployment_id, "sleeper", "backlog", "", "", 1, 1)
+        stage.update(deployment=deployment, holds_source=True, follows_control=True)
+        for _ in range(4):
+            self.send("backlog", bytes(1100))  # Each record fills a segment.
+        stage.commit(1)
+        stage.update(change=ControlChange("backlog", is_paused=True))
+        stage.report("paused")
+        wait_until(lambda: self.admin.describe_topic("backlog").partitions[0].start_offset == 1, TIMEOUT, "retention")
+
+    def write_documents(self) -> None:
+        """A source with `track_changes` has read two documents."""
+        directory = Path("documents")
+        directory.mkdir()
+        for name in ("edited", "unchanged"):
+            (directory / name).write_text(name)
+            os.utime(directory / name, (0, 0))
+        with contextlib.closing(Env(self.cluster)) as env:
+            file_source(env, directory, "documents", name="mirror", format="binary", track_changes=True).run_once()
+
+    def write_older_instant(self) -> None:
+        """Leaves a topic that only an older instant of the backup has."""
+        self.admin.create_topic("deleted")
+        self.send("deleted", b"rescued")
+        self.admin.create_backup()
+        Path("older-instant.txt").write_text(datetime.fromtimestamp(time.time(), UTC).isoformat())
+        self.admin.delete_topic("deleted")
+        self.admin.create_backup()
+
     def write_pickles(self) -> None:
         coordinator, broker = self.cluster._coordinators[0], self.cluster._brokers[0]
         overview = coordinator.overview()
@@ -280,6 +313,7 @@ def write() -> list[object]:
     actor.RAFT_CONFIG = dataclasses.replace(actor.RAFT_CONFIG, snapshot_after_entries=30, kept_entries=1)
     with InProcessCluster("cluster", config=CONFIG) as cluster:
         writer = SampleWriter(cluster)
+        writer.write_older_instant()
         writer.write_security()
         writer.write_subjects()
         writer.write_plain_topic_and_groups()
@@ -293,6 +327,8 @@ def write() -> list[object]:
         writer.write_delayed_queue()
         writer.write_stored_stage()
         writer.write_file_source()
+        writer.write_paused_stage()
+        writer.write_documents()
         writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
