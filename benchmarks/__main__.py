@@ -110,7 +110,7 @@ def run(
 ) -> None:
     """Run the workloads with the given NAMES, or all of them, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes about two hours. If a workload fails, the run
+    A name may be a pattern, such as 'latency-*'. A full run takes two to three hours. If a workload fails, the run
     continues and exits with status 1. A missed target does not affect the exit status.
     """
     selected = _select(names)

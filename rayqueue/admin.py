@@ -225,7 +225,7 @@ class AdminClient:
     def create_backup(self, timeout: Duration = restores.BACKUP_TIMEOUT_S) -> BackupStatus:
         """Takes a backup now, and returns when the store has every write that was acknowledged before the call.
 
-        The cluster keeps only its two newest backups, so later ones replace this one.
+        Later backups can replace this one, because `backup.retention.ms` keeps about one instant for each hour.
 
         Args:
             timeout: The maximum time to wait, in seconds. The backup continues after it.
