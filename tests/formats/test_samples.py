@@ -14,6 +14,7 @@ import shutil
 import urllib.request
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ from rayqueue.server.raft.messages import Append, Entry
 from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.backlog.support import expect_start
 from tests.ingest.unit.support import file_source
 from tests.stage.unit.support import running
 from tests.support.env import TIMEOUT, Env
@@ -46,6 +48,7 @@ from tests.support.env import TIMEOUT, Env
 SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
 SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
 SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
+SAMPLE_0_5 = Path(__file__).with_name("data-0.5")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
@@ -67,7 +70,7 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
 def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
@@ -272,9 +275,41 @@ class TestRelease04(TestRelease03):
         assert source.states() == {"first.jsonl": "failed"}  # One of its rows is a dead letter.
 
 
+class TestRelease05(TestRelease04):
+    sample = SAMPLE_0_5
+
+    def test_stage_is_still_paused_and_holds_its_backlog(self, env):
+        stage = env.admin.describe_stage("sleeper")
+        assert (stage.state, stage.holds_source) == ("paused", True)
+        assert [message.offset for message in env.read("backlog")] == [1, 2, 3]
+        env.admin.reset_group_offsets("sleeper", {("backlog", 0): 2})
+        expect_start(env, "backlog", 2)
+
+    def test_source_writes_only_the_edited_document(self, env, monkeypatch):
+        monkeypatch.chdir(env.cluster.data_dir.parent)
+        Path("documents/edited").write_text("a new text")
+        for path in Path("documents").iterdir():
+            os.utime(path, (0, 0))
+        source = file_source(env, Path("documents"), "documents", name="mirror", format="binary", track_changes=True)
+        source.run_once()
+        assert sorted(source.column("bytes")) == [b"a new text", b"edited", b"unchanged"]
+
+
 @pytest.fixture
-def env_from_backup(tmp_path: Path) -> Iterator[Env]:
-    yield from open_sample(SAMPLE_0_4, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
+def env_from_older_instant(tmp_path: Path) -> Iterator[Env]:
+    instant = datetime.fromisoformat((SAMPLE_0_5 / "older-instant.txt").read_text())
+    options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
+    yield from open_sample(SAMPLE_0_5, tmp_path / "sample", "cluster", **options)
+
+
+@pytest.mark.slow
+def test_older_instant_has_the_deleted_topic(env_from_older_instant):
+    assert values(env_from_older_instant, "deleted") == [b"rescued"]
+
+
+@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
+def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
+    yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
 
 
 @pytest.mark.slow
@@ -331,8 +366,8 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_4], ids=lambda path: path.name)
-def test_descriptions_from_ray_can_be_loaded(sample):
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_4, 3), (SAMPLE_0_5, 4)], ids=["data-0.4", "data-0.5"])
+def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
     assert overview.options.config.remote_storage_uri == "s3://sample"
@@ -340,7 +375,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
     assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
     assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (3, [])
+    assert (overview.controller.feature_level, overview.placement.problems) == (feature_level, [])
     (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
     changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
@@ -352,7 +387,7 @@ def test_descriptions_from_ray_can_be_loaded(sample):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_4], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
