@@ -79,7 +79,7 @@ class TableConverter:
         inherited: pa.Table | None = None,
         allow_pickle: bool = False,
     ) -> pa.RecordBatch:
-        """Returns the rows as one record batch. Arrow data of the right type is not copied, and all other data is.
+        """Returns the rows as one record batch, which can share memory with the data.
 
         Args:
             data: Any data that `Producer.produce_batch` accepts.
@@ -444,9 +444,8 @@ def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
         if _nan_is_null(column):
             values[np.asarray(series.isna())] = None
         return exact_array(values.tolist(), column)
-    # Without the copy, Arrow would share memory that the caller may change before it is sent.
     is_float = isinstance(series.dtype, np.dtype) and series.dtype.kind == "f"
-    return pa.array(series.copy(deep=True), from_pandas=not is_float or _nan_is_null(column))
+    return pa.array(series, from_pandas=not is_float or _nan_is_null(column))
 
 
 def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Array:
@@ -462,7 +461,7 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
     if array.dtype.kind in "SUT":  # Arrow would end each string at its first zero byte.
         values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
     else:
-        native = flat.astype(flat.dtype.newbyteorder("="))  # This also copies the data.
+        native = flat.astype(flat.dtype.newbyteorder("="), copy=False)
         if array.ndim == 1 and array.dtype.kind == "f" and _nan_is_null(column) and np.isnan(native).any():
             native = np.ma.masked_where(np.isnan(native), native)
         values = pa.array(native)

@@ -73,7 +73,7 @@ from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
 from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, write_buffers
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.projection import projection
-from rayqueue.format.schema.column_types import boolean_array
+from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
 from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.controller import Endpoint, TopicInfo
@@ -409,6 +409,7 @@ class TopicBatch:
         count: The number of records. It is final once the batch has been sealed.
         size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
+        shares_memory: Whether the table may share memory that the caller can modify. `partition` then copies it.
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
         slices: The slices, or None until the batch has been partitioned.
@@ -423,8 +424,8 @@ class TopicBatch:
 
     __slots__ = (
         "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination",
-        "noticed_rows", "queued", "records", "size", "slices", "source", "timestamps", "topic", "topic_id", "uncopied",
-        "waiters",
+        "noticed_rows", "queued", "records", "shares_memory", "size", "slices", "source", "timestamps", "topic",
+        "topic_id", "uncopied", "waiters",
     )  # fmt: skip
 
     def __init__(
@@ -437,7 +438,7 @@ class TopicBatch:
         self.size = size
         self.context = context
         self.destination = destination
-        self.any_partition = self.queued = False
+        self.any_partition = self.shares_memory = self.queued = False
         self.created = 0.0
         self.completed = 0
         self.slices: list[BatchSlice] | None = None
@@ -464,6 +465,11 @@ class TopicBatch:
             UnknownTopicOrPartition: The topic was created again, and lacks a partition that the caller chose.
             SchemaMismatch: The keys have a type that cannot be hashed.
         """
+        # The caller may fill its NumPy arrays again while the table waits. Each part of a large table is copied just
+        # before it is appended, so `buffer.memory` also bounds the copies.
+        if self.shares_memory:
+            self.source = _copy_shared_columns(self.source)
+            self.shares_memory = False
         topic = self.topic
         source = self.source
         config = self.topic.config
@@ -619,6 +625,12 @@ def _as_array(rows: Rows) -> Int64Array:
 
 def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
     return table.take(pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))]))
+
+
+def _copy_shared_columns(table: pa.RecordBatch) -> pa.RecordBatch:
+    """Copies the columns that can wrap a NumPy array. Arrow has copied strings and bytes when it converted them."""
+    columns = [column if is_text_or_bytes(column.type) else pa.concat_arrays([column]) for column in table.columns]
+    return pa.RecordBatch.from_arrays(columns, schema=table.schema)
 
 
 def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -> list[pa.RecordBatch]:

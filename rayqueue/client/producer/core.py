@@ -342,6 +342,8 @@ class ProducerCore:
             if default_partition is None:
                 default_partition = partition_without_keys(batches)
             batches += self.route_table(topic, table, partition, default_partition)
+        for batch in batches:
+            batch.shares_memory = True
         return batches
 
     def convert_table(

@@ -573,10 +573,3 @@ def test_dataframe_is_copied(dtype: str) -> None:
     batch = convert(frame, typed_schema(pa.schema({"x": pa.int64()})))
     frame.loc[0, "x"] = 9
     assert batch["x"].to_pylist() == [1, 9]
-
-
-def test_numpy_arrays_are_copied_and_arrow_data_is_not() -> None:
-    values, schema = np.array([1, 2]), typed_schema(pa.schema({"x": pa.int64()}))
-    copied, shared = convert({"x": values}, schema), convert(pa.record_batch({"x": values}), schema)
-    values[0] = 9
-    assert (copied["x"].to_pylist(), shared["x"].to_pylist()) == ([1, 2], [9, 2])

@@ -256,6 +256,30 @@ def test_array_can_be_reused_after_produce(env: Env, target):
     np.testing.assert_array_equal(env.read(topic)[0].value["x"], IMAGES[0])
 
 
+ARRAY_WRAPPERS = {
+    "dict": lambda array: {"x": array},
+    "DataFrame": lambda array: pd.DataFrame({"x": array}, copy=False),
+    "table": lambda array: pa.table({"x": array}),
+    "stream": lambda array: pa.table({"x": array}).to_reader(),
+    "lists": lambda array: pa.table({"x": pa.ListArray.from_arrays([0, 1, 2, 3], array)}),
+    "tensors": lambda array: pa.table({"x": pa.FixedShapeTensorArray.from_numpy_ndarray(array.reshape(3, 1))}),
+}
+
+
+@pytest.mark.parametrize("wrapper", ARRAY_WRAPPERS)
+def test_array_can_be_reused_after_produce_batch(env: Env, wrapper):
+    wrap = ARRAY_WRAPPERS[wrapper]
+    array = np.zeros(3, np.int64)
+    topic = env.topic(schema=pa.table(wrap(array)).schema.remove_metadata())
+    producer = env.producer(linger_ms=60_000)
+    for start in (0, 3):
+        array[:] = range(start, start + 3)
+        producer.produce_batch(topic, wrap(array), partition=0)
+    array[:] = -1
+    producer.flush(TIMEOUT)
+    assert np.ravel([message.value["x"] for message in env.read(topic)]).tolist() == list(range(6))
+
+
 def test_floats_are_rounded_in_rows_and_in_tables(env: Env):
     topic, vector = env.topic(schema=pa.schema({"x": ArrowTensorTypeV2((2,), pa.float32())})), np.array([0.1, np.nan])
     write_rows(env, topic, [{"x": vector}])
