@@ -107,7 +107,7 @@ class KafkaSystem(System):
 
     def is_in_sync(self, topic: str) -> bool:
         partitions = self._partitions(topic).values()
-        if not partitions or any(one.leader < 0 or len(one.isrs) < self.replication_factor for one in partitions):
+        if any(one.leader < 0 or len(one.isrs) < self.replication_factor for one in partitions):
             return False
         try:
             self.message_count(topic)
@@ -145,7 +145,15 @@ class KafkaSystem(System):
         )
 
     def _partitions(self, topic: str) -> dict[int, Any]:
-        return self._admin.list_topics(topic, timeout=_ADMIN_TIMEOUT_S).topics[topic].partitions
+        partitions: dict[int, Any] = {}
+
+        # Any broker can answer, including one that has not learned about a new topic yet.
+        def is_known() -> bool:
+            partitions.update(self._admin.list_topics(topic, timeout=_ADMIN_TIMEOUT_S).topics[topic].partitions)
+            return bool(partitions)
+
+        wait_until(is_known, f"the metadata of Kafka topic {topic}")
+        return partitions
 
 
 @contextlib.contextmanager
