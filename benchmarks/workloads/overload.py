@@ -126,6 +126,8 @@ def run(session: Session) -> dict[Metric, Figure]:
             count_responses()
         if admin.describe_topic(topic).partitions[0].leader_epoch != before.leader_epoch:
             raise AssertionError("The leader failed over while it was overloaded.")
+    # The leader stays slow for many seconds after the flood, which would distort the next workload.
+    session.stop_clusters()
     return figures
 
 
