@@ -564,12 +564,3 @@ def test_row_is_copied_deeply() -> None:
         mutable[0] = 9
     values = [column.to_pylist()[0] for column in validator.to_columns([copy])]
     assert values == [{"a": [0]}, [("a", [0])], [[0]], *[[0]] * 5]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("dtype", ["int64", "Int64", "int64[pyarrow]", "category", "object"])
-def test_dataframe_is_copied(dtype: str) -> None:
-    frame = pd.DataFrame({"x": [1, 9]}, dtype=dtype)
-    batch = convert(frame, typed_schema(pa.schema({"x": pa.int64()})))
-    frame.loc[0, "x"] = 9
-    assert batch["x"].to_pylist() == [1, 9]

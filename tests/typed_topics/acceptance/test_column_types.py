@@ -280,6 +280,18 @@ def test_array_can_be_reused_after_produce_batch(env: Env, wrapper):
     assert np.ravel([message.value["x"] for message in env.read(topic)]).tolist() == list(range(6))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["int64", "Int64", "int64[pyarrow]", "category", "object"])
+def test_dataframe_can_be_modified_after_produce_batch(env: Env, dtype: str):
+    topic = env.topic(schema=pa.schema({"x": pa.int64()}))
+    frame = pd.DataFrame({"x": [1, 9]}, dtype=dtype)
+    producer = env.producer(linger_ms=60_000)
+    producer.produce_batch(topic, frame)
+    frame.loc[0, "x"] = 9
+    producer.flush(TIMEOUT)
+    assert [message.value["x"] for message in env.read(topic)] == [1, 9]
+
+
 def test_floats_are_rounded_in_rows_and_in_tables(env: Env):
     topic, vector = env.topic(schema=pa.schema({"x": ArrowTensorTypeV2((2,), pa.float32())})), np.array([0.1, np.nan])
     write_rows(env, topic, [{"x": vector}])
