@@ -73,7 +73,7 @@ MAX_UNREAD_PUSHES = 64
 MAX_CONCURRENT_DESCRIBES = 32
 
 
-def coordinator_config(config: BrokerConfig, max_message_bytes: int, feature_level: int) -> GroupCoordinatorConfig:
+def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoordinatorConfig:
     """Returns the configuration of the shards, for the cluster's settings and the record limit of the offsets topic."""
     retention_ms = config.offsets_retention_minutes * 60_000
     return GroupCoordinatorConfig(
@@ -86,7 +86,6 @@ def coordinator_config(config: BrokerConfig, max_message_bytes: int, feature_lev
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),
-        feature_level=feature_level,
     )
 
 
@@ -214,9 +213,7 @@ class GroupCoordinator(BrokerActor):
         offsets_topic = state.topics.get(GROUPS_TOPIC)
         if offsets_topic is None:
             return
-        config = coordinator_config(
-            self.config, state.topic_config(offsets_topic).max_message_bytes, state.feature_level
-        )
+        config = coordinator_config(self.config, state.topic_config(offsets_topic).max_message_bytes)
         if config != self._group_config:
             self._group_config = config
             for shard in self._groups.shards:

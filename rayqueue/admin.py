@@ -871,7 +871,7 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: The stage has been stopped, has failed or is not running.
-            UnsupportedVersion: The stage was deployed with release 0.4, or the upgrade is not finalized.
+            UnsupportedVersion: The last deployment of the stage used release 0.4.
         """
         return self._run(stages.pause_stage, name)
 
@@ -913,7 +913,6 @@ class AdminClient:
             ConfigError: An argument is invalid, or the stage is a source.
             OffsetOutOfRange: Some of the records may have been deleted, and `force` is false.
             GroupNotEmpty: The workers have not ended within three minutes. The stage continues unchanged.
-            UnsupportedVersion: The stage runs with release 0.4, or the upgrade is not finalized.
         """
         return self._operations.run(replay.replay_stage, self.describe_stage(name), since, deployment, force, dry_run)
 

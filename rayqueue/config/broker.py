@@ -463,7 +463,6 @@ class BrokerConfig(Config, kind="broker"):
         milliseconds(0),
         "Time for which the backup keeps older instants, from which `restore_at` can start a copy. Deleted records "
         "stay in the store for at least that long. With 0, only the two newest instants stay.",
-        level=4,
     )
     remote_storage_uri: str | None = setting(
         None,

@@ -136,7 +136,6 @@ class TopicConfig(Config, kind="topic"):
         "Whether retention keeps the records that a named stage has not processed. Sources and stages then pause "
         "while such records reach `retention.bytes` or `retention.records`. Turn it off for data that must be deleted "
         "on time.",
-        level=4,
     )
     cleanup_policy: str = setting(
         "delete",

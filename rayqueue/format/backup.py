@@ -34,7 +34,6 @@ from rayqueue.format.tiered.store import DirectoryStore, ObjectMissing, ObjectSt
 RETAINED_BACKUPS = 2
 SLICE_HEADER = struct.Struct("<II")
 
-_FIELDS_OF_RELEASE_0_4 = 8
 _OBJECT_NAME = re.compile(r"(?P<sequence>\d{20})-[0-9a-f]{16}\.(data|index)")
 
 PartitionKey = tuple[bytes, int]
@@ -70,7 +69,7 @@ class SegmentTimes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
 
 
 class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One partition in a backup. The fields from `segments` on are stored only from feature level 4 on.
+    """One partition in a backup. A backup from below feature level 4 lacks the fields from `segments` on.
 
     Attributes:
         leader_epoch: The leader epoch of the cut.
@@ -99,11 +98,6 @@ class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fie
     @property
     def key(self) -> PartitionKey:
         return self.topic_id, self.partition
-
-    def encode(self) -> msgspec.Raw:
-        """Returns the stored form. Without `segments`, it has only the fields that release 0.4 accepts."""
-        values = msgspec.structs.astuple(self)
-        return msgspec.Raw(msgspec.msgpack.encode(values if self.segments else values[:_FIELDS_OF_RELEASE_0_4]))
 
     def extents(self) -> list[Extent]:
         """Returns everything that a restore of the log reads."""
@@ -179,7 +173,7 @@ class BackupEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         owner: The id of the restore that created the owner, or the cluster id if it has never been restored.
         backups: The one or two backups from which an owner can continue, with the newest one first.
         has_shut_down: The clean mark. The newest backup then has every write that any owner has acknowledged.
-        stored_history: It is absent below feature level 4, because release 0.4 rejects the field.
+        stored_history: It is absent in an entry that was written below feature level 4.
     """
 
     sequence: int
@@ -304,7 +298,7 @@ class BackupStore:
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
         # One call for all logs would hold the GIL for too long.
-        logs = [log.encode() for log in index.logs]
+        logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
         data = zlib.compress(msgspec.msgpack.encode({"records": index.records, "logs": logs}), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))

@@ -577,8 +577,6 @@ class OlderInstantsRecord(BaseRecord, frozen=True, tag=66):
         manifests: By the directory of a tiered topic and by partition, the numbers of their manifests.
     """
 
-    required_level: ClassVar[int] = 4
-
     manifests: dict[str, dict[int, list[int]]] = {}
 
 
@@ -591,8 +589,6 @@ class SalvageRecord(BaseRecord, frozen=True, tag=67):
         lost_topics: The names of those that were left out.
         hold_epochs: By group, the epoch of its hold in the backup.
     """
-
-    required_level: ClassVar[int] = 4
 
     group_shards: list[int] = []
     topic_ids: list[bytes] = []
@@ -678,8 +674,6 @@ class IntendedFactorRecord(BaseRecord, frozen=True, tag=62):
         topic_id: The topic, or `NEW_TOPICS` for the default factor.
     """
 
-    required_level: ClassVar[int] = 4
-
     topic_id: bytes
     factor: int
 
@@ -695,8 +689,6 @@ class RetentionHoldRecord(BaseRecord, frozen=True, tag=70):
         offsets: The first held offset of each partition. All records of any further partition are held.
     """
 
-    required_level: ClassVar[int] = 4
-
     group_id: str
     name: str
     topic_id: bytes
@@ -710,8 +702,6 @@ class RetentionHoldRecord(BaseRecord, frozen=True, tag=70):
 
 class ReleaseHoldRecord(BaseRecord, frozen=True, tag=71):
     """Removes the `RetentionHoldRecord` of a group."""
-
-    required_level: ClassVar[int] = 4
 
     group_id: str
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ConfigError, CorruptRemoteObject
-from rayqueue.metadata.records import ClusterRecord, Record, RemoveTopicRecord, RetentionHoldRecord, SalvageRecord
+from rayqueue.metadata.records import Record, RemoveTopicRecord, RetentionHoldRecord, SalvageRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.groups import shard_of
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
@@ -49,9 +49,7 @@ def leave_out(state: ClusterState, damaged: Collection[tuple[bytes, int]]) -> tu
             lost_topics=sorted({*earlier.lost_topics, *lost_topics}),
             hold_epochs={group_id: hold.epoch for group_id, hold in state.holds.items()},
         )
-        # The backup may be one of an older release. The copy is a new cluster, in which no such process runs.
-        level = max(state.feature_level, salvage.required_level)
-        records += [ClusterRecord(state.cluster_id, state.created_ms, level), salvage]
+        records.append(salvage)
     return records, warnings
 
 

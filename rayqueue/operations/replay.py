@@ -131,7 +131,7 @@ async def _drain_and_seek(
 ) -> list[OffsetReset]:
     deadline = core.scheduler.now() + DRAIN_TIMEOUT_S
     while core.scheduler.now() < deadline:
-        # A stage of release 0.4 cannot be drained, which does not matter while it is inactive.
+        # An inactive stage has no workers to drain. The coordinator would reject that for an entry of release 0.4.
         await stages.change_control(core, stage, drains=stage.state not in INACTIVE_STATES)
         if await _is_quiet(core, stage.group_id):
             # The workers have committed their last batches since the first plan, and retention has continued.

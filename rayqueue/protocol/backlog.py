@@ -142,9 +142,7 @@ class Room(FrozenApiMessage, frozen=True):
 NO_ROOM = Room(0, 0)
 UNLIMITED_ROOM = Room()
 
-RESET_HOLD = Api(11_100, "ResetHold", ResetHoldRequest, ChangeResponse, members_only=True, min_version=4)
-ADVANCE_HOLD = Api(11_101, "AdvanceHold", AdvanceHoldRequest, ChangeResponse, members_only=True, min_version=4)
-MEASURE_BACKLOG = Api(
-    11_102, "MeasureBacklog", MeasureBacklogRequest, MeasureBacklogResponse, members_only=True, min_version=4
-)
-CHECK_ROOM = Api(11_103, "CheckRoom", CheckRoomRequest, Room, min_version=4)
+RESET_HOLD = Api(11_100, "ResetHold", ResetHoldRequest, ChangeResponse, members_only=True)
+ADVANCE_HOLD = Api(11_101, "AdvanceHold", AdvanceHoldRequest, ChangeResponse, members_only=True)
+MEASURE_BACKLOG = Api(11_102, "MeasureBacklog", MeasureBacklogRequest, MeasureBacklogResponse, members_only=True)
+CHECK_ROOM = Api(11_103, "CheckRoom", CheckRoomRequest, Room)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.format.backup import Extent, PartitionKey, Piece, SegmentTimes
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import BackupReport
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # From the active coordinator to the replica actors
 
@@ -55,8 +53,8 @@ class HeldLog(ApiMessage):
     tombstone_horizon: int
     size: int
     is_complete: bool
-    segments: Annotated[tuple[SegmentTimes, ...], Since(4, ignorable=True)] = ()
-    compacted_offset: Annotated[int, Since(4, ignorable=True)] = 0
+    segments: tuple[SegmentTimes, ...] = ()
+    compacted_offset: int = 0
 
 
 class ReleaseResponse(ApiMessage):

@@ -10,7 +10,6 @@ from typing import Annotated, Any
 
 import msgspec
 
-from rayqueue.config.topic import WAIT_FOR_STAGES
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
@@ -149,14 +148,6 @@ class TopicInfo(ApiMessage):
     def is_queue(self) -> bool:
         """Whether the topic is a queue."""
         return self.configs.get("queue.enable") == "true"
-
-    def for_version(self, version: int) -> TopicInfo:
-        """Hides the newer settings from release 0.4, whose stages reject a topic with an unknown setting."""
-        if version >= 4:
-            return self
-        configs = {name: value for name, value in self.configs.items() if name != WAIT_FOR_STAGES}
-        overrides = [name for name in self.overrides if name != WAIT_FOR_STAGES]
-        return msgspec.structs.replace(self, configs=configs, overrides=overrides)
 
     @property
     def typed(self) -> bool:

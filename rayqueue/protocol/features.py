@@ -4,8 +4,8 @@ A release supports a range of levels. The cluster's level is in its metadata log
 higher level, so every release that supports the cluster's level can read everything. A new cluster starts at the
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
-This release needs level 3, which release 0.4 has added. A metadata log can still begin at a lower level, and everything
-that was written at that level stays readable. This release adds level 4, which the holds of stages need.
+This release needs level 4, which release 0.5 has added. A metadata log can still begin at a lower level, and everything
+that was written at that level stays readable. This release adds no level.
 """
 
 # Decision: A start and a recovery of the quorum check the level in the most advanced metadata log before they change
@@ -24,7 +24,7 @@ from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
 # The release that raises a cluster from each level that is too low to the next level.
-_RAISED_BY = {1: "release 0.3", 2: "release 0.4"}
+_RAISED_BY = {1: "release 0.3", 2: "release 0.4", 3: "release 0.5"}
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -58,4 +58,4 @@ class Release(FrozenApiMessage, frozen=True):
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=3, max_level=4)
+THIS_RELEASE = Release(__version__, min_level=4, max_level=4)

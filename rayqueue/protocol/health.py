@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -190,7 +188,7 @@ class BackupReport(ApiMessage):
     is_overdue: bool = False
     cause: str = ""
     rejects_writes: str = ""
-    cleanup_error: Annotated[str, Since(4, ignorable=True)] = ""
+    cleanup_error: str = ""
 
 
 class ControllerReport(ApiMessage):

@@ -56,7 +56,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         state: See `SourceFile`. A file is also `"done"` if some of its rows have failed.
         version: The version in the last listing, or "" if the file is missing.
-        read_version: In the state `"changed"`, the version that was read. Only release 0.4 writes it.
+        read_version: In the state `"changed"`, the version that was read. Only release 0.4 has written it.
         size: The size of the file, in bytes.
         rows: The number of rows that have been read, including the failed ones.
         checksum: The `RowChecksum` of those rows, without the failed ones.
@@ -67,7 +67,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         is_settling: Whether the file is unread, and its writer may not have finished it.
         digest: With `track_changes`, a hash of the content of the file's record, or "" if the target has no record.
         mount: With `track_changes`, the result of `FileStore.mount_of` at the last read.
-        has_new_division: Whether release 0.5 or later has numbered all of its rows. Release 0.4 drops this field.
+        has_new_division: Whether release 0.5 or later has numbered all of its rows.
     """
 
     state: FileState
@@ -111,7 +111,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         return "failed" if self.state == "done" and self.open_rows else self.state
 
     def forgotten(self) -> FileEntry:
-        """Returns the entry of a file that counts as unknown. Release 0.4 cannot read a ledger with a tombstone."""
+        """Returns the entry of a file that counts as unknown. The format of a ledger has no tombstones."""
         return FileEntry("done", retries=self.retries)
 
     def after(self, request: RetryRequest) -> FileEntry:
@@ -137,7 +137,7 @@ class RetryRequest(msgspec.Struct, frozen=True):
 
     Attributes:
         number: It exceeds that of every earlier request for the file.
-        confirms_deletion: Whether the call had `rows="delete"`, which release 0.4 cannot decode.
+        confirms_deletion: Whether the call had `rows="delete"`, which is not a stored value of `rows`.
     """
 
     number: int

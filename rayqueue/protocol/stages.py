@@ -14,7 +14,7 @@ import msgspec
 
 from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.backlog import HeldExcess, RoomWait
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 MAX_TRACEBACK_CHARACTERS = 16_384
 # A stage is not running if its supervisor has sent no report for this time.
@@ -24,8 +24,6 @@ SUPERVISOR_TIMEOUT_MS = 20_000
 MAX_SCALED_WORKERS = 1_000
 # A deployment never leaves these states, even if Ray restarts its supervisor.
 FINAL_STATES = ("stopped", "failed")
-# The feature level from which a coordinator stores the `StageControl`.
-CONTROL_LEVEL = 4
 MAX_RECORDED_DEPLOYMENTS = 10
 # A replay repeats its request to end the workers. The stage continues this long after an interrupted replay.
 DRAIN_LEASE_MS = 10_000
@@ -67,10 +65,6 @@ class Deployment(FrozenApiMessage, frozen=True):
         """The topics that the stage writes. A sink has none."""
         return split_targets(self.target)
 
-    def for_version(self, version: int) -> Deployment:
-        """Release 0.4 rejects a stage that scales to zero. With a process of that release, one worker remains."""
-        return self if version >= 4 else msgspec.structs.replace(self, min_workers=max(1, self.min_workers))
-
 
 class StageReport(FrozenApiMessage, frozen=True):
     """What the supervisor of a deployment has observed. The fields are those of `rayqueue.StageStatus`."""
@@ -94,7 +88,7 @@ class StageActivity(FrozenApiMessage, frozen=True):
 
     busy_fraction: float
     mean_batch_size: float
-    backlog_rate: Annotated[float, Since(4, ignorable=True)] = 0.0
+    backlog_rate: float = 0.0
 
 
 class LetterRange(FrozenApiMessage, frozen=True):
@@ -174,7 +168,7 @@ class StageControl(FrozenApiMessage, frozen=True):
     """The state of a stage that outlasts its deployments.
 
     Attributes:
-        is_followed: Whether the current supervisor reads this state. One of release 0.4 does not.
+        is_followed: Whether the current supervisor reads this state. It is false in an entry that release 0.4 stored.
         deployments: The last deployments, the oldest first.
         working_version: The digest of the last version of the code that has had a successful call. It is "" after the
             stage has failed.
@@ -217,16 +211,16 @@ class DescribedStage(FrozenApiMessage, frozen=True):
         holds_source: Whether retention keeps the records that the stage has not committed.
         wait: Why its workers have paused within the last seconds, or None.
         excess: What its hold kept beyond the retention a few seconds ago, or None if that is unknown.
-        control: It is None below `CONTROL_LEVEL`.
+        control: The state that outlasts its deployments. The published type allows None, which no coordinator sends.
     """
 
     entry: StageEntry
     since_report_ms: int
     activity: StageActivity | None = None
-    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
-    wait: Annotated[RoomWait | None, Since(4, ignorable=True)] = None
-    excess: Annotated[HeldExcess | None, Since(4, ignorable=True)] = None
-    control: Annotated[StageControl | None, Since(4, ignorable=True)] = None
+    holds_source: bool = False
+    wait: RoomWait | None = None
+    excess: HeldExcess | None = None
+    control: StageControl | None = None
 
 
 class UpdateStageRequest(ApiMessage):
@@ -234,7 +228,7 @@ class UpdateStageRequest(ApiMessage):
 
     Attributes:
         deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
-        only_if_missing: Unused. It keeps its position, because release 0.4 sends it with the value False.
+        only_if_missing: Unused. It keeps its position, because release 0.5 sends it with the value False.
         deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
             if another deployment has replaced it.
         report: The supervisor's periodic report.
@@ -265,28 +259,21 @@ class UpdateStageRequest(ApiMessage):
     concurrency: tuple[MinWorkerCount, WorkerCount] | None = None
     letters: ShortList[LetterRange] = []
     activity: StageActivity | None = None
-    holds_source: Annotated[bool, Since(4, ignorable=True)] = False
-    first_offsets: Annotated[LongList[tuple[TopicId, int, int]], Since(4, ignorable=True)] = []
-    has_failed_to_start: Annotated[bool, Since(4, ignorable=True)] = False
-    follows_control: Annotated[bool, Since(4, ignorable=True)] = False
-    function: Annotated[Name, Since(4, ignorable=True)] = ""
-    change: Annotated[ControlChange | None, Since(4)] = None
-    working_version: Annotated[Name, Since(4, ignorable=True)] = ""
-
-    @property
-    def scales_to_zero(self) -> bool:
-        """Whether it sets the lowest number of workers to 0, which release 0.4 cannot read from a stored entry."""
-        if self.deployment is not None and self.deployment.min_workers == 0:
-            return True
-        return self.concurrency is not None and self.concurrency[0] == 0
+    holds_source: bool = False
+    first_offsets: LongList[tuple[TopicId, int, int]] = []
+    has_failed_to_start: bool = False
+    follows_control: bool = False
+    function: Name = ""
+    change: ControlChange | None = None
+    working_version: Name = ""
 
 
 class UpdateStageResponse(ApiMessage):
     """Contains the entry after the changes, or None if the group has no stage."""
 
     entry: StageEntry | None
-    control: Annotated[StageControl, Since(4, ignorable=True)] = StageControl()
-    is_draining: Annotated[bool, Since(4, ignorable=True)] = False
+    control: StageControl = StageControl()
+    is_draining: bool = False
 
 
 UPDATE_STAGE = Api(10_307, "UpdateStage", UpdateStageRequest, UpdateStageResponse)

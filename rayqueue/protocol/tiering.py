@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.errors import CorruptRemoteObject, InvalidTopic
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.protocol.api import Api, Empty, Name, TopicId
 from rayqueue.protocol.controller import ChangeResponse, RemotePointer, TopicsResponse
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 
 def read_only_error(topic: str, action: str) -> InvalidTopic:
@@ -92,13 +90,13 @@ class PrepareShutdownRequest(ApiMessage):
     """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`.
 
     Attributes:
-        rejects_commits: Only release 0.4 uses this field.
+        rejects_commits: Unused. It keeps its position, because release 0.5 sends it.
         cleans_up: Whether the process first finishes the periodic work that is due, such as retention.
     """
 
     duration_ms: int
     rejects_commits: bool = False
-    cleans_up: Annotated[bool, Since(4, ignorable=True)] = False
+    cleans_up: bool = False
 
 
 class PartitionEnd(ApiMessage):
@@ -141,7 +139,7 @@ class PrepareShutdownResponse(ApiMessage):
     ends: list[PartitionEnd] = []
     transactions: dict[bytes, str] = {}
     failures: list[UploadFailure] = []
-    tables: Annotated[dict[bytes, TableProgress], Since(4, ignorable=True)] = {}
+    tables: dict[bytes, TableProgress] = {}
 
 
 PREPARE_SHUTDOWN = Api(10_602, "PrepareShutdown", PrepareShutdownRequest, PrepareShutdownResponse, members_only=True)
@@ -303,7 +301,7 @@ class RestoreTopicResponse(ChangeResponse):
         groups: By group, the reason why its offsets were not restored. The key "*" stands for all groups.
         subjects: The subjects of the schema registry that were stored with it.
         is_exact: Whether the owner had shut down cleanly, so that no record is missing.
-        expired_offsets: Only release 0.4 uses this field.
+        expired_offsets: Unused. It keeps its position, because release 0.5 sends it.
     """
 
     uri: str

@@ -3,13 +3,11 @@
 All RPCs share one sequence of versions, so a struct can be a part of several RPCs. Each connection uses the highest
 version that both ends support. A released struct changes in only one way, by a new last field with a default:
 
-    priority: Annotated[int, Since(4)] = 0
+    priority: Annotated[int, Since(5)] = 0
 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
 `ignorable`. A receiver rejects a field that it does not know.
-
-A struct whose existing field can have a value that an older peer rejects has a method `for_version`, which removes it.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ import msgspec
 from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
-OLDEST_VERSION = 3
+OLDEST_VERSION = 4
 NEWEST_VERSION = 4
 
 
@@ -73,8 +71,6 @@ def in_version(value: Any, version: int) -> Any:
 
 
 def _fields_in_version(message: msgspec.Struct, version: int) -> list[Any]:
-    if hasattr(message, "for_version"):
-        message = message.for_version(version)
     tag = message.__struct_config__.tag
     values = [] if tag is None else [tag]
     for field, since in versioned_fields(type(message)):

@@ -159,8 +159,7 @@ def _warn_without_hold(spec: StageSpec, metadata: MetadataClient, client: StageC
         return
     log.warning(
         "Retention does not wait for the stage %r, so it can delete records of %r before they are processed. A hold "
-        "needs the permission WRITE or ALTER on that topic, and a cluster whose upgrade to release 0.5 is finalized. "
-        "Deploy the stage again when both are true.",
+        "needs the permission WRITE or ALTER on that topic. Grant it, and deploy the stage again.",
         spec.label,
         spec.source,
     )
@@ -320,7 +319,7 @@ def _create_supervisor(
         spec=stored_spec.as_argument(spec, size),
         predecessor_id=predecessor_id,
         old_letters=[msgspec.structs.astuple(letters) for letters in old_letters],
-        legacy_names=[],  # A node with release 0.4 requires this argument.
+        legacy_names=[],  # A node with release 0.5 requires this argument.
     )
     try:
         supervisor = SupervisorHandle(name, ray.remote(StageSupervisor).options(**options).remote(start))

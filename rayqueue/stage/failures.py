@@ -163,21 +163,19 @@ class FailurePolicy:
     Args:
         spec: The stage.
         has_worked: Whether to assume that a call of this version has succeeded before.
-        can_replace: Whether the verdict may be `REPLACE`.
 
     Attributes:
         isolated: The records that the workers must call one at a time, because one of them may break its process.
         triggers: The ids of the records after whose own call a process has failed all others.
     """
 
-    def __init__(self, spec: StageSpec, has_worked: bool = False, can_replace: bool = True) -> None:
+    def __init__(self, spec: StageSpec, has_worked: bool = False) -> None:
         self.isolated: LaneRanges = {}
         self.triggers: deque[int] = deque(maxlen=MAX_TRIGGERS)
         self._max_failures = spec.max_consecutive_failures or math.inf
         self._has_letter_topic = spec.dead_letter_topic is not None
         self._accepts_all_letters = False  # Whether the deadline has passed in a stage without `_max_failures`.
         self._has_worked = has_worked
-        self._can_replace = can_replace
         self._slots: dict[int, _Slot] = {}
         self._survived: set[str] = set()
         self._involved: LaneRanges = {}  # In the last replacement that concerned each lane.
@@ -235,9 +233,9 @@ class FailurePolicy:
             if self._max_failures < math.inf:
                 return Verdict.TIMED_OUT
             self._accepts_all_letters = True
-        if self._can_replace and slot.is_replacement_due(now_s, report.has_follow_up_error):
+        if slot.is_replacement_due(now_s, report.has_follow_up_error):
             return self._replace(now_s, slot, report)
-        if self._can_replace and self._has_worked and report.has_follow_up_error:  # It waits for its replacement.
+        if self._has_worked and report.has_follow_up_error:  # It waits for its replacement.
             return Verdict.BACK_OFF
         if self._may_give_up(report):
             return self._give_up(report)

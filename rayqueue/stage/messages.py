@@ -53,14 +53,6 @@ def from_fields(kind: type[T], fields: Fields) -> T:
     return kind(**{name: value for name, value in fields.items() if name in known})
 
 
-def fields_of_spec(spec: StageSpec) -> Fields:
-    """Works like `fields_of`, but omits an unused option that a node with release 0.4 would reject."""
-    fields = fields_of(spec)
-    if spec.downscale_delay == StageSpec.downscale_delay:
-        del fields["downscale_delay"]
-    return fields
-
-
 def spec_from_fields(fields: Fields) -> StageSpec:
     """Reverses `fields_of` for a spec. Raises `UnsupportedVersion` for an unknown field, which can change results."""
     if unknown := sorted(fields.keys() - _field_names(StageSpec)):

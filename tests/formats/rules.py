@@ -25,22 +25,18 @@ from tests.formats.describe import FIELD, OPTIONAL, stable_path
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
-    "0.4.0": "c17f3e84e490e2de94db2ff8fce54f1dc456f9a0497f3497a81ec992767c04fa",
     "0.5.0": "c0a36113f56692db998acf2e6c48f9d632bd893319d70b76f36272b26849bf0e",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
 # No supported release depends on these layouts. A layout of stored data never belongs here.
-# Each entry is the start of their names. Release 0.4 can load these pickles of earlier releases, but never writes them.
-RETIRED = (
-    "class rayqueue.client.serve.",
-    "class rayqueue.client.share.queue_handle:Task",
-    "class rayqueue.registry.schemas:ResolvedSchema",
-)
+# Each entry is the start of their names.
+RETIRED: tuple[str, ...] = ()
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
 _LEVEL = re.compile(r"level (\d+):")
-_DEFAULT = re.compile(r" = [^,)]+")
+# A default is compact JSON, so it ends before the next field or at the end of its struct.
+_DEFAULT = re.compile(r" = .+?(?=, |\))")
 # The path of a class or a function, as `pkgutil.resolve_name` accepts it.
 _PATH = re.compile(r"\b(?:rayqueue|tests)[\w.]*:[\w.]+")
 

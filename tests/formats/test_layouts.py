@@ -46,8 +46,7 @@ def test_published_names_can_be_imported(releases):
 def test_every_stable_name_is_published(releases):
     """Otherwise no test would notice the removal of its entry."""
     moved = {f"{module}:{name}" for module, _, names in stable_names._MOVED for name in names}
-    # A pickled `Stage` of release 0.4 contains this class, but the layouts of that release have omitted it.
-    assert moved - rules.published_paths(releases) <= {"rayqueue.stage.supervisor_handle:SupervisorName"}
+    assert moved <= rules.published_paths(releases)
 
 
 def test_no_further_api_key_is_shared():

@@ -82,12 +82,12 @@ class LocalBucket(obstore.store.LocalStore):
         return super().put(*args, **options)
 
 
-def finalize_level_3(data_dir: Path) -> None:
-    """Appends the record that `rayqueue upgrade --finalize` of release 0.4 writes. All other data stays as it is."""
+def finalize_level_4(data_dir: Path) -> None:
+    """Appends the record that `rayqueue upgrade --finalize` of release 0.5 writes. All other data stays as it is."""
     path = data_dir / "coordinator-0" / "metadata"
     log = RaftLog(read_state(OsFiles(), path))
     state = replay_log(log).state
-    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=3)])
+    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=4)])
     with closing(RaftStorage(OsFiles(), path)) as storage:
         storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
 
@@ -95,8 +95,8 @@ def finalize_level_3(data_dir: Path) -> None:
 def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
-    if sample in (SAMPLE_0_2, SAMPLE_0_3):
-        finalize_level_3(directory / "cluster")
+    if sample != SAMPLE_0_5 and "cluster" not in omitted:
+        finalize_level_4(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
         with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
@@ -366,7 +366,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_4, 3), (SAMPLE_0_5, 4)], ids=["data-0.4", "data-0.5"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_5, 4)], ids=["data-0.5"])
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -387,7 +387,7 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_5], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

@@ -149,7 +149,7 @@ async def restore_topic(
     for group, reason in response.groups.items():
         if group == "*":
             log.warning("Restored topic %s. %s", name, reason)
-        elif reason:  # A broker of release 0.4 also lists the groups that it has restored.
+        else:
             log.warning("The offsets of group %s in topic %s were not restored. %s", group, name, reason)
     return TopicRestore(
         name=name,

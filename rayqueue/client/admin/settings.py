@@ -191,7 +191,7 @@ class RetentionChange:
             topic: The description of the topic's logs.
             first_recent: For each partition, the first offset that is younger than `max_age_ms`, or -1 if none is.
         """
-        # A hold stops only the retention limits. A cluster of release 0.4 has neither holds nor their setting.
+        # A hold stops only the retention limits.
         only_limits = self.changes.keys() <= {"retention.ms", "retention.bytes", "retention.records"}
         keeps_held = only_limits and self.topic.configs.get(WAIT_FOR_STAGES) == "true"
         if any(partition.records is None for partition in topic.partitions):

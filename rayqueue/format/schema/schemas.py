@@ -35,7 +35,7 @@ DEFAULT_SCHEMA = pa.schema(
 MIN_TIMESTAMP_MS = -9_000_000_000_000
 MAX_TIMESTAMP_MS = 9_000_000_000_000
 MAX_COLUMNS = 1000
-# The metadata of new columns or of a new field whose types a source has inferred. Release 0.4 ignores it.
+# The metadata of new columns or of a new field whose types a source has inferred.
 INFERRED = {b"rayqueue:inferred": b"true"}
 _DECLARED_KEY = b"rayqueue:declared"
 _JOINED_VALUES = 512

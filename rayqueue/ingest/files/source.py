@@ -100,7 +100,7 @@ class FileOptions:
         return "://" in self.origin
 
     def to_dict(self) -> dict[str, Any]:
-        """Returns the options that differ from their defaults. A worker of release 0.4 rejects the newer ones."""
+        """Returns the options that differ from their defaults. An older worker rejects an unknown option."""
         return {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
 
     def has_lines(self, path: str) -> bool:

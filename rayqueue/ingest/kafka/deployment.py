@@ -94,9 +94,7 @@ def prepare_source(
         else:
             _warn_about_retention(target, kafka_topic)
     options = replace(options, topic_id=state.topic_id, start_offsets=starts)
-    # A worker of release 0.4 rejects `columns`.
-    given = {name: value for name, value in vars(options).items() if value is not None}
-    return prepare_ledger(spec, topic, given, fixed=("topic_id", "start_offsets"))
+    return prepare_ledger(spec, topic, vars(options), fixed=("topic_id", "start_offsets"))
 
 
 def _parse_origin(topic: str, kafka_config: Any) -> str:

@@ -19,7 +19,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from rayqueue._internal.retry_log import RetryLog
-from rayqueue.errors import ConfigError, NotGroupCoordinator, RayQueueError, UnknownTopicOrPartition
+from rayqueue.errors import NotGroupCoordinator, RayQueueError, UnknownTopicOrPartition
 from rayqueue.metadata import salvage
 from rayqueue.metadata.records import RetentionHoldRecord
 from rayqueue.metadata.state import ClusterState
@@ -80,9 +80,7 @@ class HoldManager:
         return self._change_offsets(request)
 
     def update_stage(self, request: UpdateStageRequest) -> Awaitable[Any]:
-        if request.scales_to_zero and self._metadata().feature_level < RetentionHoldRecord.required_level:
-            raise ConfigError("A stage can scale to zero only at feature level 4. Run 'rayqueue upgrade --finalize'.")
-        if request.deployment is not None and self._metadata().feature_level >= RetentionHoldRecord.required_level:
+        if request.deployment is not None:
             return self._deploy(request)
         return self._groups.shard_for(request.group_id).call(request)
 

@@ -97,8 +97,6 @@ class RoomService:
         machine = self._groups.shard_for(request.group_id).machine
         if not machine.is_loaded:
             raise NotGroupCoordinator("This process is not the coordinator, or is still loading. Retry later.")
-        if self._process.metadata.state.feature_level < RetentionHoldRecord.required_level:
-            return rpc.UNLIMITED_ROOM  # There are no holds yet, and a replica actor may be unable to measure.
         workers = max(1, machine.state.group_or_empty(request.group_id).size)
         result = room.share_of_worker(await self._find_rooms(request), workers)
         if isinstance(result, rpc.Room):

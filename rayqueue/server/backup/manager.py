@@ -369,7 +369,7 @@ class BackupManager:
         await self._cuts.end()
 
         progress.activity = f"The coordinator is waiting for {progress.uri}. Check the store and the network."
-        index = BackupIndex(cut.records, pieces.for_index(ownership.logs, cut.state.feature_level))
+        index = BackupIndex(cut.records, list(ownership.logs.values()))
         has_shut_down = bool(seal) and all(held.is_complete for held in cut.logs.values())
         if not await ownership.is_newest(index) or await self._has_outdated_backup(ownership, cut):
             await ownership.add_backup(cut, index, has_shut_down)

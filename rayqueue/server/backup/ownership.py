@@ -295,8 +295,6 @@ class Ownership:
     def _with_history(self, entry: BackupEntry, has_lost_topic: bool = False) -> BackupEntry:
         """Adds the older instants to the next entry. `has_lost_topic` compares its two newest backups."""
         state = self._services.image.state
-        if state.feature_level < OlderInstantsRecord.required_level:
-            return entry
         history = History() if self.entry is None else replace(self.entry.history, older=self.entry.instants)
         if entry.has_shut_down:
             history = replace(history, clean_ends=(*history.clean_ends, entry.backups[0].number))

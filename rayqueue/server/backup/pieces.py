@@ -30,7 +30,6 @@ MAX_SEALED_REFRESH_BYTES = 64 << 20
 # A small log of the transaction coordinator is uploaded again at this interval, which is that of the older instants.
 RENEWAL_INTERVAL_MS = 3_600_000
 MAX_RENEWED_BYTES = 16 << 20
-SEGMENT_TIMES_LEVEL = 4
 
 StoredLogs = dict[PartitionKey, StoredLog]
 
@@ -115,13 +114,6 @@ def _is_refresh_due(previous: StoredLog, state: ClusterState, held: HeldLog, now
     if state.backup.seal:
         return held.size * compacted_logs <= MAX_SEALED_REFRESH_BYTES
     return held.size * compacted_logs <= abs(now_ms - previous.refreshed_ms) * REFRESH_BYTES_PER_MS
-
-
-def for_index(logs: StoredLogs, feature_level: int) -> list[StoredLog]:
-    """Returns the logs without the fields that a release with this feature level cannot read."""
-    if feature_level >= SEGMENT_TIMES_LEVEL:
-        return list(logs.values())
-    return [replace(log, segments=(), compacted_offset=0, refreshed_ms=0) for log in logs.values()]
 
 
 def _may_have_diverged(previous: StoredLog, state: ClusterState) -> bool:

@@ -53,6 +53,7 @@ from rayqueue.metadata.records import (
     decode_record,
 )
 from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller.placement import ReplicaPlacer
 from rayqueue.server.controller.recovery import PRODUCER_ID_GAP
 from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings, plan_start
@@ -84,6 +85,8 @@ class ChosenBackup:
         state = ClusterState()
         state.replay_all(map(decode_record, self.index.records))
         self._check_names(state)
+        # A backup of an older release stays usable. Its restore creates a cluster without processes of that release.
+        state.feature_level = max(state.feature_level, THIS_RELEASE.min_level)
         return state
 
     def _check_names(self, state: ClusterState) -> None:
@@ -297,8 +300,7 @@ def restored_image(
             state.replay(record)
     if (default_factor := _default_factor(old)) > len(brokers):
         reduced[NEW_TOPICS] = default_factor
-    if state.feature_level >= IntendedFactorRecord.required_level:
-        state.replay_all(IntendedFactorRecord(*item) for item in reduced.items())
+    state.replay_all(IntendedFactorRecord(*item) for item in reduced.items())
     state.replay_all([settings, restore, ClusterSizeRecord(len(brokers))])
     state.replay_all([ProducerIdsRecord(counters.producer_id), RegistryIdsRecord(counters.schema_id)])
     state.replay_all(BrokerFencingRecord(broker.broker_id, True) for broker in brokers)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.errors import BrokerNotAvailable, RemoteLogFenced
 from rayqueue.metadata.records import (
     NEW_TOPICS,
     BackupRecord,
     ClusterSizeRecord,
     DeploymentRecord,
-    IntendedFactorRecord,
     OlderInstantsRecord,
     PartitionRecord,
     ProducerIdsRecord,
@@ -68,14 +66,6 @@ def describe_missing_replicas(state: ClusterState) -> list[str]:
     """Returns the status of the topics that lack replicas since a restore, unless the operator has accepted that."""
     if state.restore.copied_from and not state.backup.uri:  # A copy for a test is often smaller than its original.
         return []
-    # Below this level, an earlier restore could not store the factors that it had to lower.
-    if state.restore.owner and state.feature_level < IntendedFactorRecord.required_level:
-        expected = state.config.default_replication_factor or min(DEFAULT_REPLICAS_MAX, state.size)
-        if state.topics and all(topic.smallest_factor < expected for topic in state.topics.values()):
-            return [
-                f"No topic has {expected} replicas, perhaps because a restore had too few brokers. Add replicas with "
-                "'rayqueue topic reassign'. After 'rayqueue upgrade --finalize', later restores keep the factors."
-            ]
     factors = {state.topics_by_id[key].name: one for key, one in state.intended_factors.items() if key != NEW_TOPICS}
     can_accept = state.size < state.intended_factors.get(NEW_TOPICS, 0)
     if not factors or (can_accept and state.config.default_replication_factor == state.size):

@@ -36,7 +36,6 @@ from rayqueue.errors import (
     RecordTooLarge,
     StaleMemberEpoch,
     UnknownMember,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.groups import (
@@ -72,7 +71,6 @@ from rayqueue.protocol.kafka_groups import (
 )
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
 from rayqueue.protocol.stages import (
-    CONTROL_LEVEL,
     DRAIN_LEASE_MS,
     DescribedStage,
     StageControl,
@@ -104,7 +102,6 @@ from rayqueue.server.groups.records import (
     Record,
     ShareGroupKey,
     StageKey,
-    StoredStage,
     by_topic,
     decode_record,
     encode_record,
@@ -141,7 +138,6 @@ class GroupCoordinatorConfig:
         max_metadata_bytes: The maximum size of the metadata of a committed offset.
         max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
             and that would unload the shard for all of its groups.
-        feature_level: The cluster's feature level.
     """
 
     heartbeat_interval_ms: int = 5_000
@@ -160,7 +156,6 @@ class GroupCoordinatorConfig:
     max_group_size: int = 2**31 - 1
     max_metadata_bytes: int = 4096
     max_write_bytes: int = 5 << 20
-    feature_level: int = CONTROL_LEVEL
 
 
 # Events in addition to those of the runtime
@@ -627,8 +622,6 @@ class GroupCoordinatorShard(CoordinatorShard):
         entry = stages.updated_entry(previous, request, self._wall_ms)
         if entry is None:
             return UpdateStageResponse(None)
-        if request.change is not None and not self._stores_control(group):
-            raise UnsupportedVersion("This operation needs feature level 4. Run 'rayqueue upgrade --finalize'.")
         control = stages.updated_control(group.control, previous, entry, request)
         self._write_if_small(self._stage_records(group, entry, control), RecordTooLarge)
         group = self.state.groups[group.group_id]  # The records may have created it.
@@ -653,15 +646,9 @@ class GroupCoordinatorShard(CoordinatorShard):
         is_draining = self._now_ms < self._drain_deadlines_ms.get(group.group_id, self._now_ms)
         return UpdateStageResponse(entry, group.control, is_draining)
 
-    def _stores_control(self, group: ConsumerGroup) -> bool:
-        """A stored control proves the feature level to a new coordinator whose metadata is outdated."""
-        return self._config.feature_level >= CONTROL_LEVEL or group.control != StageControl()
-
     def _stage_records(self, group: ConsumerGroup, entry: StageEntry, control: StageControl) -> list[Record]:
         """Returns the record that stores a stage, unless nothing has changed."""
         key = StageKey(group.group_id)
-        if not self._stores_control(group):
-            return [] if entry == group.stage else [(key, StoredStage(entry))]
         return [] if entry == group.stage and control == group.control else [(key, ControlledStage(entry, control))]
 
     def _seek_stage(self, group: ConsumerGroup) -> list[Record]:
@@ -669,7 +656,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         if group.stage is None or group.size:
             return []
         # A worker that has lost its session could still commit results and letters, but without their offsets.
-        if group.pending_offsets and group.control.is_followed:
+        if group.pending_offsets:
             raise GroupNotEmpty(
                 f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends."
             )
@@ -704,8 +691,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         if group.stage is None:
             return None
         report = self._stage_reports[group.group_id]
-        control = group.control if self._stores_control(group) else None
-        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity, control=control)
+        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity, control=group.control)
 
     # Share groups
 

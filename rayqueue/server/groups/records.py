@@ -284,13 +284,13 @@ class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
 
 
 class StoredStage(StoredStruct, tag=VERSION, frozen=True):
-    """The stage whose progress a group stores."""
+    """A stage that was stored below feature level 4."""
 
     entry: StageEntry
 
 
 class ControlledStage(StoredStruct, tag=VERSION + 1, frozen=True):
-    """Replaces `StoredStage` from `CONTROL_LEVEL` on."""
+    """The stage whose progress a group stores."""
 
     entry: StageEntry
     control: StageControl

@@ -304,7 +304,7 @@ def newest_schema(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) ->
 
 
 def skipped_groups(stored: Sequence[GroupOffsets]) -> dict[str, str]:
-    """Returns the notice that no group is restored, in the form that the clients of release 0.4 show too."""
+    """Returns the notice that no group is restored, as the value of `RestoreTopicResponse.groups`."""
     notices = {"*": "A topic is restored without any group. To recover groups and stages, use a backup (backup.uri)."}
     for group in stored:
         notices[group.group_id] = (

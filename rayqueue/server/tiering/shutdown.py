@@ -49,8 +49,6 @@ PEER_TIMEOUT_S = 5.0
 CONCURRENT_TOPICS = 4
 # The part of its timeout for which the first round waits for the periodic work.
 CLEANUP_SHARE = 0.25
-# Below this feature level, a broker may run a release that does not report its tables.
-TABLE_PROGRESS_LEVEL = 4
 
 PartitionKey = tuple[bytes, int]
 _Responses = dict[str, rpc.PrepareShutdownResponse | RayQueueError]  # By the incarnation of the process.
@@ -214,10 +212,9 @@ class ShutdownUploader:
     def _check_table(self, topic: Topic, reports: _Round) -> MissingUpload | None:
         """Checks that the Iceberg table of a topic shows all uploaded records."""
         state = self._metadata.state
-        is_unknown = topic.topic_id not in reports.tables and state.feature_level < TABLE_PROGRESS_LEVEL
         table = reports.tables.get(topic.topic_id, rpc.TableProgress(0, "Its broker is not available."))
         uploaded = sum(pointer.end_offset for pointer in topic.remote_pointers.values())
-        if not state.topic_config(topic).iceberg_enable or is_unknown or table.offsets >= uploaded:
+        if not state.topic_config(topic).iceberg_enable or table.offsets >= uploaded:
             return None
         reason = f"Its Iceberg table may lack the last rows. {state.backup.write_error or table.message}".rstrip()
         is_permanent = table.is_permanent or bool(state.backup.write_error)

@@ -24,7 +24,7 @@ from rayqueue.stage.control import resources
 from rayqueue.stage.control.activity import ActivityWindow
 from rayqueue.stage.control.autoscaler import choose_slots
 from rayqueue.stage.failures import CrashTracker, FailurePolicy, FailureReport, FailureStreak, Verdict
-from rayqueue.stage.messages import fields_of_spec, from_fields, message
+from rayqueue.stage.messages import fields_of, from_fields, message
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.service import DEATHS, SERVICE_THREADS
 from rayqueue.stage.worker.threads import WorkerReport
@@ -439,7 +439,7 @@ class WorkerPool:
         spec = self._spec
         worker_id = f"{slot}.{next(self._serial_numbers)}"
         supervisor = ray.get_runtime_context().current_actor
-        start = message("start", spec=fields_of_spec(spec), slot=slot, worker_id=worker_id, supervisor=supervisor)
+        start = message("start", spec=fields_of(spec), slot=slot, worker_id=worker_id, supervisor=supervisor)
         threads = SERVICE_THREADS + spec.max_batches_in_flight
         actor_class: Any = ray.remote(self._worker_class).options(**spec.actor_options, max_concurrency=threads)
         actor = actor_class.remote(start)

@@ -23,7 +23,7 @@ from ray import cloudpickle
 from rayqueue._internal.error_text import summary
 from rayqueue.errors import ConfigError
 from rayqueue.ray_api import private
-from rayqueue.stage.messages import fields_of, fields_of_spec
+from rayqueue.stage.messages import fields_of
 from rayqueue.stage.spec import StageSpec
 
 MAX_INLINE_BYTES = 64 << 10  # Ray's limit for an argument is 100 KiB.
@@ -117,7 +117,7 @@ def _check_loadable(pickled: bytes, runtime_env: Any) -> None:
 
 def as_argument(spec: StageSpec, size: int) -> object:
     """Returns what the supervisor receives as the fields of its spec. `size` is the result of `check_portable`."""
-    fields = fields_of_spec(spec)
+    fields = fields_of(spec)
     if size <= MAX_INLINE_BYTES:
         return fields
     key = _key(spec.deployment_id)

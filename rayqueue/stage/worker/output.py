@@ -30,13 +30,12 @@ from rayqueue.errors import (
     UnknownMember,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
-    UnsupportedVersion,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES
 from rayqueue.format.log.record_rules import check_records
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
-from rayqueue.protocol.backlog import CHECK_ROOM, UNLIMITED_ROOM, CheckRoomRequest, Room
+from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest, Room
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
@@ -135,10 +134,7 @@ class OutputProducer(InternalProducer):
         """Returns how much the worker may write to its targets."""
         spec = self._spec
         request = CheckRoomRequest(spec.group_id, None if spec.is_source else spec.source, list(spec.targets))
-        try:
-            return self.driver.run(AdminCore(self.driver.metadata).call_group(spec.group_id, CHECK_ROOM, request))
-        except UnsupportedVersion:  # The cluster runs release 0.4, which has no holds.
-            return UNLIMITED_ROOM
+        return self.driver.run(AdminCore(self.driver.metadata).call_group(spec.group_id, CHECK_ROOM, request))
 
     def write(self, checkpoint: Checkpoint) -> None:
         """Begins a transaction, and adds the results and the letters. The call can be repeated after an abort."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -11,12 +10,11 @@ from typing import Any
 
 import ray
 
-from rayqueue.errors import ProducerFenced, StageFailed, UnsupportedVersion
+from rayqueue.errors import ProducerFenced, StageFailed
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.stage.calls import CallRequest, Outcome
-from rayqueue.stage.failures import FailurePolicy, FailureReport, LaneRanges, Verdict
+from rayqueue.stage.failures import FailureReport, LaneRanges, Verdict
 from rayqueue.stage.messages import Fields, Message, fields_of, message, spec_from_fields
-from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.threads import ProcessBroken, StageWorker
 
 log = logging.getLogger("rayqueue.stage")
@@ -34,11 +32,10 @@ class RayLinks:
         peers: The actors of the other workers, by their ids. Any thread may replace the dict.
     """
 
-    def __init__(self, supervisor: Any, worker_id: str, spec: StageSpec) -> None:
+    def __init__(self, supervisor: Any, worker_id: str) -> None:
         self.peers: dict[str, Any] = {}
         self._supervisor = supervisor
         self._worker_id = worker_id
-        self._own_policy = FailurePolicy(spec, can_replace=False)
 
     def announce(self, record_ids: Sequence[int]) -> int:
         return int(self._ask_supervisor("announce", record_ids=list(record_ids)))
@@ -47,11 +44,7 @@ class RayLinks:
         return int(self._ask_supervisor("count_failure", successes=successes, record_id=record_id))
 
     def judge(self, report: FailureReport) -> Verdict:
-        try:
-            return Verdict(self._ask_supervisor("judge", report=fields_of(report)))
-        except UnsupportedVersion:
-            # A supervisor of release 0.4 has started this worker after an upgrade. It replaces only workers that die.
-            return self._own_policy.judge(time.monotonic(), 0, report)
+        return Verdict(self._ask_supervisor("judge", report=fields_of(report)))
 
     def ask_free_slots(self, peer: str, on_response: Callable[[int], None]) -> None:
         self._ask_peer(peer, message("free_slots", release=THIS_RELEASE.version), on_response, default=0)
@@ -89,7 +82,7 @@ class WorkerService:
 
     def __init__(self, spec: Fields, slot: int, worker_id: str, supervisor: Any) -> None:
         stage = spec_from_fields(spec)
-        self._links = RayLinks(supervisor, worker_id, stage)
+        self._links = RayLinks(supervisor, worker_id)
         self._worker = StageWorker(stage, slot, self._links)
         self.handlers: dict[str, Callable[..., Any]] = {
             "run": self.run,

@@ -11,7 +11,7 @@ from typing import Any
 
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RequestTimeout
-from rayqueue.metadata.records import Record, RetentionHoldRecord
+from rayqueue.metadata.records import Record
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
 from rayqueue.protocol.groups import DeleteGroupRequest, OffsetCommitRequest
@@ -65,7 +65,6 @@ class Cluster:
 
     def first_metadata(self) -> ClusterState:
         state = self._leaders.metadata()
-        state.feature_level = RetentionHoldRecord.required_level
         return state
 
     def _add_host(self, process: CoordinatorProcess) -> None:

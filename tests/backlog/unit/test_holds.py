@@ -9,10 +9,8 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.config.topic import WAIT_FOR_STAGES
-from rayqueue.data.connection import connect
 from rayqueue.protocol.backlog import NO_ROOM
 from rayqueue.protocol.stages import StageReport
-from rayqueue.protocol.versions import in_version
 from rayqueue.server import cluster_service
 from rayqueue.server.backlog import holds
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState
@@ -218,9 +216,3 @@ def test_first_offsets_follow_the_policy_only_once(env: Env, policy: str, first:
         env.fill(topic, 5, partition)
     stage.deploy()
     assert stage.offsets() == [first, 0]
-
-
-def test_release_0_4_does_not_receive_the_setting(env: Env) -> None:
-    with connect({"bootstrap_servers": env.servers}) as (metadata, _):
-        info = metadata.topic(env.topic(config={WAIT_FOR_STAGES: False}))
-    assert [WAIT_FOR_STAGES in repr(in_version(info, version)) for version in (3, 4)] == [False, True]

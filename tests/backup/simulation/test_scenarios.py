@@ -379,13 +379,6 @@ def test_loop_of_the_coordinator_never_visits_the_pieces(owner: ScriptedCluster)
     assert set(visits) == {"thread"}
 
 
-def test_entry_has_no_history_while_release_0_4_may_read_it(owner: ScriptedCluster) -> None:
-    with patch.object(owner.world.coordinator.image.state, "feature_level", 3):
-        write_backups(owner, 1)
-
-    assert b"history" not in owner.objects[owner.store.journal.key(owner.entry.sequence)]
-
-
 def test_pieces_of_a_failed_cut_are_not_reused_after_another_entry(owner: ScriptedCluster) -> None:
     ownership = Ownership(ScriptedServices(owner))
     owner.world.complete(ownership.refresh())

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from rayqueue.format.backup import Extent, Piece, SegmentTimes, StoredLog
+from rayqueue.format.backup import Extent, Piece, StoredLog
 from rayqueue.metadata.records import RemoteLogRecord, RemotePointerRecord
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
 from rayqueue.server.backup import pieces
@@ -151,11 +150,3 @@ def test_log_counts_as_compacted_only_as_far_as_all_its_pieces_are(partition: Pa
     assert partition.plan(compacted_offset=30).compacted_offset == 30
     assert partition.plan(compacted_offset=30, size=1 << 30).compacted_offset == 20
     assert partition.plan(compacted_offset=15).compacted_offset == 15
-
-
-@pytest.mark.parametrize(("level", "fields"), [(3, 8), (4, 11)])
-def test_times_of_segments_need_the_feature_level(partition: Partition, level: int, fields: int) -> None:
-    planned = partition.plan(segments=(SegmentTimes(0, 1, 2),), compacted_offset=20)
-    (stored,) = pieces.for_index({partition.key: planned}, level)
-    assert len(msgspec.msgpack.decode(stored.encode())) == fields
-    assert msgspec.msgpack.decode(stored.encode(), type=StoredLog) == stored

@@ -20,6 +20,7 @@ from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import BackupRecord, ConfigRecord
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.backup import restore
 from rayqueue.server.controller.backup import UpdateBackup, check_writable, describe_missing_replicas, update_backup
 from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
@@ -214,12 +215,11 @@ def test_small_copy_reports_its_missing_replicas_once_it_has_a_backup(old: Store
     assert describe_missing_replicas(state)
 
 
-def test_factor_that_was_lowered_at_level_3_is_reported_on_more_brokers(old: StoredCluster) -> None:
-    old.state.feature_level = 3
-    old.state.replay(replace(old.topic.partitions[0], replicas=[0], isr=[0], leader=0))
+def test_backup_from_a_lower_feature_level_is_restored_at_the_lowest_supported_one(old: StoredCluster) -> None:
+    old.state.feature_level = THIS_RELEASE.min_level - 1
     old.back_up(is_clean=True)
 
-    assert describe_missing_replicas(old.restore(brokers=3).state)
+    assert old.restore().state.feature_level == THIS_RELEASE.min_level
 
 
 # The store

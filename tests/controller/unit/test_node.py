@@ -90,21 +90,21 @@ def level_entry(index: int, level: int) -> raft.Entry:
 
 
 def test_leader_of_a_cluster_whose_level_is_too_low_never_becomes_active() -> None:
-    node = start_node(raft.PersistentState(entries=[*raft.first_entries(Membership((v(1),))), level_entry(2, 2)]))
+    node = start_node(raft.PersistentState(entries=[*raft.first_entries(Membership((v(1),))), level_entry(2, 3)]))
     effects = run(node, Tick())
     assert isinstance(node.problem, UnsupportedVersion)
     assert not any(isinstance(effect, Activated) for effect in effects)
 
 
 def test_quorum_whose_level_is_too_low_is_not_recovered() -> None:
-    entries = [*raft.first_entries(Membership((v(1), v(2), v(3)))), level_entry(2, 2)]
+    entries = [*raft.first_entries(Membership((v(1), v(2), v(3)))), level_entry(2, 3)]
     with pytest.raises(UnsupportedVersion):
         recover(raft.PersistentState(entries=entries), v(1), brokers=[])
 
 
 def test_standby_catches_up_with_a_log_that_begins_at_a_lower_level() -> None:
     node = start_node(raft.PersistentState(entries=raft.first_entries(Membership((v(1), v(2), v(3))))))
-    for index, level in ((2, 1), (3, 2), (4, 3)):
+    for index, level in ((2, 1), (3, 2), (4, 3), (5, 4)):
         run(node, raft.AppendRequest(v(2), v(1), 1, index - 1, 1, (level_entry(index, level),), index, 0))
         assert (node.problem, node.image.state.feature_level) == (None, level)
 

@@ -78,7 +78,9 @@ def too_old(sample, tmp_path):
     assert contents(data_dir) == before
 
 
-@pytest.mark.parametrize(("sample", "releases"), [("data-0.2", ["0.3", "0.4"]), ("data-0.3", ["0.4"])])
+@pytest.mark.parametrize(
+    ("sample", "releases"), [("data-0.2", ["0.3", "0.4", "0.5"]), ("data-0.3", ["0.4", "0.5"]), ("data-0.4", ["0.5"])]
+)
 def test_directory_at_a_low_level_is_rejected_with_the_releases_that_upgrade_it(too_old, releases):
     with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize") as raised:
         InProcessCluster(too_old).start()

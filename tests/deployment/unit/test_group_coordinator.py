@@ -139,8 +139,8 @@ def test_settings_configure_the_shards():
         "offsets.retention.minutes": 5,
         "offset.metadata.max.bytes": 6,
     }
-    assert group_coordinator.coordinator_config(BrokerConfig.parse(), 8 << 20, 4) == GroupCoordinatorConfig()
-    assert group_coordinator.coordinator_config(BrokerConfig.parse(settings), 8 << 20, 4) == GroupCoordinatorConfig(
+    assert group_coordinator.coordinator_config(BrokerConfig.parse(), 8 << 20) == GroupCoordinatorConfig()
+    assert group_coordinator.coordinator_config(BrokerConfig.parse(settings), 8 << 20) == GroupCoordinatorConfig(
         max_group_size=3,
         disconnect_grace_ms=40,
         offsets_retention_ms=300_000,

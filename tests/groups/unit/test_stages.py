@@ -28,9 +28,7 @@ from rayqueue.protocol.stages import (
     StageReport,
     UpdateStageRequest,
 )
-from rayqueue.server.coordinator_runtime.records import RUNTIME_KEYS
 from rayqueue.server.groups.coordinator import ShareHeartbeat
-from rayqueue.server.groups.records import StoredStage, decode_record
 from tests.groups.unit.harness import Member, Shard, join_all, topic_id
 
 TOPICS = {"t": 2}
@@ -264,12 +262,3 @@ def test_last_ten_deployments_are_recorded_once_with_their_offsets(shard: Shard)
         update(shard, str(number), function="Embedder")  # Ray has restarted the supervisor.
     recorded = [(one.number, one.offsets) for one in control(shard).deployments]
     assert recorded == [(number, [number - 1, 7]) for number in range(3, 13)]
-
-
-def test_previous_feature_level_stores_only_the_entry():
-    shard = Shard(TOPICS, feature_level=3)
-    deploy(shard, "first", follows_control=True)
-    update(shard, "first", function="Embedder", letters=[letters(0, 1)])
-    with pytest.raises(UnsupportedVersion):
-        change(shard, is_paused=False)
-    assert {type(decode_record(*one)[1]) for one in shard.log if one[0] not in RUNTIME_KEYS} == {StoredStage}

@@ -37,12 +37,12 @@ from tests.support.env import TIMEOUT, Env, unique_name
     ],
     ids=["files", "kafka"],
 )
-def test_function_of_a_source_has_the_same_pickle_as_in_release_0_4(function: Any, pickled: bytes) -> None:
+def test_function_of_a_source_has_the_same_pickle_as_in_release_0_5(function: Any, pickled: bytes) -> None:
     assert pickle.loads(pickled) is function
     assert pickle.dumps(function, 0) == pickled
 
 
-def test_options_of_a_source_are_those_of_release_0_4(env: Env, tmp_path: Path) -> None:
+def test_options_of_a_source_are_those_of_release_0_5(env: Env, tmp_path: Path) -> None:
     """A worker of either release rejects an unknown option, and cannot load a class that has moved."""
     of_files = file_source(env, tmp_path, has_letters=False, unfinished_timeout=60).spec.source_options
     of_kafka = kafka_source(env, env.topic(), has_letters=False).spec.source_options
@@ -55,7 +55,15 @@ def test_options_of_a_source_are_those_of_release_0_4(env: Env, tmp_path: Path) 
         "poll_interval",
         "creates_target",
     }
-    assert of_kafka.keys() == shared | {"topic", "kafka_config", "decoding", "on_missing", "topic_id", "start_offsets"}
+    assert of_kafka.keys() == shared | {
+        "topic",
+        "kafka_config",
+        "decoding",
+        "on_missing",
+        "topic_id",
+        "start_offsets",
+        "columns",
+    }
     assert b"crayqueue." not in pickle.dumps([of_files, of_kafka], 0)
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pyarrow as pa
@@ -33,20 +33,21 @@ class Links:
         deaths: Returns how many workers have died on some records.
         streak: The number of records that have failed in a row in the whole stage.
         peers: The other workers by their ids.
-        policy: Gives the verdicts. A thread cannot be replaced by a new process.
+        policy: Gives the verdicts.
     """
 
     deaths: Callable[[Sequence[int]], int] = lambda _: 0
     streak: int = 0
     peers: dict[str, StageWorker] = field(default_factory=dict)
     policy: FailurePolicy = field(
-        default_factory=lambda: FailurePolicy(
-            StageSpec(print, "source", (), "group", dead_letter_topic="letters"), can_replace=False
-        )
+        default_factory=lambda: FailurePolicy(StageSpec(print, "source", (), "group", dead_letter_topic="letters"))
     )
 
     def judge(self, report: FailureReport) -> Verdict:
-        return self.policy.judge(time.monotonic(), 0, report)
+        # A thread cannot be replaced by a new process, so the policy sees that the new process has failed too.
+        while (verdict := self.policy.judge(time.monotonic(), 0, report)) is Verdict.REPLACE:
+            report = replace(report, has_follow_up_error=False)
+        return verdict
 
     def announce(self, record_ids: Sequence[int]) -> int:
         return self.deaths(record_ids)

@@ -56,7 +56,7 @@ def test_name_of_a_supervisor_is_distinguished_from_other_names() -> None:
         (StageStatus("name", "group", "source", "target", "running"), "rayqueue.stage.status"),
     ],
 )
-def test_parts_of_a_handle_are_pickled_under_their_names_in_release_0_4(value: object, module: str) -> None:
+def test_parts_of_a_handle_are_pickled_under_their_names_in_release_0_5(value: object, module: str) -> None:
     pickled = pickle.dumps(value)
     assert module.encode() in pickled and type(value).__module__.encode() not in pickled
     assert pickle.loads(pickled) == value
