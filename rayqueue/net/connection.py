@@ -461,7 +461,8 @@ class Connector:
         address = format_address(host, port)
         connection = ClientConnection(address, self._client_id, allocate)
         try:
-            await asyncio.wait_for(self.open_transport(connection, host, port), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                await self.open_transport(connection, host, port)
         except TimeoutError:
             raise RequestTimeout(f"Failed to connect to {address} in {timeout_s:.3g} s.") from None
         except OSError as error:

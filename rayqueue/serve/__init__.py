@@ -410,7 +410,8 @@ class QueueAdapter(TaskProcessorAdapter):
         wait = _Wait(task_id, timeout)
         while True:
             with wait.tolerating_outages():
-                result = await asyncio.wait_for(self.get_task_status_async(task_id), wait.lookup_timeout())
+                async with asyncio.timeout(wait.lookup_timeout()):
+                    result = await self.get_task_status_async(task_id)
                 if wait.is_over(result):
                     return result
             await asyncio.sleep(wait.next_pause())

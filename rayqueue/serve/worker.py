@@ -438,12 +438,12 @@ class Worker:
     def _await(self, coroutine: Coroutine[Any, Any, Any], time_left: float | None) -> Any:
         timeout = None if time_left is None else time_left + CANCELLATION_DELAY_S
         if self._loop is None:
-            return asyncio.run(asyncio.wait_for(coroutine, timeout))
+            return asyncio.run(_with_timeout(coroutine, timeout))
         with self._changed:
             if self._cancels_coroutines:
                 coroutine.close()
                 raise _Stopped
-            future = asyncio.run_coroutine_threadsafe(asyncio.wait_for(coroutine, timeout), self._loop)
+            future = asyncio.run_coroutine_threadsafe(_with_timeout(coroutine, timeout), self._loop)
             self._coroutines.add(future)
         try:
             return future.result()
@@ -510,3 +510,8 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
+
+
+async def _with_timeout(coroutine: Coroutine[Any, Any, Any], timeout_s: float | None) -> Any:
+    async with asyncio.timeout(timeout_s):
+        return await coroutine

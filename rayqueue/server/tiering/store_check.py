@@ -90,7 +90,8 @@ async def check_topic_request(state: ClusterState, request: Any, ask_brokers: As
             )
         if new:
             try:
-                await asyncio.wait_for(check_names_are_free(state, uri, new), CHECK_TIMEOUT_S)
+                async with asyncio.timeout(CHECK_TIMEOUT_S):
+                    await check_names_are_free(state, uri, new)
             except (StorageError, TimeoutError) as error:
                 problem = str(error) or f"{UNAVAILABLE}. It did not respond within {CHECK_TIMEOUT_S:g} s."
                 raise ConfigError(f"Cannot list the topics in remote.storage.uri={uri}. {problem}") from error
