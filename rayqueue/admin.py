@@ -185,7 +185,7 @@ class AdminClient:
             schema: The columns of a typed topic, as a `pyarrow.Schema`, the schema of a Ray dataset, a dataclass, or
                 a dict such as `{"city": str, "km": pa.float32(), "stops": "list<string>"}`. Consumers receive the same
                 types, including extension types. Without a schema, the topic is untyped and stores keys, values and
-                headers as bytes.
+                headers as bytes. A DataFrame, a Table or a RecordBatch gives its schema, and its rows are not written.
             key_column: The column of `schema` that serves as the record key.
             exist_ok: Whether to succeed if this topic already exists. It may have more partitions or a later schema.
 

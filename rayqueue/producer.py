@@ -340,8 +340,9 @@ class Producer(BaseProducer[BlockingDriver]):
 
         Args:
             topic: The name of the topic.
-            data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, dict of NumPy arrays, list of dicts, or
-                any object with the Arrow stream interface. For a typed topic, it has the topic's columns, and
+            data: A `pyarrow.Table`, `pyarrow.RecordBatch`, `pandas.DataFrame`, dict of lists or of NumPy arrays, list
+                of dicts, or any object with the Arrow stream interface.
+                For a typed topic, it has the topic's columns, and
                 optionally the metadata columns `key` (binary), `headers` (map of string to binary) and `tombstone`
                 (bool). For an untyped topic, it has a `value` column and optionally `key` and `headers`. The metadata
                 columns `topic`, `partition`, `offset` and `timestamp_type` are ignored, and `timestamp` sets the record

@@ -15,6 +15,7 @@ from rayqueue.client.admin.descriptions import NewTopic
 from rayqueue.client.admin.topics import topic_spec
 from rayqueue.client.arguments import column_names, positive_int
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS, BatchFormat, parse_batch_format
+from rayqueue.client.conversion.large_inputs import lists_as_arrays
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.config.clients import ProducerConfig
@@ -28,7 +29,7 @@ from rayqueue.stage.records import Batch, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.function import OnEnd, UserFunction
 from rayqueue.stage.worker.output import check_rows
-from rayqueue.stage.worker.results import InvalidResult, ResultBuilder, lists_as_arrays
+from rayqueue.stage.worker.results import InvalidResult, ResultBuilder
 from rayqueue.types import TIMESTAMP_CREATE_TIME
 
 

@@ -35,8 +35,10 @@ import enum
 import hashlib
 import logging
 import math
+import os
 import socket
 import uuid
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -100,6 +102,9 @@ EXPLANATION_INTERVAL_S = 10.0
 SETTLED_CHECK_INTERVAL_S = 0.2
 MIN_WAIT_S = 0.001
 MAX_LISTED_ITEMS = 5
+
+# The members that this process has created, by its pid and their ids. A forked child inherits those of its parent.
+_local_members: weakref.WeakValueDictionary[tuple[int, str], object] = weakref.WeakValueDictionary()
 
 FATAL_ERRORS = (
     ClusterRolledBack,
@@ -172,6 +177,7 @@ class GroupMembership:
         self._is_supervised = is_supervised
         self.group_id = config.group_id
         self.member_id = str(uuid.uuid4())
+        _local_members[os.getpid(), self.member_id] = self
         self.coordinator = CoordinatorConnection(metadata, config.group_id)
         self.state = MemberState.UNSUBSCRIBED
         self.epoch = JOIN_EPOCH
@@ -690,7 +696,8 @@ def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
         total = sum(len(topic.partitions) for other in group.members for topic in other.target)
         if not total:
             return "no subscribed topic exists"
-        return f"{len(group.members)} members share {total} partitions, so it is a standby"
+        advice = _advise_on_local_owner(other for other in group.members if other.target)
+        return f"{len(group.members)} members share {total} partitions, so it is a standby{advice}"
     awaited = _awaited_partitions(member)
     owners = [
         f"{topic}-{number} from member {other.member_id} ({other.client_id} on {other.host})"
@@ -699,4 +706,19 @@ def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
         if (topic, number) in awaited
     ]
     more = f" and {len(owners) - MAX_LISTED_ITEMS} more" if len(owners) > MAX_LISTED_ITEMS else ""
-    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}" if owners else ""
+    advice = _advise_on_local_owner(
+        other for other in group.members if awaited.intersection(assigned_partitions(other.revoking))
+    )
+    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}{advice}" if owners else ""
+
+
+def _advise_on_local_owner(owners: Iterable[MemberDescription]) -> str:
+    """Returns the text that follows the reason for a wait if one of the owners is in this process, or ""."""
+    for owner in owners:
+        if (os.getpid(), owner.member_id) in _local_members:
+            return (
+                f". Member {owner.member_id} is another consumer in this process, for example from an interrupted "
+                "notebook cell. If you no longer use it, call its close(), or restart the process or the kernel. "
+                "Create each consumer in a `with` block, which also closes it after an interrupt."
+            )
+    return ""

@@ -37,7 +37,7 @@ def open_stream(data: Any) -> pa.RecordBatchReader | None:
     """Returns a reader if the data is a stream of rows, and None if it is in memory or is no table."""
     if isinstance(data, pa.RecordBatchReader):
         return data
-    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__") or _is_frame(data):
+    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__") or is_frame(data):
         return None
     try:
         return pa.RecordBatchReader.from_stream(data)
@@ -47,22 +47,32 @@ def open_stream(data: Any) -> pa.RecordBatchReader | None:
         raise RayQueueError(f"Failed to open the stream, so no row was written: {summary(error)}.") from error
 
 
-def _is_frame(data: Any) -> bool:
+def is_frame(data: Any) -> bool:
     """Returns whether the data is a DataFrame in memory. A length is no proof, because a DuckDB query also has one."""
     return isinstance(data, Sized) and any(kind.__name__ == "DataFrame" for kind in type(data).__mro__)
 
 
-def _is_pandas(data: Any) -> bool:
-    return hasattr(data, "iloc") and _is_frame(data)
+def is_pandas(data: Any) -> bool:
+    return hasattr(data, "iloc") and is_frame(data)
 
 
 def _is_backed_by_arrow(dtype: Any) -> bool:
     return getattr(dtype, "storage", None) == "pyarrow"
 
 
+def lists_as_arrays(data: Any) -> Any:
+    """Converts the lists in a dict to arrays of objects. As in Ray Data, a column may be of either kind."""
+    if not isinstance(data, Mapping):
+        return data
+    return {
+        name: np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
+        for name, column in data.items()
+    }
+
+
 def divide(data: Any) -> Iterator[Any]:
     """Yields consecutive parts of about `MAX_PART_BYTES` at most. Small or invalid data is the only part."""
-    if _is_frame(data) and hasattr(data, "__arrow_c_stream__") and not _is_pandas(data):
+    if is_frame(data) and hasattr(data, "__arrow_c_stream__") and not is_pandas(data):
         data = pa.table(data)  # For example, Polars exports its columns without a copy.
     rows, size = _measure(data)
     if rows <= 1 or size <= MAX_PART_BYTES:
@@ -83,7 +93,7 @@ def _detach(data: Any) -> Any:
     """Copies the columns that are slices of an array above 2 GiB. Arrow cannot cast their offsets to 32 bits."""
     if isinstance(data, (pa.Table, pa.RecordBatch)) and data.get_total_buffer_size() > _MAX_OFFSET:
         return type(data).from_arrays(list(map(_detach_column, data.columns)), schema=data.schema)
-    if _is_pandas(data):
+    if is_pandas(data):
         for position, dtype in enumerate(data.dtypes):
             if not _is_backed_by_arrow(dtype):
                 continue
@@ -109,7 +119,7 @@ def _measure(data: Any) -> tuple[int, float]:
         return data.num_rows, sum(map(_arrow_size, data.columns))
     if isinstance(data, (list, tuple)):
         return len(data), _sampled_size(data)
-    if _is_pandas(data):
+    if is_pandas(data):
         return len(data), sum(_series_size(series) for _, series in data.items())
     if isinstance(data, Mapping) and all(isinstance(column, np.ndarray) and column.ndim for column in data.values()):
         lengths = set(map(len, data.values()))

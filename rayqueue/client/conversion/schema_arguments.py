@@ -13,13 +13,15 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.tables import pandas_field
+from rayqueue.client.conversion.large_inputs import is_frame, is_pandas
+from rayqueue.client.conversion.tables import CONVERSION_ERRORS, pandas_field
 from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.format.schema.column_types import MAX_DEPTH
+from rayqueue.format.schema.schemas import leaf_types
 from rayqueue.format.schema.type_text import parse_type
 
-# An Arrow schema, a dict from column name to type, or a dataclass.
-SchemaLike: TypeAlias = "pa.Schema | Mapping[str, Any] | type"
+# An Arrow schema, a table or a DataFrame, a dict from column name to type, or a dataclass.
+SchemaLike: TypeAlias = "pa.Schema | pa.Table | pa.RecordBatch | Mapping[str, Any] | type"
 
 _PYTHON_TYPES: dict[type, pa.DataType] = {
     bool: pa.bool_(),
@@ -36,24 +38,54 @@ _PYTHON_TYPES: dict[type, pa.DataType] = {
 
 
 def arrow_schema(schema: Any) -> pa.Schema:
-    """Converts an Arrow schema, the schema of a Ray dataset, a dict of types or a dataclass.
+    """Converts an Arrow schema, the schema of a Ray dataset, a table, a DataFrame, a dict of types or a dataclass.
 
     Raises:
         SchemaMismatch: The argument has none of these forms, or a type has no equivalent in Arrow.
     """
     if isinstance(schema, pa.Schema):
         return schema
+    if isinstance(schema, pa.Table | pa.RecordBatch):
+        return schema.schema
+    if is_pandas(schema):
+        return _schema_of_frame(schema)
+    if is_frame(schema) and hasattr(schema, "__arrow_c_stream__"):
+        return pa.table(schema).schema
     if _declares_fields(schema):
         return pa.schema(_fields(schema, ()))
     if not hasattr(schema, "base_schema"):
         raise SchemaMismatch(
-            "A schema must be a pyarrow.Schema, a dict such as {'city': str, 'km': float}, or a dataclass, not "
-            f"{type(schema).__name__}."
+            "A schema must be a pyarrow.Schema, a dict such as {'city': str, 'km': float}, a dataclass, a Table or a "
+            f"DataFrame, not {type(schema).__name__}."
         )
     base = schema.base_schema
     if isinstance(base, pa.Schema):
         return pa.schema([column for column in base if column.name in schema.names])
     return pa.schema(list(map(pandas_field, base.names, base.types)))
+
+
+def _schema_of_frame(frame: Any) -> pa.Schema:
+    """Returns the columns of a pandas DataFrame. A named level of its index is a column too, as after a `groupby`."""
+    levels = [
+        (name, frame.index.get_level_values(level))
+        for level, name in enumerate(frame.index.names)
+        if name is not None and name not in frame.columns
+    ]
+    return pa.schema([_field_of_series(str(name), series) for name, series in [*levels, *frame.items()]])
+
+
+def _field_of_series(name: str, series: Any) -> pa.Field:
+    """Returns the field for the dtype of a column, or for its values if they are Python objects."""
+    if series.dtype != np.object_:
+        return pandas_field(name, series.dtype)
+    advice = "Declare the types instead, as in schema={'city': str, 'km': float}."
+    try:
+        kind = pa.array(series, from_pandas=True).type
+    except CONVERSION_ERRORS as error:
+        raise SchemaMismatch(f"The values of column {name!r} have no common Arrow type ({error}). {advice}") from error
+    if any(map(pa.types.is_null, leaf_types(kind))):
+        raise SchemaMismatch(f"Column {name!r} has no value that determines its type. {advice}")
+    return pa.field(name, kind)
 
 
 def arrow_field(path: tuple[str, ...], kind: Any) -> pa.Field:

@@ -200,8 +200,8 @@ class TableConverter:
                 self._check_range_index(table)
                 return table
         raise _wrong_columns(
-            "produce_batch() takes a pyarrow Table, RecordBatch or RecordBatchReader, a DataFrame, a dict of NumPy "
-            f"arrays or a list of dicts, not this {type(data).__name__}. Use pa.table() for a dict of lists, produce() "
+            "produce_batch() takes a pyarrow Table, RecordBatch or RecordBatchReader, a DataFrame, a dict of lists or "
+            f"of NumPy arrays, or a list of dicts, not this {type(data).__name__}. Use produce() "
             "for a single record, write_topic() for a Ray dataset, or one call for each chunk of an iterator."
         ) from cause
 

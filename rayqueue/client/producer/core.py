@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.large_inputs import divide
+from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
 from rayqueue.client.conversion.serialization import (
     Headers,
     header_pairs,
@@ -556,7 +556,7 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
     """Converts all parts of the data, so that an invalid row is rejected before any row is sent."""
     tables: list[pa.RecordBatch] = []
     try:
-        for part in divide(data):
+        for part in divide(lists_as_arrays(data)):
             tables.append(topic.convert_table(part, key_column))
     except _REJECTIONS as error:
         if tables:

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide
+from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide, lists_as_arrays
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch
@@ -235,13 +235,3 @@ def _without_column(table: Any, column: str) -> Any:
     if isinstance(table, pa.Table | pa.RecordBatch):
         return table.drop_columns([column])
     return table.drop(columns=column) if hasattr(table, "iloc") else table
-
-
-def lists_as_arrays(table: Any) -> Any:
-    """Converts the lists in a dict to arrays of objects. As in Ray Data, a column may be of either kind."""
-    if not isinstance(table, Mapping):
-        return table
-    return {
-        name: np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
-        for name, column in table.items()
-    }

@@ -76,3 +76,37 @@ def test_time_of_day_with_nanoseconds_is_not_rounded(env: Env, nested):
     with pytest.raises(errors.SerializationError):
         _ = inexact.value
     assert read_frame(env, topic, ["at"])["at"].tolist() == [exact.value["at"], table["at"][1]]
+
+
+def test_frame_gives_its_schema_with_the_named_levels_of_its_index(env: Env):
+    frame = pd.DataFrame(
+        {
+            "city": ["Oslo", "Rome"],
+            "day": [date(2026, 1, 1), None],
+            "id": pd.array([NOT_A_FLOAT, None], "Int64"),
+            "size": pd.Categorical(["small", "small"], ["small", "large"], ordered=True),
+        },
+        index=[7, 3],
+    )
+    for given in (frame, frame.set_index("city")):
+        topic = env.topic(schema=given)
+        assert env.admin.describe_topic(topic).schema.names == list(frame)
+        env.write_table(topic, given)
+        pd.testing.assert_frame_equal(read_frame(env, topic, list(frame)), frame.reset_index(drop=True))
+
+
+@pytest.mark.parametrize("values", [[None, None], [[], []], [1, "one"], [2**70, 1]])
+def test_frame_whose_values_determine_no_type_gives_no_schema(env: Env, values):
+    with pytest.raises(errors.SchemaMismatch, match="'note'"):
+        env.topic(schema=pd.DataFrame({"note": pd.Series(values, dtype=object)}))
+
+
+@pytest.mark.parametrize("build", [pa.table, pa.record_batch])
+def test_table_gives_its_schema_and_a_dict_of_lists_is_a_table(env: Env, build):
+    columns = {"id": [NOT_A_FLOAT, None], "stops": (["a", "b"], ["c", "d"]), "km": np.array([0.5, 2.0])}
+    topic = env.topic(schema=build(columns))
+    for invalid in ({"id": [1]}, {"id": [1.5, 2]}, {"id": 1}):
+        with pytest.raises(errors.SchemaMismatch):
+            env.write_table(topic, columns | invalid)
+    env.write_table(topic, columns)
+    assert [message.value for message in env.read(topic)] == build(columns).to_pylist()
