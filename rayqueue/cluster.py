@@ -31,6 +31,7 @@ from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.ray_api import named_actors, private, ray_session
+from rayqueue.ray_api.ray_session import Needs
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.placement import Location, plan_rebalance, topic_kind
 from rayqueue.server.controller.planner import check_selector
@@ -313,6 +314,7 @@ def _time_left(deadline: float) -> float:
     return min(lifecycle.START_TIMEOUT_S, max(named_actors.OVERVIEW_ATTEMPT_S, deadline - time.monotonic()))
 
 
+@ray_session.disconnecting_without_project()
 def start(
     name: str = DEFAULT_NAME,
     brokers: int | None = None,
@@ -378,7 +380,7 @@ def start(
             data directory is inside a job's `working_dir`, or the cluster is running with another directory, selector
             or token. Or `config` would shorten retention, would remove a protection, or lacks the token that you
             supplied before. Or the backup needs another value of `restore`. Or `restore_at` is before the oldest
-            instant, or the disks are not empty for it.
+            instant, or the disks are not empty for it. Or Ray cannot start a process in the job's runtime environment.
         StorageError: The data directory is in use, is not writable, or is shared without working locks. Or the nodes
             with the metadata of an existing cluster are absent, and `min_nodes` is not set. Or the backup is
             unreachable or damaged, or another cluster has restored it. An existing cluster keeps running then.
@@ -461,6 +463,7 @@ def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
         )
 
 
+@ray_session.disconnecting_without_project()
 def connect(name: str = DEFAULT_NAME) -> Cluster:
     """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
@@ -511,7 +514,7 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
-    with ray_session.attached():
+    with ray_session.attached(Needs.RAYQUEUE):
         restarted = rolling.rolling_restart(name, brokers, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
@@ -547,7 +550,7 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: Duration = 600.0) -> list[str]:
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
-    with ray_session.attached():
+    with ray_session.attached(Needs.RAYQUEUE):
         recreated = upgrades.upgrade_cluster(name, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
@@ -568,7 +571,7 @@ def finalize_upgrade(name: str = DEFAULT_NAME) -> int:
         BrokerNotAvailable: The cluster has no active coordinator.
     """
     named_actors.check_cluster_name(name)
-    with ray_session.attached():
+    with ray_session.attached(Needs.RAYQUEUE):
         return upgrades.finalize_upgrade(name)
 
 
@@ -600,7 +603,7 @@ def recover_quorum(
         ClusterNotRunning: Ray is not running.
     """
     named_actors.check_cluster_name(name)
-    with ray_session.attached():
+    with ray_session.attached(Needs.RAYQUEUE):
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
         recovery, _ = lifecycle.recover_quorum(name, directory, None)
         if not confirm(recovery):
@@ -609,6 +612,7 @@ def recover_quorum(
     return None if overview is None else Cluster(overview)
 
 
+@ray_session.disconnecting_without_project()
 def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 

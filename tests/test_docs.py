@@ -1,7 +1,7 @@
 """Runs the examples in the README and in the documentation.
 
 The examples of one page run in order, in a temporary directory, against a three-broker cluster without topics. The
-README starts without a cluster, as its reader does.
+README starts without a cluster, as its reader does, and each of its examples has its own namespace.
 
 | code block | check |
 |---|---|
@@ -145,6 +145,9 @@ def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     document.namespace["__name__"] = "__main__"  # Ray then pickles the page's functions by value.
     for example in document.examples():
         example.evaluate()
+        if page.name == "README.md":
+            for name in document.namespace.keys() - {"__name__", "__output__"}:
+                del document.namespace[name]
 
 
 @pytest.mark.parametrize("page", pages_with(NOT_RUNNABLE))

@@ -26,11 +26,11 @@ from multiprocessing.connection import Connection
 from typing import Any, TypeVar
 
 import ray
-import ray.exceptions
 
 from rayqueue.actors.deployment.nodes import SERVER_PACKAGES, is_in_runtime_env_cache
-from rayqueue.errors import ConfigError, RayQueueError
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE, pickled_outcome, unpickle_outcome
+from rayqueue.errors import RayQueueError
+from rayqueue.ray_api import environments
+from rayqueue.ray_api.ray_client import pickled_outcome, unpickle_outcome
 
 T = TypeVar("T")
 
@@ -104,11 +104,7 @@ def _server_package_paths() -> list[str]:
         return [spec.origin for name in packages if (spec := importlib.util.find_spec(name)) and spec.origin]
 
     # A driver does not run in its own runtime environment, so only a task can show what that provides.
-    remote: Any = ray.remote(num_cpus=0, resources={HEAD_RESOURCE: 0.001})(find)
-    try:
-        return ray.get(remote.remote(SERVER_PACKAGES))
-    except ray.exceptions.RayError as error:
-        raise ConfigError(f"Failed to set up the runtime environment of this job: {error}") from error
+    return environments.run_task(find, SERVER_PACKAGES, node_id=environments.head_node_id())
 
 
 def _child_environment() -> dict[str, str]:

@@ -20,8 +20,9 @@ import ray
 
 from rayqueue.actors.cpus import usable_cpus
 from rayqueue.actors.process import ProcessId, wait_for_exits
-from rayqueue.errors import ClusterNotRunning, RayQueueError
+from rayqueue.errors import ClusterNotRunning, ConfigError, RayQueueError
 from rayqueue.ray_api import private, ray_session
+from rayqueue.ray_api.ray_session import Needs
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -59,7 +60,7 @@ def wait_for_ray(report: Callable[[str], None]) -> None:
         return
     while True:
         try:
-            ray_session.attach(shows_output=True)
+            ray_session.attach(shows_output=True, needs=Needs.RAYQUEUE)
             return
         except ray_session.RayAuthenticationFailed:
             raise
@@ -81,15 +82,8 @@ def attach_or_start(stay: bool) -> bool:
     """
     global _owns_instance
     with ray_session.connect_lock:
-        try:
-            ray_session.attach(shows_output=True)
+        if ray_session.attach_if_running(Needs.RAYQUEUE):
             return False
-        except ClusterNotRunning as error:
-            # The user has named a Ray cluster. A local instance would hide that it is down.
-            if os.environ.get("RAY_ADDRESS", "local") != "local":
-                raise
-            if isinstance(error, ray_session.RayAuthenticationFailed):
-                log.warning("%s A separate Ray instance is started instead.", error)
         log.info("Starting a local Ray instance...")
         if stay:
             _start_head()
@@ -97,7 +91,7 @@ def attach_or_start(stay: bool) -> bool:
         # If the application does not handle SIGTERM, Ray's handler stops the instance in an orderly way.
         has_handler = signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
         with ray_session.keeping_signal_handlers() if has_handler else contextlib.nullcontext():
-            ray.init(
+            ray_session.start_instance(
                 address="local",
                 include_dashboard=False,
                 logging_level=logging.ERROR,
@@ -138,7 +132,7 @@ def is_private() -> bool:
     Other machines are not expected to join such an instance.
     """
     path = _head_file()
-    if path is None or len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}) > 1:
+    if path is None or not ray_session.has_one_machine():
         return False
     return path.exists() or belongs_to_program()
 
@@ -163,6 +157,12 @@ def _head_file() -> Path | None:
 
 def _start_head() -> None:
     """Runs `ray start --head --block` in a new session and connects to it."""
+    # uv keeps its temporary environments in this directory of its cache.
+    if Path(sys.prefix).parent.name.startswith("builds-v"):
+        raise ConfigError(
+            f"Ray would outlive the Python environment {sys.prefix}, which uv deletes when this command exits. Add the "
+            "packages to your project with 'uv add', and use 'uv run' without --with and --isolated."
+        )
     private.ensure_auth_token()
     port, client_port = _free_ports(2)
     command = [sys.executable, "-c", _RAY_COMMAND, "start", "--head", "--block", f"--port={port}"]
@@ -206,6 +206,7 @@ def _start_head() -> None:
             )
         if (path := _head_file()) is not None:
             path.write_text(json.dumps({**head._asdict(), "address": address}))
+        ray_session.mark_own_instance()
         log.info("Ray is running at %s", address)
     except BaseException:
         if head is not None:

@@ -13,6 +13,7 @@ import os
 import uuid
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ from rayqueue.errors import (
 )
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.features import THIS_RELEASE, Release
-from rayqueue.ray_api import named_actors, private
+from rayqueue.ray_api import environments, named_actors, private
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import RayNode
@@ -46,7 +47,6 @@ from rayqueue.server.options import BrokerOptions, CoordinatorOptions, MetadataR
 log = logging.getLogger("rayqueue.cluster")
 
 PROBE_TIMEOUT_S = 60.0
-RUNTIME_ENV_TIMEOUT_S = 600.0
 
 # The packages that the servers import, apart from Ray.
 SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
@@ -297,12 +297,14 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
 
 
 def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
-    """Returns the result of a probe without waiting for it.
+    """Returns the result of a probe without waiting for it. `task` can also be an error of `run_on_nodes`.
 
     The report's error is `BrokerNotAvailable` if the node has not responded, `StorageError` if the data directory
     cannot be used there, `UnsupportedVersion` if that directory is too old or too new, and `ConfigError` if the node
     has no release that can run in one cluster with this one.
     """
+    if isinstance(task, RayQueueError):
+        return dataclasses.replace(node, error=task)
     try:
         result = ray.get(task, timeout=0)
     except ray.exceptions.RayTaskError as error:
@@ -340,9 +342,8 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
 
     def probe(python_path: str) -> list[NodeReport]:
         nodes = [node for node in list_nodes() if not node.is_draining]
-        tasks = {node.node_id: start_probe(node, data_dir, python_path) for node in nodes}
-        # A node may first have to install the packages of the runtime environment.
-        finished(tasks, RUNTIME_ENV_TIMEOUT_S if ray.get_runtime_context().runtime_env else PROBE_TIMEOUT_S)
+        submitters = {node.node_id: partial(start_probe, node, data_dir, python_path) for node in nodes}
+        tasks = environments.run_on_nodes(submitters, PROBE_TIMEOUT_S)
         alive = {node.node_id for node in list_nodes()}
         return [probe_result(tasks[node.node_id], node, data_dir) for node in nodes if node.node_id in alive]
 

@@ -132,11 +132,14 @@ class Dependency(NamedTuple):
 
     def _describe(self, fault: str) -> str:
         place = f"in the Python environment {sys.prefix} on {socket.gethostname()}"
-        command = shlex.join(["pip", "install", *(package.requirement for package in self.packages)])
+        is_under_uv = "UV_RUN_RECURSION_DEPTH" in os.environ  # `uv run` sets it. Its environments have no pip.
+        installer = ["uv", "add"] if is_under_uv else ["pip", "install"]
+        command = shlex.join([*installer, *(package.requirement for package in self.packages)])
         if not self.extra:
             return f"{self.feature} needs {self.packages[0].name}, but {fault} {place}. Run `{command}` there."
         problem = f"{self.feature} needs the extra {self.extra!r}, but {fault} {place}."
-        if not RAY.packages[0].can_be_found():  # The whole extra would turn a light client into a full installation.
+        # The whole extra would turn a light client into a full installation.
+        if is_under_uv or not RAY.packages[0].can_be_found():
             return f"{problem} Run `{command}` there."
         return (
             f"{problem} Run `pip install '.[{self.extra}]'` there in a clone of rayqueue's repository, or run "

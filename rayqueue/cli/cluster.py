@@ -186,9 +186,11 @@ def start(
 
 def _print_started(cluster: Cluster, as_json: bool) -> None:
     from rayqueue.actors.deployment.lifecycle import wait_for_console
+    from rayqueue.ray_api import ray_session
 
     try:
-        console_url = wait_for_console(cluster.name, CONSOLE_TIMEOUT_S)
+        with ray_session.attached():
+            console_url = wait_for_console(cluster.name, CONSOLE_TIMEOUT_S)
     except RayQueueError as error:  # The cluster works without its console.
         console_url = None
         output.info(f"Warning: {error}")
@@ -324,7 +326,7 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
         from rayqueue.protocol.features import THIS_RELEASE
         from rayqueue.ray_api import ray_session
 
-        with ray_session.attached():
+        with ray_session.attached(ray_session.Needs.RAYQUEUE):
             if finalize:
                 recreated = []
                 level = api.finalize_upgrade(cluster)

@@ -10,6 +10,7 @@ import resource
 import shutil
 import ssl
 import tempfile
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -118,6 +119,8 @@ def _run_checks(connection: ConnectionOptions, data_dir: Path | None) -> Iterato
     ray_available = True
     if connection.through_ray:
         output.reserve_stdout()
+        if not RAY.problem():
+            yield from _check_uv()
         ray_checks = list(_check_ray(connection.cluster))
         ray_available = ray_checks[0].result != FAIL
         yield from ray_checks
@@ -161,8 +164,11 @@ def _check_ray(name: str) -> Iterator[Check]:
     from rayqueue.ray_api import ray_session
 
     try:
-        ray_session.attach()
+        ray_session.attach(needs=ray_session.Needs.RAYQUEUE)
         nodes, needed = lifecycle.inspect_nodes(name)
+    except ConfigError as error:  # Ray is running, and the error has the advice.
+        yield Check("Ray", FAIL, str(error))
+        return
     except Exception as error:  # Any failure is a result to report.
         problem = first_line(error) or type(error).__name__
         yield Check("Ray", FAIL, problem, "Run 'rayqueue start', or set RAY_ADDRESS to a running Ray cluster.")
@@ -181,6 +187,40 @@ def _check_ray(name: str) -> Iterator[Check]:
                 "The cluster does not depend on this, but clients on the node do.",
             )
     yield from _check_extras_of_nodes(name, nodes)
+
+
+def _check_uv() -> Iterator[Check]:
+    """Check that Ray can run the user's code under `uv run`. The cluster itself does not depend on that."""
+    from rayqueue.ray_api import environments, private, ray_session
+
+    if not private.is_uv_hook_active():
+        return
+    if paths := _relative_paths_out_of_project():
+        found = (
+            f"Ray's copy of this project would lack {', '.join(paths)}. That affects a program that calls Ray before "
+            "rayqueue, and the stages on a cluster of several machines."
+        )
+        yield Check("uv", WARN, found, environments.UV_ADVICE)
+        return
+    try:
+        with ray_session.attached(ray_session.Needs.PROJECT):
+            environments.check_node(environments.head_node_id())
+    except ClusterNotRunning:  # The next check reports this.
+        return
+    except ConfigError as error:
+        yield Check("uv", WARN, "a stage of this project cannot start", str(error))
+    else:
+        yield Check("uv", OK, "Ray can start processes for this project")
+
+
+def _relative_paths_out_of_project() -> list[str]:
+    """Return the relative path dependencies that are outside the uv project in the current directory."""
+    try:
+        sources = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["uv"]["sources"]
+    except (OSError, KeyError, tomllib.TOMLDecodeError):
+        return []
+    paths = [source.get("path", "") for source in sources.values() if isinstance(source, dict)]
+    return [path for path in paths if os.path.normpath(path).startswith(os.pardir)]
 
 
 def _check_private_api() -> list[Check]:

@@ -64,7 +64,7 @@ from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
-from rayqueue.ray_api import private
+from rayqueue.ray_api import private, ray_session
 from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 from rayqueue.types import Watermarks
 
@@ -158,8 +158,7 @@ def read_topic(
     """
     on_missing = parse_on_missing(on_missing)
     check_no_address(topic)
-    if not ray.is_initialized():
-        ray.init()  # Ray Data's own read functions do the same.
+    ray_session.attach_for_user_code()  # Ray Data's own read functions do the same.
     names = column_names(columns)
     ray_options = _take_ray_options(options)
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}

@@ -13,7 +13,6 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import pyarrow as pa
-import ray
 
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import check_text, column_names, duration_ms
@@ -29,8 +28,9 @@ from rayqueue.ingest.files.stores import StoreError, open_file_store
 from rayqueue.ingest.formats import PATH_COLUMN, check_options
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.protocol.controller import TopicInfo
+from rayqueue.ray_api import environments, ray_session
 from rayqueue.stage.api import Stage, worker_fields
-from rayqueue.stage.deployment import connect_to_ray, deploy
+from rayqueue.stage.deployment import deploy
 from rayqueue.stage.spec import StageSpec
 from rayqueue.types import Duration
 
@@ -162,9 +162,9 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
     if target is not None and options.track_changes:
         _check_keeps_documents(target)
     if options.is_bucket:  # The workers can have other credentials than this process.
-        connect_to_ray()
-        inspect = ray.remote(_inspect).options(num_cpus=0, runtime_env=spec.actor_options.get("runtime_env"))
-        outcome = ray.get(inspect.remote(options, target is None))
+        ray_session.attach_for_user_code()
+        runtime_env = spec.actor_options.get("runtime_env")
+        outcome = environments.run_task(_inspect, options, target is None, runtime_env=runtime_env)
     else:
         outcome = _inspect(options, target is None)
     if isinstance(outcome, ConfigError):

@@ -212,6 +212,21 @@ def has_process(handle: Any) -> bool:
 
 
 @_if_missing(
+    "",
+    "A stage does not report a node that cannot start processes in its runtime environment.",
+    "ray._private.state:actors",
+    "ray.actor:ActorHandle._ray_actor_id",
+)
+def starting_node_id(handle: Any) -> str:
+    """Returns the node that Ray has asked for an actor's process, or "" unless the actor waits for a process."""
+    from ray._private.state import actors
+
+    actor = actors(handle._ray_actor_id.hex())
+    is_pending = actor.get("State") == "PENDING_CREATION" and not actor["Pid"]
+    return actor["Address"]["NodeID"] if is_pending else ""
+
+
+@_if_missing(
     (),
     "A stage does not notice that the free resources for a worker are spread over several nodes.",
     "ray._private.state:available_resources_per_node",
@@ -434,6 +449,34 @@ def disable_signal_handlers(restore: ExitStack) -> None:
     ):
         restore.callback(setattr, module, name, getattr(module, name))
         setattr(module, name, replacement)
+
+
+@_if_missing(
+    False,
+    "Under 'uv run', a stage gets the packages of the project only if the program calls ray.init() itself.",
+    "ray._private.ray_constants:RAY_ENABLE_UV_RUN_RUNTIME_ENV",
+    "ray._private.runtime_env.uv_runtime_env_hook:_get_uv_run_cmdline",
+)
+def is_uv_hook_active() -> bool:
+    """Returns whether a plain `ray.init` would upload the current directory, and start its workers with `uv run`."""
+    from ray._private import ray_constants
+    from ray._private.runtime_env.uv_runtime_env_hook import _get_uv_run_cmdline
+
+    return bool(ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV and _get_uv_run_cmdline())
+
+
+@_if_missing(
+    None,
+    "Under 'uv run', every connection to Ray uploads the current directory.",
+    "ray._private.ray_constants:RAY_ENABLE_UV_RUN_RUNTIME_ENV",
+)
+def disable_uv_hook(restore: ExitStack) -> None:
+    """Makes `ray.init` ignore `uv run`, until the stack is closed. Ray reads its variable only when it is imported."""
+    from ray._private import ray_constants
+
+    name = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+    restore.callback(setattr, ray_constants, name, getattr(ray_constants, name))
+    setattr(ray_constants, name, False)
 
 
 @_if_missing(

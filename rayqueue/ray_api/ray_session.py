@@ -1,27 +1,42 @@
 """Connects this process to a running Ray cluster.
 
 The order of preference is the existing connection, `RAY_ADDRESS`, and a Ray instance on this machine.
+
+Under `uv run`, a plain `ray.init` uploads the current directory, and starts every worker with `uv run` in that copy.
+The connections of this module use that *uv hook* only if the nodes may lack what the caller `Needs`.
 """
+
+# Decision: rayqueue connects to Ray without Ray's uv hook. It connects again with the hook only if it is about to run
+#   code that the nodes may lack. It never changes a connection that the application has opened.
+# Reason: In the copy of a project, relative dependencies do not resolve, and relative files are temporary. The upload
+#   also fails beside large files. On a cluster of several machines, the hook is still how packages reach the workers.
+# Cost: Under `uv run`, a program connects to such a cluster more than once.
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import faulthandler
+import importlib.util
 import logging
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
+from typing import Any
 
 import ray
 
 from rayqueue._internal.forks import delays_forks
-from rayqueue.errors import ClusterNotRunning
-from rayqueue.ray_api import private
+from rayqueue.errors import ClusterNotRunning, ConfigError
+from rayqueue.ray_api import environments, private
 
 log = logging.getLogger("rayqueue.cluster")
 
 CONNECT_TIMEOUT_S = 3.0
+# This file in Ray's session directory marks an instance that rayqueue has started.
+OWN_INSTANCE_FILE = "rayqueue-instance"
 
 # Ray rejects concurrent calls of `ray.init`.
 connect_lock = threading.RLock()
@@ -31,24 +46,47 @@ class RayAuthenticationFailed(ClusterNotRunning):
     """Ray is running, but this process does not have its authentication token."""
 
 
-def attach(shows_output: bool = False) -> bool:
+class Needs(enum.Enum):
+    """What the tasks and the actors of a connection must be able to import."""
+
+    # The caller only finds, calls or stops actors.
+    NOTHING = enum.auto()
+    # The caller starts rayqueue's own processes.
+    RAYQUEUE = enum.auto()
+    # The caller runs the user's code.
+    PROJECT = enum.auto()
+
+
+def attach(shows_output: bool = False, needs: Needs = Needs.NOTHING) -> bool:
     """Connects to a running Ray cluster. Returns False if this process was already connected.
 
     Args:
         shows_output: Whether this process prints the output of its tasks and actors, as after a plain `ray.init()`.
             Pass True if the user's program keeps the connection after the call.
+        needs: What uv must bring to the nodes if they lack it.
 
     Raises:
         ClusterNotRunning: Ray is not running.
+        ConfigError: Ray cannot upload the uv project.
     """
     with connect_lock:
-        return _attach(shows_output)
+        if ray.is_initialized():
+            return False
+        _attach(shows_output, uses_uv_hook=False)
+        if needs_uv_hook(needs):
+            ray.shutdown()
+            try:
+                _attach(shows_output, uses_uv_hook=True)
+            except (RuntimeError, ValueError, ray.exceptions.RuntimeEnvSetupError) as error:
+                ray.shutdown()
+                raise ConfigError(f"Ray cannot upload the uv project: {error} {environments.UV_ADVICE}") from error
+        return True
 
 
-def try_attach(shows_output: bool = False) -> bool:
+def try_attach() -> bool:
     """Connects to a running Ray cluster if necessary, like `attach`. Returns False if there is none."""
     try:
-        attach(shows_output)
+        attach()
     except ClusterNotRunning as error:
         if isinstance(error, RayAuthenticationFailed):
             log.warning("%s", error)
@@ -56,14 +94,39 @@ def try_attach(shows_output: bool = False) -> bool:
     return True
 
 
+def attach_if_running(needs: Needs) -> bool:
+    """Connects for the application, like `attach`. Returns False if the caller should start a local instance instead.
+
+    Raises:
+        ClusterNotRunning: `RAY_ADDRESS` is set, and Ray is not running there.
+    """
+    try:
+        attach(shows_output=True, needs=needs)
+    except ClusterNotRunning as error:
+        # The user has named a Ray cluster. A local instance would hide that it is down.
+        if os.environ.get("RAY_ADDRESS", "local") != "local":
+            raise
+        if isinstance(error, RayAuthenticationFailed):
+            log.warning("%s A separate Ray instance is started instead.", error)
+        return False
+    return True
+
+
+def attach_for_user_code() -> None:
+    """Connects to the running Ray cluster if necessary, or else starts a local instance with Ray's defaults."""
+    with connect_lock:
+        if not attach_if_running(Needs.PROJECT):
+            start_instance(address="local")
+
+
 @contextlib.contextmanager
-def attached() -> Iterator[None]:
+def attached(needs: Needs = Needs.NOTHING) -> Iterator[None]:
     """Connects to a running Ray cluster for the duration of a block. An existing connection stays open.
 
     Raises:
         ClusterNotRunning: Ray is not running.
     """
-    connected = attach()
+    connected = attach(needs=needs)
     try:
         yield
     finally:
@@ -71,14 +134,67 @@ def attached() -> Iterator[None]:
             ray.shutdown()
 
 
-def _attach(shows_output: bool) -> bool:
-    if ray.is_initialized():
+@contextlib.contextmanager
+def disconnecting_without_project() -> Iterator[None]:
+    """Surrounds a call that leaves its connection to the application, and closes one that lacks the uv project.
+
+    A job's environment cannot change. A later stage, dataset or task therefore needs a new connection with the hook.
+    """
+    was_connected = ray.is_initialized()
+    try:
+        yield
+    finally:
+        has_connected = not was_connected and ray.is_initialized()
+        if has_connected and needs_uv_hook(Needs.PROJECT):
+            ray.shutdown()
+
+
+def needs_uv_hook(needs: Needs) -> bool:
+    """Returns whether this process runs under `uv run`, and the workers of its connection may lack what it needs."""
+    if needs is Needs.NOTHING or not private.is_uv_hook_active():
         return False
+    if ray.get_runtime_context().runtime_env.get("py_executable"):  # The connection already has the hook.
+        return False
+    directory = private.session_directory()
+    is_local = directory is not None and has_one_machine()
+    if directory is not None and is_local and (directory / OWN_INSTANCE_FILE).exists():
+        return False
+
+    def inspect_head() -> tuple[str, bool]:
+        spec = importlib.util.find_spec("rayqueue")  # Any directory with that name has a spec, but no origin.
+        return sys.prefix, spec is not None and spec.origin is not None
+
+    prefix, has_rayqueue = environments.run_task(inspect_head, node_id=environments.head_node_id())
+    if needs is Needs.RAYQUEUE:
+        return not has_rayqueue
+    return not is_local or prefix != sys.prefix
+
+
+def has_one_machine() -> bool:
+    """Returns whether all nodes of the connected Ray cluster have the same address."""
+    return len({node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}) <= 1
+
+
+def start_instance(**options: Any) -> None:
+    """Calls `ray.init` to start a local instance, whose workers use the interpreter and the directory of the caller."""
+    with contextlib.ExitStack() as restore:
+        private.disable_uv_hook(restore)
+        ray.init(**options)
+    mark_own_instance()
+
+
+def mark_own_instance() -> None:
+    """Records that rayqueue has started the connected instance, so that later programs upload nothing to it either."""
+    if directory := private.session_directory():
+        (directory / OWN_INSTANCE_FILE).touch()
+
+
+def _attach(shows_output: bool, uses_uv_hook: bool) -> None:
     address = os.environ.get("RAY_ADDRESS", "")
     try:
         if address == "local":
             raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
-        connect(address or "auto", shows_output)
+        connect(address or "auto", shows_output, uses_uv_hook)
     except ConnectionError as error:
         place = f"at RAY_ADDRESS={address}" if address else "on this machine"
         if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):
@@ -92,11 +208,10 @@ def _attach(shows_output: bool) -> bool:
             "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
             "Ray, pass the bootstrap servers."
         ) from error
-    return True
 
 
 @delays_forks  # A child would inherit half a connection.
-def connect(address: str, shows_output: bool) -> None:
+def connect(address: str, shows_output: bool, uses_uv_hook: bool = False) -> None:
     """Connects to Ray as `attach` does, or raises `ConnectionError`."""
     # A killed Ray instance leaves its address behind, and `ray.init` would retry that address for minutes.
     resolved = private.default_address() if address == "auto" else address
@@ -107,7 +222,9 @@ def connect(address: str, shows_output: bool) -> None:
         except (OSError, ValueError) as error:
             raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
     # With None, Ray follows the variable RAY_LOG_TO_DRIVER.
-    with keeping_signal_handlers():
+    with keeping_signal_handlers(), contextlib.ExitStack() as restore:
+        if not uses_uv_hook:
+            private.disable_uv_hook(restore)
         ray.init(address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)
 
 

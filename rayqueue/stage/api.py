@@ -286,6 +286,7 @@ def worker_fields(
     }
 
 
+@ray_session.disconnecting_without_project()
 def get_stage(name: str) -> Stage:
     """Returns the handle of a stage that was deployed with a name, and is running or has failed.
 
@@ -321,6 +322,10 @@ class Stage:
         self._deployment = deployment
         self._connection = connection
         self._final_status: StageStatus | None = None
+
+    def __repr__(self) -> str:
+        name = f"{self._deployment.name!r}, " if self._deployment.name else ""
+        return f"Stage({name}group_id={self._deployment.group_id!r})"
 
     def status(self) -> StageStatus:
         """Returns the state of the stage, its workers and its progress.

@@ -75,7 +75,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         spec = _with_source(spec, metadata, connection)
         if not spec.is_source:  # A source can create its target later.
             _check_targets(spec, metadata)
-        connect_to_ray()
+        ray_session.attach_for_user_code()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
         check_may_take_name(spec, previous, client)
@@ -102,12 +102,6 @@ def deploy(spec: StageSpec) -> SupervisorName:
             raise
         _warn_without_hold(spec, metadata, client)
         return supervisor.name
-
-
-def connect_to_ray() -> None:
-    """Connects to the running Ray cluster, or else starts a local one."""
-    if not ray.is_initialized() and not ray_session.try_attach(shows_output=True):
-        ray.init()
 
 
 def release(name: SupervisorName) -> None:
@@ -342,6 +336,7 @@ def _wait_for_outcome(spec: StageSpec, supervisor: SupervisorHandle, stored_id: 
             progress = from_fields(SupervisorState, supervisor.call("await_deployment", PROGRESS_INTERVAL_S))
         except RequestTimeout:
             log.warning("Still deploying the stage %r. Ray has not started its supervisor yet.", spec.label)
+            supervisor.check_environment(spec.actor_options.get("runtime_env"))
             continue
         except StageNotFound as error:
             # The supervisor has ended itself. That is no error if two scripts have deployed the stage at once.

@@ -18,8 +18,9 @@ import ray
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import current_time, last_line, with_traceback
 from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import ConfigError
 from rayqueue.health.stages import StageState
-from rayqueue.ray_api import private
+from rayqueue.ray_api import environments, private
 from rayqueue.stage.control import resources
 from rayqueue.stage.control.activity import ActivityWindow
 from rayqueue.stage.control.autoscaler import choose_slots
@@ -34,6 +35,8 @@ log = logging.getLogger("rayqueue.stage")
 CHECK_INTERVAL_S = 1.0
 # The pool polls this often while a worker starts, so that a deployment and the worker's peers do not wait for it.
 STARTING_CHECK_INTERVAL_S = 0.1
+# While a worker has no process, the pool looks up its node at this interval.
+ENVIRONMENT_CHECK_INTERVAL_S = 5.0
 # A worker has this time to respond to a request for its report, unless a call holds the GIL.
 REPORT_GRACE_S = 3.0
 # A worker that dies before it is ready is replaced after a growing delay.
@@ -61,6 +64,7 @@ class _Worker:
         peer_ids: The peers that it has received last.
         kill_reason: Why the pool has killed it, or "".
         is_broken: Whether it has ended because all its calls failed.
+        start_problem: Why its node cannot start a process for it, or "".
     """
 
     actor: Any
@@ -78,6 +82,7 @@ class _Worker:
     peer_ids: frozenset[str] = frozenset()
     kill_reason: str = ""
     is_broken: bool = False
+    start_problem: str = ""
 
     @property
     def is_starting(self) -> bool:
@@ -132,6 +137,7 @@ class WorkerPool:
         self.missing_resources = ""
         self.activity = ActivityWindow()
         self._spec = spec
+        self._is_restarted = is_restarted
         self._worker_class = worker_class
         self._on_progress = on_progress
         self._on_failure = on_failure
@@ -268,6 +274,8 @@ class WorkerPool:
         for worker in workers:
             if worker.report.problem:
                 return "retrying", worker.report.problem
+            if worker.start_problem and not worker.has_process:
+                return "retrying", worker.start_problem
         if self._replacement_reason and self._size:
             return "retrying", self._replacement_reason
         if self.keeps_dying:
@@ -394,6 +402,7 @@ class WorkerPool:
         failed_starts = 0
         while self._is_wanted(slot):
             worker = self._create_worker(slot)
+            checking = start_task(self._check_environment(worker), "Failed to check a node", self._on_failure)
             delay_s = 0.0
             try:
                 ending = await worker.actor.handle.remote(message("run", **self._settings()))
@@ -409,6 +418,7 @@ class WorkerPool:
                     raise  # The node cannot load the code or the spec, which a replacement could not either.
                 self._worker_died(worker, error)
             finally:
+                checking.cancel()
                 del self._workers[worker.worker_id]
                 self._failures.forget(worker.worker_id)
                 ray.kill(worker.actor)
@@ -416,6 +426,28 @@ class WorkerPool:
             is_useless = worker.is_broken and not worker.report.successful_calls and self.ready
             failed_starts = 0 if worker.is_ready and not is_useless else failed_starts + 1
             await asyncio.sleep(delay_s + doubled(MIN_RESTART_DELAY_S, failed_starts, MAX_RESTART_DELAY_S))
+
+    async def _check_environment(self, worker: _Worker) -> None:
+        """Reports a node that cannot start the worker's process. Ray would retry that for ever, without an error."""
+        checked_node_id = ""
+        while True:
+            await asyncio.sleep(ENVIRONMENT_CHECK_INTERVAL_S)
+            if worker.has_process:
+                return
+            try:
+                node_id = await asyncio.to_thread(private.starting_node_id, worker.actor)
+                if node_id not in ("", checked_node_id):
+                    worker.start_problem = ""
+                    checked_node_id = node_id
+                    await asyncio.to_thread(environments.check_node, node_id)
+            except ray.exceptions.RayError as error:
+                log.warning("Failed to check the node of worker %d: %s", worker.slot, error)
+            except ConfigError as error:
+                worker.start_problem = str(error)
+                # A stage that has run keeps trying, because the cause can be an outage of a package index.
+                has_run = self.has_constructed or self._is_restarted
+                if not has_run and not self.scheduled:
+                    self._on_failure(str(error))
 
     def _needs_replacement(self, worker: _Worker, failure: str, broken_by: str) -> bool:
         """Handles a worker that has ended in an orderly way. Its failure normally fails the stage."""
@@ -547,5 +579,5 @@ def start_task(coroutine: Any, subject: str, on_failure: Callable[[str], None]) 
 async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
     """Waits until an event is set or the time has passed."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):  # `wait_for` can lose a cancellation before Python 3.12.
+        async with asyncio.timeout(timeout_s):
             await event.wait()

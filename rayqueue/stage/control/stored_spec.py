@@ -22,7 +22,7 @@ from ray import cloudpickle
 
 from rayqueue._internal.error_text import summary
 from rayqueue.errors import ConfigError
-from rayqueue.ray_api import private
+from rayqueue.ray_api import environments, private
 from rayqueue.stage.messages import fields_of
 from rayqueue.stage.spec import StageSpec
 
@@ -104,11 +104,7 @@ def _check_loadable(pickled: bytes, runtime_env: Any) -> None:
             return traceback.format_exception_only(error)[-1].strip()
         return ""
 
-    try:
-        problem = ray.get(ray.remote(load).options(num_cpus=0, runtime_env=runtime_env).remote(pickled))
-    except (ray.exceptions.RuntimeEnvSetupError, ValueError) as error:
-        raise ConfigError(f"Ray cannot install the runtime_env of the stage: {error}") from error
-    if problem:
+    if problem := environments.run_task(load, pickled, runtime_env=runtime_env):
         raise ConfigError(
             f"Ray's workers cannot load the function or its arguments: {problem}. Install the missing code on all "
             "nodes, or send it with runtime_env, for example in its py_modules."

@@ -16,7 +16,8 @@ import ray
 
 from rayqueue._internal.error_text import last_line
 from rayqueue._internal.stable_names import StableReference
-from rayqueue.errors import RayQueueError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.errors import ConfigError, RayQueueError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.ray_api import environments, private
 from rayqueue.stage.control import stored_spec
 from rayqueue.stage.messages import StatusResponse, SupervisorState, from_fields, message
 from rayqueue.stage.spec import StageSpec
@@ -113,6 +114,16 @@ class SupervisorHandle:
             response = from_fields(StatusResponse, fields)
         self.kill()
         return response
+
+    def check_environment(self, runtime_env: environments.RuntimeEnv | None) -> None:
+        """Ends the supervisor and raises `ConfigError` if it waits for a process that its node cannot start."""
+        if node_id := private.starting_node_id(self._actor):
+            try:
+                environments.check_node(node_id, runtime_env)
+            except ConfigError:
+                if private.starting_node_id(self._actor):  # Otherwise it has started during the check.
+                    self.kill()
+                    raise
 
     def kill(self) -> None:
         """Ends the supervisor and its workers immediately."""
