@@ -202,9 +202,9 @@ test: $(TEST)
 	@$(report_extension)
 	$(PYTEST) -n $(JOBS) -rfE $(ARGS)
 
-# One process runs the tests that need Ray, and the other one runs the rest. A third one gains nothing on two cores.
+# One process runs the tests that need Ray, and the others run the rest.
 test-slow: $(DEV)
-	$(PYTEST) -n 2 -m "slow and not soak" $(ARGS)
+	$(PYTEST) -n $(JOBS) -m "slow and not soak" $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
 
 # The first list tests the clients. The second one tests the servers, so only `make soak` repeats it with the asyncio

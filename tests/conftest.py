@@ -26,10 +26,13 @@ from rayqueue.actors.process import GC_THRESHOLDS
 from tests.support.local_ray import QUIET_RAY, local_ray
 from tests.support.seeds import RUN_SEED
 
-pytest_plugins = ["tests.support.fixtures"]
+pytest_plugins = ["tests.simulation.pinned_seeds", "tests.support.fixtures"]
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")
+
+# The threads of NumPy's linear algebra spin for a while in each new process, and no test uses them.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 for _name, _value in QUIET_RAY.items():
     os.environ.setdefault(_name, _value)

@@ -67,7 +67,7 @@ def install(python: Path, *arguments: str | Path, **variables: str) -> None:
     """Installs a distribution offline. pip must ignore the rayqueue that it finds among the reused dependencies."""
     options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation", "--ignore-installed", "--no-cache-dir")
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", python)
-    run(*pip, "install", *options, *arguments, cwd=python.parent, **variables)
+    run(*pip, "install", "--no-compile", *options, *arguments, cwd=python.parent, **variables)
 
 
 def test_every_package_directory_is_listed() -> None:

@@ -561,6 +561,11 @@ class Result(msgspec.Struct, kw_only=True):
     trace: list[str]
     seen: Counter[Any] = msgspec.field(default_factory=Counter)
 
+    def violates_invariant(self) -> bool:
+        """Returns whether an assertion has failed. Any other exception shows that a planted bug no longer fits."""
+        assert not self.problem or self.problem.startswith("AssertionError"), self.problem
+        return bool(self.problem)
+
     def describe(self) -> str:
         """Returns a summary. For a failure, it includes the command that reproduces the run."""
         counts = {**self.counts, "faults": len(self.faults), "events": self.events}

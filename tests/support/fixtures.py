@@ -16,6 +16,9 @@ from tests.support import asyncio_adapters, tiering_support
 from tests.support import env as support
 from tests.support.env import Env, unique_name
 
+# The default of 16 partitions for each internal topic would double the CPU time of a short test with its own cluster.
+FEW_SHARDS = {"offsets.topic.num.partitions": 3}
+
 
 @pytest.fixture(autouse=True)
 def client_classes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,6 +54,7 @@ def start_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable
     with ExitStack() as stack:
 
         def start(**options: Any) -> Env:
+            options["config"] = FEW_SHARDS | (options.get("config") or {})
             cluster = stack.enter_context(InProcessCluster(tmp_path_factory.mktemp("cluster"), **options))
             return stack.enter_context(closing(Env(cluster)))
 

@@ -32,6 +32,8 @@ QUIET_RAY = {
 }
 # Ray would stop all but two idle workers after a second, and the next dataset would have to start new ones.
 _KEEP_IDLE_WORKERS = {"RAY_num_workers_soft_limit": "4"}
+# Each server would otherwise need a runtime environment to keep its priority, for which Python starts a second time.
+_NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
 EXIT_TIMEOUT_S = 60.0
 
 
@@ -45,7 +47,7 @@ def local_ray() -> Iterator[str]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, **QUIET_RAY, **_KEEP_IDLE_WORKERS},
+            env={**os.environ, **QUIET_RAY, **_KEEP_IDLE_WORKERS, **_NORMAL_PRIORITY},
             start_new_session=True,
             cwd=directory,
         )

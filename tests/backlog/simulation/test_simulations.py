@@ -9,24 +9,25 @@ import pytest
 from tests.backlog.simulation import holds, retention
 from tests.backlog.simulation.mutants import HOLD_MUTANTS, RETENTION_MUTANTS
 from tests.simulation.framework import planted, slow_but
+from tests.simulation.pinned_seeds import FindSeed
 
 SEEDS_PER_MUTANT = 100
 MUTANTS = {**HOLD_MUTANTS, **RETENTION_MUTANTS}
 
-# The anomaly that each bug causes, the faults that expose it, and the seed at which the search starts.
+# The anomaly that each bug causes, and the faults that expose it.
 EXPECTED = {
-    "a hold advances before its transaction commits": ("hold ahead", ["late metadata"], 0),
-    "a hold advances before its offsets are in the log": ("hold ahead", ["deposed coordinator", "failing appends"], 0),
-    "unverified commits are ignored": ("hold ahead", ["slow verification"], 10),
-    "no epoch check": ("hold ahead", ["late requests"], 0),
-    "no reset before moving back": ("hold ahead", ["kill coordinator"], 1),
-    "a commit passes after waiting for a load": ("hold ahead", [], 87206),
-    "no reset before a deployment": ("missing hold", ["lost requests"], 0),
-    "a hold never advances": ("stale hold", ["lost responses"], 0),
-    "an idle hold advances": ("idle requests", ["pause coordinator"], 0),
-    "a replica deletes before it knows the holds": ("lost record", ["coordinator partition"], 2),
-    "a stage starts during a deletion": ("lost record", ["slow disk"], 1),
-    "a follower expires records by itself": ("lost record", ["lost responses"], 1),
+    "a hold advances before its transaction commits": ("hold ahead", ["late metadata"]),
+    "a hold advances before its offsets are in the log": ("hold ahead", ["deposed coordinator", "failing appends"]),
+    "unverified commits are ignored": ("hold ahead", ["slow verification"]),
+    "no epoch check": ("hold ahead", ["late requests"]),
+    "no reset before moving back": ("hold ahead", ["kill coordinator"]),
+    "a commit passes after waiting for a load": ("hold ahead", []),
+    "no reset before a deployment": ("missing hold", ["lost requests"]),
+    "a hold never advances": ("stale hold", ["lost responses"]),
+    "an idle hold advances": ("idle requests", ["pause coordinator"]),
+    "a replica deletes before it knows the holds": ("lost record", ["coordinator partition"]),
+    "a stage starts during a deletion": ("lost record", ["slow disk"]),
+    "a follower expires records by itself": ("lost record", ["lost responses"]),
 }
 
 
@@ -48,15 +49,14 @@ def test_run_is_deterministic_with_and_without_trace(module: Any) -> None:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_planted_bug_is_detected(name: str) -> None:
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     """The run that exposes a bug must pass without it, so the test also fails if the product gets that bug."""
-    anomaly, kinds, first = EXPECTED[name]
+    anomaly, kinds = EXPECTED[name]
     module = holds if name in HOLD_MUTANTS else retention
 
     def problem(seed: int) -> str:
         return module.Simulation(seed, kinds=kinds).run().problem
 
     with planted(MUTANTS, name):
-        failing = next((seed for seed in range(first, first + SEEDS_PER_MUTANT) if anomaly in problem(seed)), None)
-    assert failing is not None
+        failing = find_seed(lambda seed: anomaly in problem(seed), range(SEEDS_PER_MUTANT))
     assert not problem(failing)

@@ -494,6 +494,7 @@ def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: st
     assert not any(backup["problems"] for backup in older)
 
 
+@pytest.mark.slow
 def test_status_advises_to_deploy_a_restored_stage(site: Site) -> None:
     with site.cluster() as cluster:
         write(cluster, b"a")

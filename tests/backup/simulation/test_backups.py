@@ -9,6 +9,7 @@ import pytest
 from tests.backup.simulation.mutants import MUTANTS
 from tests.backup.simulation.simulation import Simulation
 from tests.simulation.framework import planted
+from tests.simulation.pinned_seeds import FindSeed
 
 pytestmark = pytest.mark.slow
 
@@ -19,8 +20,6 @@ QUICK_BUGS = {
     "cleanup ignores the older instants": ["kill application"],
 }
 MAX_SEEDS_PER_BUG = 150
-# Starting at a seed that has caught the bug before keeps the test short.
-FIRST_SEEDS = {"cut without the hold": 22}
 
 
 def _soak(cases: Iterable[object]) -> list[object]:
@@ -37,13 +36,10 @@ def test_every_backup_restores_an_instant_that_has_occurred(seed: int) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", [*QUICK_BUGS, *_soak(name for name in MUTANTS if name not in QUICK_BUGS)])
-def test_planted_bug_is_caught(name: str) -> None:
+def test_planted_bug_is_caught(name: str, find_seed: FindSeed) -> None:
     kinds = QUICK_BUGS.get(name, ())
     # These runs have transactions in a compacted topic.
-    seeds = range(FIRST_SEEDS.get(name, 1), 3 * MAX_SEEDS_PER_BUG, 3)
+    seeds = range(1, 3 * MAX_SEEDS_PER_BUG, 3)
     with planted(MUTANTS, name):
-        results = (Simulation(seed, kinds=kinds).run() for seed in seeds)
-        caught = next((result for result in results if result.problem), None)
-
-    assert caught is not None and caught.problem.startswith("AssertionError")
-    assert not Simulation(caught.seed, kinds=kinds).run().problem
+        failing = find_seed(lambda seed: Simulation(seed, kinds=kinds).run().violates_invariant(), seeds)
+    assert not Simulation(failing, kinds=kinds).run().problem

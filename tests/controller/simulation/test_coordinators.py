@@ -6,6 +6,7 @@ import pytest
 
 from tests.controller.simulation.simulation import MUTANTS, Simulation
 from tests.simulation.framework import planted, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 
 # For each bug, the fault that exposes it fastest and a part of the resulting problem.
 CAUGHT = {
@@ -29,8 +30,8 @@ def test_tracing_does_not_change_schedule() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
-def test_planted_bug_is_caught(name: str) -> None:
+def test_planted_bug_is_caught(name: str, find_seed: FindSeed) -> None:
     kind, problem = CAUGHT[name]
     with planted(MUTANTS, name):
-        seed = next(seed for seed in range(30) if problem in Simulation(seed, kinds=[kind]).run().problem)
+        seed = find_seed(lambda seed: problem in Simulation(seed, kinds=[kind]).run().problem, range(30))
     assert not Simulation(seed, kinds=[kind]).run().problem

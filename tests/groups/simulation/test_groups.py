@@ -12,13 +12,12 @@ from rayqueue.server.coordinator_runtime.shard import Event
 from rayqueue.server.groups.coordinator import GroupEvent
 from tests.groups.simulation.mutants import KAFKA_MUTANTS, MUTANTS, RARE
 from tests.groups.simulation.simulation import MIN_COMMITS, MIN_FAULTS, Simulation
-from tests.simulation.framework import planted, slow_but, soak_but
+from tests.simulation.framework import planted, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 
 SEEDS_PER_TEST = 6
 KAFKA_SEEDS_PER_TEST = 3
 SEEDS_PER_MUTANT = 40
-# The search for these bugs starts at a seed that has found them.
-FIRST_SEEDS = {"no check of a classic commit": 8, "no generation check": 3}
 
 # The faults that expose a bug in the fewest seeds.
 FAULTS_FOR_MUTANT = {
@@ -30,7 +29,6 @@ FAULTS_FOR_MUTANT = {
     "failed append counts as committed": ["failing appends"],
     **dict.fromkeys(KAFKA_MUTANTS, ("stall streams", "change topics", "leave")),
 }
-QUICK_MUTANTS = {"a zombie coordinator responds", "response before the commit"}
 
 
 @pytest.mark.slow
@@ -71,12 +69,9 @@ def test_runs_are_deterministic() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, (name for name in MUTANTS if name not in RARE)))
-def test_planted_bug_is_detected(name: str) -> None:
+@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in RARE])
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     simulation = partial(Simulation, kinds=FAULTS_FOR_MUTANT.get(name, []), kafka=name in KAFKA_MUTANTS)
-    first_seed = FIRST_SEEDS.get(name, 0)
-    seeds = range(first_seed, first_seed + SEEDS_PER_MUTANT)
     with planted(MUTANTS, name):
-        failing = next((seed for seed in seeds if simulation(seed).run().problem), None)
-    assert failing is not None
+        failing = find_seed(lambda seed: simulation(seed).run().problem, range(SEEDS_PER_MUTANT))
     assert not simulation(failing).run().problem

@@ -12,33 +12,33 @@ from tests.ingest.simulation.kafka import Kafka
 from tests.ingest.simulation.mutants import DOCUMENT_MUTANTS, FILE_MUTANTS, KAFKA_MUTANTS
 from tests.ingest.simulation.simulation import Simulation
 from tests.simulation.framework import planted, slow_but
+from tests.simulation.pinned_seeds import FindSeed
 
 SEEDS_PER_TEST = 6
 SEEDS_PER_MUTANT = 200
 HANDOVERS = ["rebalance", "zombie", "slow commits"]
 
-# The source, the anomaly that each bug causes, the faults that expose it, and the seed at which the search starts.
+# The source, the anomaly that each bug causes, and the faults that expose it.
 EXPECTED = {
-    "the ledger is read uncommitted": (Kafka, "lost row", ["zombie"], 0),
-    "loading ends at the last stable offset": (Kafka, "duplicate", ["crash", *HANDOVERS], 0),
-    "loading ends at the group's offset": (Files, "duplicate", ["rebalance", "stop"], 3),
-    "a released shard is not loaded again": (Kafka, "lost row", ["zombie"], 2),
-    "an entry is written without an offset": (Files, "unfenced entry", ["appended file", "needless retry"], 0),
-    "work is kept after a lost session": (Files, "duplicate", HANDOVERS, 6),
-    "an unknown commit is repeated": (Files, "duplicate", ["unknown commits"], 0),
-    "the checksum is ignored": (Files, "mixed versions", ["replaced file", "appended file", "retry"], 0),
+    "the ledger is read uncommitted": (Kafka, "lost row", ["zombie"]),
+    "loading ends at the last stable offset": (Kafka, "duplicate", ["crash", *HANDOVERS]),
+    "loading ends at the group's offset": (Files, "duplicate", ["rebalance", "stop"]),
+    "a released shard is not loaded again": (Kafka, "lost row", ["zombie"]),
+    "an entry is written without an offset": (Files, "unfenced entry", ["appended file", "needless retry"]),
+    "work is kept after a lost session": (Files, "duplicate", HANDOVERS),
+    "an unknown commit is repeated": (Files, "duplicate", ["unknown commits"]),
+    "the checksum is ignored": (Files, "mixed versions", ["replaced file", "appended file", "retry"]),
     "an old listing applies to a returned shard": (
         Files,
         "stale listing",
         ["rebalance", "slow polls", "appended file"],
-        10,
     ),
-    "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"], 0),
-    "a deletion needs no lookup": (Documents, "wrong deletion", ["partial listings", "missing mount"], 0),
-    "the topic id is ignored": (Kafka, "foreign row", ["other topic"], 0),
-    "a fetch outlives its shard": (Kafka, "duplicate", ["rebalance", "slow polls"], 3),
-    "letters are resent before the last ones are committed": (Kafka, "duplicate", ["unfit rows", "repair", "stop"], 1),
-    "a poll does not wait for its records": (Kafka, "early catch-up", ["failed polls", "failed reads"], 0),
+    "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"]),
+    "a deletion needs no lookup": (Documents, "wrong deletion", ["partial listings", "missing mount"]),
+    "the topic id is ignored": (Kafka, "foreign row", ["other topic"]),
+    "a fetch outlives its shard": (Kafka, "duplicate", ["rebalance", "slow polls"]),
+    "letters are resent before the last ones are committed": (Kafka, "duplicate", ["unfit rows", "repair", "stop"]),
+    "a poll does not wait for its records": (Kafka, "early catch-up", ["failed polls", "failed reads"]),
 }
 MUTANTS = {**FILE_MUTANTS, **DOCUMENT_MUTANTS, **KAFKA_MUTANTS}
 
@@ -62,14 +62,13 @@ def test_run_is_deterministic_with_and_without_trace(origin: Any) -> None:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_planted_bug_is_detected(name: str) -> None:
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     """The run that exposes a bug must pass without it, so the test also fails if the product gets that bug."""
-    origin, anomaly, kinds, first = EXPECTED[name]
+    origin, anomaly, kinds = EXPECTED[name]
 
     def problem(seed: int) -> str:
         return Simulation(origin, seed, kinds=kinds).run().problem
 
     with planted(MUTANTS, name):
-        failing = next((seed for seed in range(first, first + SEEDS_PER_MUTANT) if anomaly in problem(seed)), None)
-    assert failing is not None
+        failing = find_seed(lambda seed: anomaly in problem(seed), range(SEEDS_PER_MUTANT))
     assert not problem(failing)

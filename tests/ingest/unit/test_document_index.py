@@ -76,6 +76,7 @@ def built_from_scratch(landing: Path) -> list[Any]:
     return chunks_in(database)
 
 
+@pytest.mark.slow
 def test_database_follows_the_documents(env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "SETTLE_S", 0.0)
     landing = tmp_path / "landing"

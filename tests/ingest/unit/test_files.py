@@ -97,6 +97,7 @@ def test_files_of_all_formats_become_rows_of_a_new_topic(env: Env, tmp_path: Pat
     assert len(env.admin.list_files(source.name, "done")) == 4
 
 
+@pytest.mark.slow
 def test_worker_creates_the_target_when_the_first_file_arrives(env: Env, tmp_path: Path) -> None:
     source = file_source(env, tmp_path)
     with source.running():
@@ -130,6 +131,7 @@ def test_source_finds_files_without_a_request(env: Env, tmp_path: Path) -> None:
         source.wait_until(lambda: source.column() == [1], "the row")
 
 
+@pytest.mark.slow
 def test_small_files_share_batches(env: Env, tmp_path: Path) -> None:
     for number in range(200):
         write(tmp_path / f"{number:03}.csv", csv([number]))
@@ -465,6 +467,7 @@ def test_file_that_the_store_denies_delays_no_other(env: Env, tmp_path: Path, mo
     assert source.column() == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["list_files", "open"])
 def test_store_that_hangs_is_reported(env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     write(tmp_path / "a.csv", csv([1]))
@@ -482,6 +485,7 @@ def test_store_that_hangs_is_reported(env: Env, tmp_path: Path, monkeypatch: pyt
 # Several workers
 
 
+@pytest.mark.slow
 def test_workers_that_join_and_leave_write_each_row_once_and_in_order(env: Env, tmp_path: Path) -> None:
     for index in range(4):
         write(tmp_path / f"large{index}.csv", padded_csv(range(index * LARGE, (index + 1) * LARGE)))
@@ -557,6 +561,7 @@ def test_deployment_rejects_what_would_lose_or_repeat_rows(env: Env, tmp_path: P
         find_target(source.spec, str(tmp_path))
 
 
+@pytest.mark.slow
 def test_deployments_do_not_all_begin_with_the_same_partition(env: Env, tmp_path: Path) -> None:
     source = file_source(env, tmp_path, env.topic(schema=NUMBERS, partitions=8))
     for number in range(12):  # The choice is random, so two deployments usually suffice.
@@ -579,6 +584,7 @@ def test_reset_of_the_group_repeats_no_row(env: Env, tmp_path: Path) -> None:
     assert source.column() == [1, 1]
 
 
+@pytest.mark.slow
 def test_number_beyond_all_ranges_fails_only_its_row(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.jsonl", '{"n": 1.5}\n')
     source = file_source(env, tmp_path)

@@ -223,6 +223,7 @@ def test_csv_options() -> None:
 # Records
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(
     text=st.text(alphabet='a,,""\n\r\\', max_size=30),

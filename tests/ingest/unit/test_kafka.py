@@ -353,6 +353,7 @@ def test_json_follows_the_schema_of_the_target_and_adds_columns_on_request(env):
     assert [letter.value for letter in source.letters()] == [b'{"n": "bad"}']
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"value_schema": pa.schema({"n": pa.int64(), "city": pa.string()})}])
 def test_columns_selects_fields(env, settings):
     topic = env.topic()
@@ -425,6 +426,7 @@ def test_avro_outlasts_an_outage_of_the_registry_and_a_new_version(env, registry
 # Deployment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
@@ -459,6 +461,7 @@ def test_unsuitable_topics_are_rejected(env):
             kafka_source(env, name, target, has_letters=False, **settings)
 
 
+@pytest.mark.slow
 def test_shorter_retention_of_the_target_is_a_warning(env, caplog):
     kafka_source(env, env.topic(), env.topic(), has_letters=False)
     assert "retention.ms" not in caplog.text

@@ -44,6 +44,7 @@ def test_versions_are_records_and_deletions_are_tombstones(env: Env, tmp_path: P
     assert [file.path for file in env.admin.list_files(source.name, "done")] == ["edited", "emptied"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tracks", [False, True])
 def test_paths_describe_a_file_of_any_size(env: Env, tmp_path: Path, tracks: bool) -> None:
     video = tmp_path / "camera=north/a.mp4"

@@ -97,6 +97,7 @@ def test_only_a_declared_type_changes_a_value(suffix: str, kind: Any, kept: list
         assert read_rows(reader, inferred({"a": kind})) == (declared if value in kept else [UNFIT]), value
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.text("0019.-+e ", max_size=5) | st.floats(allow_nan=False).map(repr), min_size=1, max_size=3))
 def test_inferred_type_accepts_its_samples(texts: list[str]) -> None:
@@ -157,6 +158,7 @@ def test_stray_quotes(text: str, options: dict[str, Any], rows: list[Any]) -> No
     assert ingest(reader_for("a.csv", text.encode(), column_names=list(TEXTS), **options), TEXTS) == rows
 
 
+@pytest.mark.slow
 def test_any_character_can_be_special() -> None:
     for character in set(map(chr, range(1, 128))) - set('\r\nxy,"'):
         for option in ("delimiter", "quote_char", "escape_char"):
@@ -167,6 +169,7 @@ def test_any_character_can_be_special() -> None:
             ]
 
 
+@pytest.mark.slow
 @settings(max_examples=500, deadline=None)
 @given(text=st.text('aé ,,""\n\r\\', max_size=20), width=st.integers(1, 2), window=st.sampled_from([1, 5, 100]))
 def test_any_text_is_read_as_the_strict_csv_module_reads_it(text: str, width: int, window: int) -> None:
@@ -201,6 +204,7 @@ def test_wide_rows_are_read_in_larger_chunks(monkeypatch: pytest.MonkeyPatch) ->
     assert raw_records(reader) == lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["csv", "json", "parquet"])
 @pytest.mark.parametrize("selection", ["*", "text", "number"])
 def test_file_of_duckdb_has_its_rows(tmp_path: Path, suffix: str, selection: str) -> None:
@@ -226,6 +230,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     values=st.lists(_VALUES, min_size=1, max_size=4),

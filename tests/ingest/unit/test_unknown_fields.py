@@ -33,6 +33,7 @@ def test_unknown_field_fails_its_row_and_unknown_column_its_file(env: Env, tmp_p
     assert (sorted(source.column()), source.states()) == ([1, 2, 3, 4, 5], {"README.txt": "failed"})
 
 
+@pytest.mark.slow
 def test_columns_selects_fields_in_every_format(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "day=1/a.json", '[{"n": 1, "x": {"y": 1}}, {"n": 2, "x": 5}]\n')
     write(tmp_path / "b.csv", b"x,n\n\xff,3\n")
@@ -58,6 +59,7 @@ def test_null_field_gets_the_type_of_its_first_value(env: Env, tmp_path: Path) -
     assert source.rows()[-1] == row
 
 
+@pytest.mark.slow
 def test_keys_that_are_data_leave_room_for_a_repair(env: Env, tmp_path: Path) -> None:
     target = env.topic(schema=pa.schema({"cart": pa.struct({"sku": pa.int64()})}))
     source = file_source(env, tmp_path, target, add_columns=True)

@@ -6,7 +6,8 @@ import pytest
 
 from tests.queues.simulation.mutants import MUTANTS
 from tests.queues.simulation.simulation import Simulation
-from tests.simulation.framework import planted, slow_but, soak_but
+from tests.simulation.framework import planted, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 
 SEEDS_PER_TEST = 4
 SEEDS_PER_MUTANT = 40
@@ -29,11 +30,6 @@ EXPECTED = {
     "response before the write": ("repeat after ack", ["deposed leader", "kill leader"]),
     "delivery without a write": ("lost lock", ["deposed leader"]),
 }
-QUICK_MUTANTS = {
-    "a record is finished before its dead letter",
-    "a lock expires early",
-    "a lock starts before its delivery",
-}
 
 
 @pytest.mark.slow
@@ -53,11 +49,11 @@ def test_runs_are_deterministic() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, MUTANTS))
-def test_planted_bug_is_detected(name: str) -> None:
+@pytest.mark.parametrize("name", MUTANTS)
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     anomaly, kinds = EXPECTED[name]
     with planted(MUTANTS, name):
-        seeds = (seed for seed in range(SEEDS_PER_MUTANT) if anomaly in Simulation(seed, kinds=kinds).run().problem)
-        failing = next(seeds, None)
-    assert failing is not None
+        failing = find_seed(
+            lambda seed: anomaly in Simulation(seed, kinds=kinds).run().problem, range(SEEDS_PER_MUTANT)
+        )
     assert not Simulation(failing, kinds=kinds).run().problem

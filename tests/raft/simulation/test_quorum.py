@@ -15,6 +15,7 @@ from rayqueue.server.raft.messages import AnyMessage, Effect
 from tests.raft.simulation.mutants import MUTANTS, RARE
 from tests.raft.simulation.simulation import FAULTS, OPERATIONS, Simulation
 from tests.simulation.framework import planted, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +24,6 @@ BATCHES = 8
 SEEDS = 25
 # The number of schedules that must find a planted bug. Most bugs are found within the first dozen.
 SEEDS_FOR_A_MUTANT = 150
-# The search for a rare bug starts at a seed that has found it.
-FIRST_SEEDS = {"removed-leader-does-not-campaign": 166}
 
 
 @pytest.mark.parametrize("batch", soak_but((0, 4), range(BATCHES)))
@@ -49,21 +48,17 @@ def test_schedules_cover_all_effects_and_faults() -> None:
     assert len(faults) >= 10, faults
 
 
-def is_caught(mutant: str, schedules: int) -> bool:
-    first_seed = FIRST_SEEDS.get(mutant, 1)
-    with planted(MUTANTS, mutant):
-        return any(Simulation(seed).run().problem for seed in range(first_seed, first_seed + schedules))
-
-
 @pytest.mark.parametrize("mutant", [name for name in MUTANTS if name not in RARE])
-def test_planted_bugs_are_caught(mutant: str) -> None:
-    assert is_caught(mutant, SEEDS_FOR_A_MUTANT), f"not found by {SEEDS_FOR_A_MUTANT} schedules"
+def test_planted_bugs_are_caught(mutant: str, find_seed: FindSeed) -> None:
+    with planted(MUTANTS, mutant):
+        find_seed(lambda seed: Simulation(seed).run().problem, range(1, SEEDS_FOR_A_MUTANT))
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", RARE)
-def test_rare_planted_bugs_are_caught(mutant: str) -> None:
-    assert is_caught(mutant, 1_000)
+def test_rare_planted_bugs_are_caught(mutant: str, find_seed: FindSeed) -> None:
+    with planted(MUTANTS, mutant):
+        find_seed(lambda seed: Simulation(seed).run().problem, range(1, 1_000))
 
 
 def test_schedule_is_deterministic() -> None:

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.simulation.framework import planted, slow_but, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 from tests.stage.simulation.mutants import MUTANTS
 from tests.stage.simulation.simulation import Simulation
 
@@ -56,13 +57,12 @@ def test_run_is_deterministic_with_and_without_trace() -> None:
 
 
 @pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, MUTANTS))
-def test_planted_bug_is_detected(name: str) -> None:
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     anomaly, kinds, settings = EXPECTED[name]
 
     def problem(seed: int) -> str:
         return Simulation(seed, kinds=kinds, settings=settings).run().problem
 
     with planted(MUTANTS, name):
-        failing = next((seed for seed in range(SEEDS_PER_MUTANT) if anomaly in problem(seed)), None)
-    assert failing is not None
+        failing = find_seed(lambda seed: anomaly in problem(seed), range(SEEDS_PER_MUTANT))
     assert not problem(failing)

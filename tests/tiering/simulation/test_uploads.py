@@ -38,6 +38,7 @@ from rayqueue.server.tiering import restore
 from rayqueue.server.tiering.uploader import PartitionUploader, UploadState, pointer_to
 from tests.simulation.framework import planted
 from tests.simulation.memory_store import MemoryStore
+from tests.simulation.pinned_seeds import FindSeed
 from tests.support.seeds import RUN_SEED
 
 SEEDS = 5
@@ -414,7 +415,13 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_planted_bug_is_caught(name: str) -> None:
-    with planted(MUTANTS, name), pytest.raises((AssertionError, CorruptRemoteObject)):
-        for seed in range(200):
+def test_planted_bug_is_caught(name: str, find_seed: FindSeed) -> None:
+    def fails(seed: int) -> bool:
+        try:
             simulate(seed)
+        except (AssertionError, CorruptRemoteObject):
+            return True
+        return False
+
+    with planted(MUTANTS, name):
+        find_seed(fails, range(200))

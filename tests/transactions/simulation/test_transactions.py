@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.replication.simulation.simulation import COMPACTION
-from tests.simulation.framework import planted, slow_but, soak_but
+from tests.simulation.framework import planted, soak_but
+from tests.simulation.pinned_seeds import FindSeed
 from tests.transactions.simulation.mutants import MUTANTS
 from tests.transactions.simulation.simulation import Simulation
 
@@ -23,11 +24,6 @@ EXPECTED = {
     "a commit with an old epoch succeeds": ("zombie write", ["stall application"], {}),
     "the transaction log is not flushed": ("torn transaction", ["power failure"], FLUSHED),
     "the offsets log is not flushed": ("torn transaction", ["power failure"], FLUSHED),
-}
-QUICK_MUTANTS = {
-    "open transactions are readable",
-    "aborted offsets are committed",
-    "the transaction log is not flushed",
 }
 
 
@@ -47,14 +43,13 @@ def test_run_is_deterministic_with_and_without_trace() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", slow_but(QUICK_MUTANTS, MUTANTS))
-def test_planted_bug_is_detected(name: str) -> None:
+@pytest.mark.parametrize("name", MUTANTS)
+def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     anomaly, kinds, settings = EXPECTED[name]
 
     def problem(seed: int) -> str:
         return Simulation(seed, kinds=kinds, settings=settings).run().problem
 
     with planted(MUTANTS, name):
-        failing = next((seed for seed in range(SEEDS_PER_MUTANT) if anomaly in problem(seed)), None)
-    assert failing is not None
+        failing = find_seed(lambda seed: anomaly in problem(seed), range(SEEDS_PER_MUTANT))
     assert not problem(failing)
