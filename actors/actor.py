@@ -638,7 +638,7 @@ class Actor(ABC, Generic[Options]):
 
 
 async def _cancel(tasks: set[Any]) -> None:
-    """Cancels tasks and waits for them. It repeats, because `asyncio.wait_for` can lose a cancellation before 3.12."""
+    """Cancels tasks and waits for them. It repeats, because the code of a library can lose a cancellation."""
     while tasks:
         for task in tasks:
             task.cancel()

@@ -913,6 +913,7 @@ class AdminClient:
             ConfigError: An argument is invalid, or the stage is a source.
             OffsetOutOfRange: Some of the records may have been deleted, and `force` is false.
             GroupNotEmpty: The workers have not ended within three minutes. The stage continues unchanged.
+            UnsupportedVersion: The stage is active, and its last deployment used release 0.4.
         """
         return self._operations.run(replay.replay_stage, self.describe_stage(name), since, deployment, force, dry_run)
 

@@ -314,7 +314,7 @@ def _time_left(deadline: float) -> float:
     return min(lifecycle.START_TIMEOUT_S, max(named_actors.OVERVIEW_ATTEMPT_S, deadline - time.monotonic()))
 
 
-@ray_session.disconnecting_without_project()
+@ray_session.keeps_connection_if_usable()
 def start(
     name: str = DEFAULT_NAME,
     brokers: int | None = None,
@@ -332,7 +332,8 @@ def start(
 
     The function uses the Ray cluster that this process is connected to, or the one at `RAY_ADDRESS`, or one that runs
     on this machine. If there is none and `RAY_ADDRESS` is not set, it starts a local Ray instance. With `min_nodes`, it
-    waits for Ray instead. It never creates a new cluster while a node has a sign of an existing one.
+    waits for Ray instead. It never creates a new cluster while a node has a sign of an existing one. Under
+    `uv run`, it disconnects afterwards from a Ray cluster that needs a copy of your project to run your code.
 
     The cluster shuts down cleanly when Ray drains all of its nodes, as after SIGTERM. If Ray keeps running, the cluster
     starts again when those nodes return. If this program has started Ray, its exit and `ray.shutdown()` are clean ends
@@ -463,7 +464,7 @@ def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
         )
 
 
-@ray_session.disconnecting_without_project()
+@ray_session.keeps_connection_if_usable()
 def connect(name: str = DEFAULT_NAME) -> Cluster:
     """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
@@ -612,7 +613,6 @@ def recover_quorum(
     return None if overview is None else Cluster(overview)
 
 
-@ray_session.disconnecting_without_project()
 def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
@@ -636,13 +636,14 @@ def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
-    if not ray_session.try_attach():
-        return False
-    outcome = lifecycle.finish_uploads(name, seconds)
-    discovery.forget(name)
-    was_running = lifecycle.shut_down_cluster(name)
-    if not lifecycle.cluster_names():
-        local_ray.stop_if_started()
+    with ray_session.closing_new_connection():
+        if not ray_session.try_attach():
+            return False
+        outcome = lifecycle.finish_uploads(name, seconds)
+        discovery.forget(name)
+        was_running = lifecycle.shut_down_cluster(name)
+        if not lifecycle.cluster_names():
+            local_ray.stop_if_started()
     outcome.check()
     return was_running
 

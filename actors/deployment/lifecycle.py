@@ -740,7 +740,7 @@ def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
 
     reports, python_path = nodes.probe_all(data_dir)
     # A node that does not respond may have a newer log or more replicas.
-    nodes.check_usable(one for one in reports if one.has_data or (one.error and one.error.retriable))
+    nodes.check_usable(one for one in reports if one.may_have_data)
     if not nodes.find_cluster_id(reports):
         raise ConfigError(f"No node has a cluster in {data_dir}. Pass the cluster's data directory.")
     replicas = nodes.find_metadata(reports, python_path)

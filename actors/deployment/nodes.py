@@ -38,7 +38,7 @@ from rayqueue.errors import (
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.features import THIS_RELEASE, Release
 from rayqueue.ray_api import environments, named_actors, private
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE
+from rayqueue.ray_api.environments import HEAD_RESOURCE
 from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import RayNode
 from rayqueue.server.data_files import CLUSTER_FILE, UNUSED_FILE
@@ -91,6 +91,12 @@ class NodeReport(RayNode):
     has_cluster_file: bool = False
     has_node_monitor: bool = False
     unused_brokers: frozenset[int] = frozenset()
+
+    @property
+    def may_have_data(self) -> bool:
+        """Whether the node has data, or has not run its probe. A disk that the probe cannot read counts as lost."""
+        has_run_probe = bool(self.data_dir) or isinstance(self.error, StorageError)
+        return self.has_data or not has_run_probe
 
     def at_feature_level(self, level: int) -> NodeReport:
         """Returns this report, with an error if the node's release cannot be a part of a cluster with this level."""
@@ -297,14 +303,12 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
 
 
 def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
-    """Returns the result of a probe without waiting for it. `task` can also be an error of `run_on_nodes`.
+    """Returns the result of a probe without waiting for it.
 
     The report's error is `BrokerNotAvailable` if the node has not responded, `StorageError` if the data directory
     cannot be used there, `UnsupportedVersion` if that directory is too old or too new, and `ConfigError` if the node
     has no release that can run in one cluster with this one.
     """
-    if isinstance(task, RayQueueError):
-        return dataclasses.replace(node, error=task)
     try:
         result = ray.get(task, timeout=0)
     except ray.exceptions.RayTaskError as error:
@@ -343,9 +347,15 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
     def probe(python_path: str) -> list[NodeReport]:
         nodes = [node for node in list_nodes() if not node.is_draining]
         submitters = {node.node_id: partial(start_probe, node, data_dir, python_path) for node in nodes}
-        tasks = environments.run_on_nodes(submitters, PROBE_TIMEOUT_S)
+        tasks, errors = environments.run_on_nodes(submitters, PROBE_TIMEOUT_S)
         alive = {node.node_id for node in list_nodes()}
-        return [probe_result(tasks[node.node_id], node, data_dir) for node in nodes if node.node_id in alive]
+        reports = []
+        for node in nodes:
+            if error := errors.get(node.node_id):  # The error is retriable, so that the placer probes the node again.
+                reports.append(dataclasses.replace(node, error=BrokerNotAvailable(str(error))))
+            else:
+                reports.append(probe_result(tasks[node.node_id], node, data_dir))
+        return [report for report in reports if report.node_id in alive]
 
     reports = probe("")
     own_address = ray.util.get_node_ip_address()

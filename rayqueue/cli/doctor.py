@@ -166,7 +166,7 @@ def _check_ray(name: str) -> Iterator[Check]:
     try:
         ray_session.attach(needs=ray_session.Needs.RAYQUEUE)
         nodes, needed = lifecycle.inspect_nodes(name)
-    except ConfigError as error:  # Ray is running, and the error has the advice.
+    except (ConfigError, BrokerNotAvailable) as error:  # Ray is running, and the error has the advice.
         yield Check("Ray", FAIL, str(error))
         return
     except Exception as error:  # Any failure is a result to report.
@@ -207,7 +207,7 @@ def _check_uv() -> Iterator[Check]:
             environments.check_node(environments.head_node_id())
     except ClusterNotRunning:  # The next check reports this.
         return
-    except ConfigError as error:
+    except (ConfigError, BrokerNotAvailable) as error:
         yield Check("uv", WARN, "a stage of this project cannot start", str(error))
     else:
         yield Check("uv", OK, "Ray can start processes for this project")

@@ -38,8 +38,8 @@ from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.transactions import AddWriterRequest
+from rayqueue.ray_api.environments import HEAD_RESOURCE
 from rayqueue.ray_api.private import operators_with_retry_lists, uses_ray_client
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 
 if TYPE_CHECKING:
     from ray.data.datasource.datasink import WriteResult

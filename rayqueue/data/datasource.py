@@ -65,7 +65,7 @@ from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.ray_api import private, ray_session
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE
+from rayqueue.ray_api.environments import HEAD_RESOURCE
 from rayqueue.types import Watermarks
 
 log = logging.getLogger("rayqueue.data")

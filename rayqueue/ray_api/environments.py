@@ -28,13 +28,15 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
 from rayqueue.ray_api import private
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE
 
 log = logging.getLogger("rayqueue.cluster")
 
 T = TypeVar("T")
 RuntimeEnv = Mapping[str, Any]
 Task = Any  # The reference to the result of a task.
+
+# Ray gives this resource to the head node.
+HEAD_RESOURCE = "node:__internal_head__"
 
 # A process can take a minute to start on a busy node.
 PROCESS_TIMEOUT_S = 120.0
@@ -72,31 +74,36 @@ def head_node_id() -> str:
 def run_task(function: Callable[..., T], *args: Any, runtime_env: RuntimeEnv | None = None, node_id: str = "") -> T:
     """Runs a function as a task, by default on this node. Only the start of its process has a time limit.
 
-    Raises:
-        ConfigError: Ray cannot start a process in the environment.
+    It raises the errors of `check_node`.
     """
     if not node_id:
         node_id = head_node_id() if private.uses_ray_client() else ray.get_runtime_context().get_node_id()
     check_node(node_id, runtime_env)
-    return ray.get(_submit(node_id, runtime_env, function, *args))
+    result: Any = ray.get(_submit(node_id, runtime_env, function, *args))
+    return result
 
 
 def check_node(node_id: str, runtime_env: RuntimeEnv | None = None) -> None:
-    """Raises `ConfigError` unless a node can start a process. `runtime_env` extends the environment of the caller."""
+    """Checks that a node can start a process. `runtime_env` extends the environment of the caller.
+
+    Raises:
+        ConfigError: Ray cannot install the environment, or the command that starts a process fails.
+        BrokerNotAvailable: No process has started within the time limit.
+    """
     submit = partial(_submit, node_id, runtime_env, lambda: None)
     try:
-        outcome = run_on_nodes({node_id: submit}, PROCESS_TIMEOUT_S, runtime_env)[node_id]
+        tasks, errors = run_on_nodes({node_id: submit}, PROCESS_TIMEOUT_S, runtime_env)
     except ValueError as invalid:
         raise ConfigError(f"Ray rejects the runtime_env: {invalid}") from invalid
-    if isinstance(outcome, RayQueueError):
-        raise ConfigError(str(outcome))
-    if error := outcome.future().exception():
+    if errors:
+        raise errors[node_id]
+    if error := tasks[node_id].future().exception():
         raise ConfigError(f"Ray cannot install the runtime_env, or cannot start a process in it: {error}") from error
 
 
 def run_on_nodes(
     submitters: Mapping[str, Callable[[], Task]], timeout_s: float, runtime_env: RuntimeEnv | None = None
-) -> dict[str, Task | RayQueueError]:
+) -> tuple[dict[str, Task], dict[str, RayQueueError]]:
     """Runs one short task on each of several nodes, and waits for them.
 
     Args:
@@ -105,8 +112,8 @@ def run_on_nodes(
         runtime_env: What the tasks add to the environment of the caller.
 
     Returns:
-        The finished task of each node, or else an error. It is a `ConfigError` if the command that starts a process
-        fails, and `BrokerNotAvailable` after the time limit.
+        The submitted tasks, and the error of each node that has not finished one. It is a `ConfigError` if the command
+        that starts a process fails, and `BrokerNotAvailable` after the time limit.
     """
     environment = {**ray.get_runtime_context().runtime_env, **(runtime_env or {})}
     command = environment.get("py_executable") or ""
@@ -125,7 +132,7 @@ def run_on_nodes(
                     f"Ray cannot start a process on node {_address(node_id)} with {command!r}. {failure} {advice}"
                 )
     tasks = {node_id: submit() for node_id, submit in submitters.items() if node_id not in errors}
-    return {**tasks, **errors, **_wait_or_cancel(tasks, timeout_s, advice)}
+    return tasks, errors | _wait_or_cancel(tasks, timeout_s, advice)
 
 
 def _wait_or_cancel(tasks: Mapping[str, Task], timeout_s: float, advice: str) -> dict[str, RayQueueError]:
@@ -144,7 +151,7 @@ def _wait_or_cancel(tasks: Mapping[str, Task], timeout_s: float, advice: str) ->
         ray.cancel(tasks[node_id])  # Otherwise Ray would keep starting processes for it.
         errors[node_id] = BrokerNotAvailable(
             f"Node {_address(node_id)} has not run a task within {timeout_s:g} s. Either the node is overloaded, or "
-            f"Ray's processes fail to start there. {advice} {_describe_log(node_id)}"
+            f"Ray's processes hang or fail while they start. {advice} {_describe_log(node_id)}"
         )
     return errors
 

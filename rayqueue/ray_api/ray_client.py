@@ -16,13 +16,11 @@ import ray.exceptions
 from rayqueue._internal.error_text import first_line
 from rayqueue._internal.version import __version__
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
+from rayqueue.ray_api.environments import HEAD_RESOURCE, PROGRESS_INTERVAL_S, check_node, head_node_id
 from rayqueue.ray_api.private import uses_ray_client
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-# Ray gives this resource to the head node.
-HEAD_RESOURCE = "node:__internal_head__"
 
 
 def on_cluster(function: Callable[P, T]) -> Callable[P, T]:
@@ -50,14 +48,17 @@ def _run_on_head(call: Callable[[], T]) -> T:
     remote: Any = ray.remote(num_cpus=0, max_retries=0, resources={HEAD_RESOURCE: 0.001})(run)
     task = remote.remote(__version__, pickle.dumps(functools.partial(pickled_outcome, call)))
     try:
+        _, unfinished = ray.wait([task], timeout=PROGRESS_INTERVAL_S)
+        if unfinished:  # The function may take any time, but Ray must be able to start its process.
+            check_node(head_node_id())
         outcome = ray.get(task)
-    except KeyboardInterrupt:
-        ray.cancel(task)
-        raise
     except ray.exceptions.RayTaskError as error:
         raise RayQueueError(f"The task on Ray's head node failed: {error}") from error
     except ray.exceptions.RayError as error:
         raise BrokerNotAvailable(f"Failed to run a task on Ray's head node: {first_line(error)}") from error
+    except (KeyboardInterrupt, RayQueueError):
+        ray.cancel(task)
+        raise
     if outcome is None:
         raise ConfigError(
             f"Ray Client runs rayqueue on the head node, which does not have rayqueue {__version__}. Install "

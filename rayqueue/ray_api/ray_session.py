@@ -73,14 +73,23 @@ def attach(shows_output: bool = False, needs: Needs = Needs.NOTHING) -> bool:
         if ray.is_initialized():
             return False
         _attach(shows_output, uses_uv_hook=False)
-        if needs_uv_hook(needs):
-            ray.shutdown()
-            try:
-                _attach(shows_output, uses_uv_hook=True)
-            except (RuntimeError, ValueError, ray.exceptions.RuntimeEnvSetupError) as error:
-                ray.shutdown()
-                raise ConfigError(f"Ray cannot upload the uv project: {error} {environments.UV_ADVICE}") from error
+        try:
+            if _needs_uv_hook(needs):
+                _reconnect_with_uv_hook(shows_output)
+        except BaseException:
+            ray.shutdown()  # Otherwise the caller's next attempt would use the connection without the hook.
+            raise
         return True
+
+
+def _reconnect_with_uv_hook(shows_output: bool) -> None:
+    ray.shutdown()
+    try:
+        _attach(shows_output, uses_uv_hook=True)
+    except (RuntimeError, ValueError, ray.exceptions.RuntimeEnvSetupError, ClusterNotRunning) as error:
+        # Ray Client reports an environment in which its server cannot start as a failed connection.
+        cause = error.__cause__ if isinstance(error, ClusterNotRunning) else error
+        raise ConfigError(f"Ray cannot use a copy of the uv project: {cause} {environments.UV_ADVICE}") from error
 
 
 def try_attach() -> bool:
@@ -135,30 +144,46 @@ def attached(needs: Needs = Needs.NOTHING) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def disconnecting_without_project() -> Iterator[None]:
-    """Surrounds a call that leaves its connection to the application, and closes one that lacks the uv project.
-
-    A job's environment cannot change. A later stage, dataset or task therefore needs a new connection with the hook.
-    """
+def closing_new_connection() -> Iterator[None]:
+    """Closes the connection to Ray if the block has opened it."""
     was_connected = ray.is_initialized()
     try:
         yield
     finally:
-        has_connected = not was_connected and ray.is_initialized()
-        if has_connected and needs_uv_hook(Needs.PROJECT):
+        if not was_connected:
             ray.shutdown()
 
 
-def needs_uv_hook(needs: Needs) -> bool:
+@contextlib.contextmanager
+def keeps_connection_if_usable() -> Iterator[None]:
+    """Surrounds a call that leaves a new connection to the application, and closes it if it lacks the uv project.
+
+    A job's environment cannot change. A later stage, dataset or task therefore needs a new connection with the hook.
+    """
+    if ray.is_initialized() or not private.is_uv_hook_active():
+        yield
+        return
+    is_usable = False
+    try:
+        yield
+        is_usable = not _needs_uv_hook(Needs.PROJECT)
+    finally:
+        with connect_lock:
+            if not is_usable and not _is_own_instance():  # `ray.shutdown` can stop an instance of this process.
+                ray.shutdown()
+
+
+def _needs_uv_hook(needs: Needs) -> bool:
     """Returns whether this process runs under `uv run`, and the workers of its connection may lack what it needs."""
     if needs is Needs.NOTHING or not private.is_uv_hook_active():
         return False
     if ray.get_runtime_context().runtime_env.get("py_executable"):  # The connection already has the hook.
         return False
-    directory = private.session_directory()
-    is_local = directory is not None and has_one_machine()
-    if directory is not None and is_local and (directory / OWN_INSTANCE_FILE).exists():
+    if _is_own_instance():
         return False
+    is_remote = private.uses_ray_client() or not has_one_machine()
+    if is_remote and needs is Needs.PROJECT:
+        return True
 
     def inspect_head() -> tuple[str, bool]:
         spec = importlib.util.find_spec("rayqueue")  # Any directory with that name has a spec, but no origin.
@@ -167,7 +192,7 @@ def needs_uv_hook(needs: Needs) -> bool:
     prefix, has_rayqueue = environments.run_task(inspect_head, node_id=environments.head_node_id())
     if needs is Needs.RAYQUEUE:
         return not has_rayqueue
-    return not is_local or prefix != sys.prefix
+    return prefix != sys.prefix
 
 
 def has_one_machine() -> bool:
@@ -181,6 +206,11 @@ def start_instance(**options: Any) -> None:
         private.disable_uv_hook(restore)
         ray.init(**options)
     mark_own_instance()
+
+
+def _is_own_instance() -> bool:
+    directory = private.session_directory()
+    return directory is not None and (directory / OWN_INSTANCE_FILE).exists()
 
 
 def mark_own_instance() -> None:

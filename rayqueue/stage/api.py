@@ -286,7 +286,7 @@ def worker_fields(
     }
 
 
-@ray_session.disconnecting_without_project()
+@ray_session.keeps_connection_if_usable()
 def get_stage(name: str) -> Stage:
     """Returns the handle of a stage that was deployed with a name, and is running or has failed.
 
@@ -539,8 +539,11 @@ class Stage:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._final_status is None and (supervisor := self._own_supervisor()) is not None:
-            self._stop_supervisor(supervisor, STOP_TIMEOUT_S)
+        with ray_session.closing_new_connection():
+            if self._final_status is None:
+                ray_session.try_attach()  # Under `uv run`, `get_stage` may have closed its connection.
+                if (supervisor := self._own_supervisor()) is not None:
+                    self._stop_supervisor(supervisor, STOP_TIMEOUT_S)
         release(self._deployment)
 
 

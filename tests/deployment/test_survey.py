@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from rayqueue.actors.deployment import nodes, survey
+from rayqueue.actors.deployment import lifecycle, nodes, survey
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.survey import Survey
-from rayqueue.errors import ConfigError, StorageError, UnsupportedVersion
+from rayqueue.errors import BrokerNotAvailable, ConfigError, StorageError, UnsupportedVersion
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.features import THIS_RELEASE, Release
@@ -102,3 +102,11 @@ def test_start_waits_only_with_min_nodes_and_joins_a_concurrent_start(monkeypatc
         wait(None, is_running=False)
     assert wait(3, is_running=True) is None
     assert len(wait(3, is_running=False).replicas) == 3
+
+
+@pytest.mark.parametrize("error", [BrokerNotAvailable("No response."), ConfigError("Cannot set up the runtime_env.")])
+def test_quorum_is_not_recovered_while_a_node_has_not_run_its_probe(error, monkeypatch):
+    monkeypatch.setattr(nodes, "probe_all", lambda _: ([node("a", 0), NodeReport("b", error=error)], ""))
+    monkeypatch.setattr(nodes, "find_metadata", lambda *_: [])
+    with pytest.raises(type(error)):
+        lifecycle._find_survivor("data")

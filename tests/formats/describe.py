@@ -179,7 +179,7 @@ def _portable_fields(kind: type) -> dict[str, bool]:
     if issubclass(kind, Config):
         # `portable.rebuild` gives every setting its default. Release 0.5 has published most settings as required.
         for name, setting in kind.settings().items():
-            if setting.level > 3 or name.startswith("backup."):
+            if setting.level > 4 or name.startswith("backup."):
                 fields[setting.attribute] = True
     return fields
 

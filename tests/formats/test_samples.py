@@ -353,7 +353,6 @@ def env_without_indexes(sample: Path, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(sample, tmp_path / "sample", "*.index")
 
 
-@pytest.mark.slow
 def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
     for topic, expected in RECORDS.items():
         assert contents(env_without_indexes.read(topic)) == expected

@@ -22,7 +22,7 @@ from ray.cluster_utils import Cluster
 import rayqueue
 from rayqueue.errors import BrokerNotAvailable, ConfigError, StageFailed
 from rayqueue.ray_api import environments
-from rayqueue.ray_api.ray_client import HEAD_RESOURCE
+from rayqueue.ray_api.environments import HEAD_RESOURCE
 from rayqueue.stage import deployment
 from rayqueue.stage.control import resources
 from tests.support.env import Env
@@ -54,7 +54,7 @@ except Exception as error:
 """
 DEPLOYMENT = f"""
 import pathlib, sys
-import rayqueue
+import ray, rayqueue
 
 def save(batch, path):
     pathlib.Path(path).write_text(sys.prefix)
@@ -63,8 +63,11 @@ with rayqueue.start("uv", data_dir=sys.argv[1], config={SMALL}):
     with rayqueue.AdminClient(cluster="uv") as admin, rayqueue.Producer(cluster="uv") as producer:
         admin.create_topic("events")
         producer.produce("events", b"1").result()
-    with rayqueue.map_topic(save, "events", None, name="save", fn_args=[sys.argv[2]], cluster="uv") as stage:
+    rayqueue.map_topic(save, "events", None, name="save", fn_args=[sys.argv[2]], cluster="uv")
+    ray.shutdown()
+    with rayqueue.get_stage("save") as stage:
         stage.wait(until_caught_up=True)
+    assert stage.status().state == "stopped"
 """
 OWN_CONNECTION = """
 import sys
@@ -155,7 +158,7 @@ def test_local_ray_uses_the_interpreter_and_the_directory_of_the_caller(project:
     assert (project.directory / "scripts/result").read_text() == str(project.directory / ".venv")
 
 
-def test_commands_upload_nothing_to_a_running_cluster(project: Project, tmp_path: Path):
+def test_commands_upload_nothing_and_start_servers_at_normal_priority(project: Project, tmp_path: Path):
     project.forbid_uploads()
     settings = [f"--config={name}={value}" for name, value in SMALL.items()]
     project.python("-m", "rayqueue", "start", "--data-dir", tmp_path / "data", *settings)
@@ -190,7 +193,8 @@ def test_task_whose_process_never_starts_ends_at_the_time_limit(tmp_path: Path):
     (tmp_path / "sitecustomize.py").write_text("import os\nos._exit(1)\n")
     runtime_env = {"env_vars": {"PYTHONPATH": str(tmp_path)}}
     task = ray.remote(num_cpus=0, runtime_env=runtime_env)(lambda: None)
-    (error,) = environments.run_on_nodes({environments.head_node_id(): task.remote}, 1.0, runtime_env).values()
+    _, errors = environments.run_on_nodes({environments.head_node_id(): task.remote}, 1.0, runtime_env)
+    (error,) = errors.values()
     assert isinstance(error, BrokerNotAvailable) and "raylet.err" in str(error)
 
 
@@ -214,5 +218,5 @@ def test_deployment_fails_with_the_output_of_the_command_on_any_node(env: Env, c
 
     monkeypatch.setattr(resources, "supervisor_placement", lambda: {"resources": {"other": 0.1}})
     monkeypatch.setattr(deployment, "PROGRESS_INTERVAL_S", 1.0)
-    with pytest.raises(ConfigError, match="HAS_PYTHON"):
+    with pytest.raises(StageFailed, match="HAS_PYTHON"):
         deploy(f"bash {script}")

@@ -1,7 +1,7 @@
 """A pytest plugin that remembers the seed with which each test exposes its planted bug.
 
-A change of the product can change the course of a run. A test whose seed no longer works searches for another one, so
-it only becomes slower. The summary of the run lists such tests, and the option `--pin-seeds` stores their new seeds.
+A change of the product can change the course of a run. A test whose seed no longer works searches for another one.
+The summary of the run lists such tests, and the option `--pin-seeds` stores their new seeds.
 """
 
 from __future__ import annotations

@@ -76,13 +76,15 @@ def _schema_of_frame(frame: Any) -> pa.Schema:
 
 def _field_of_series(name: str, series: Any) -> pa.Field:
     """Returns the field for the dtype of a column, or for its values if they are Python objects."""
-    if series.dtype != np.object_:
-        return pandas_field(name, series.dtype)
     advice = "Declare the types instead, as in schema={'city': str, 'km': float}."
     try:
+        if series.dtype != np.object_:
+            return pandas_field(name, series.dtype)
         kind = pa.array(series, from_pandas=True).type
-    except CONVERSION_ERRORS as error:
-        raise SchemaMismatch(f"The values of column {name!r} have no common Arrow type ({error}). {advice}") from error
+    except (SchemaMismatch, *CONVERSION_ERRORS) as error:
+        raise SchemaMismatch(f"No Arrow type fits all values of column {name!r} ({series.dtype}). {advice}") from error
+    if pa.types.is_decimal128(kind):  # Later values can have more digits before the point.
+        kind = pa.decimal128(38, kind.scale)
     if any(map(pa.types.is_null, leaf_types(kind))):
         raise SchemaMismatch(f"Column {name!r} has no value that determines its type. {advice}")
     return pa.field(name, kind)

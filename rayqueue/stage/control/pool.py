@@ -18,7 +18,7 @@ import ray
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import current_time, last_line, with_traceback
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import ConfigError
+from rayqueue.errors import BrokerNotAvailable, ConfigError
 from rayqueue.health.stages import StageState
 from rayqueue.ray_api import environments, private
 from rayqueue.stage.control import resources
@@ -442,6 +442,8 @@ class WorkerPool:
                     await asyncio.to_thread(environments.check_node, node_id)
             except ray.exceptions.RayError as error:
                 log.warning("Failed to check the node of worker %d: %s", worker.slot, error)
+            except BrokerNotAvailable as error:  # The node may only be overloaded.
+                worker.start_problem = str(error)
             except ConfigError as error:
                 worker.start_problem = str(error)
                 # A stage that has run keeps trying, because the cause can be an outage of a package index.

@@ -16,8 +16,9 @@ import ray
 
 from rayqueue._internal.error_text import last_line
 from rayqueue._internal.stable_names import StableReference
-from rayqueue.errors import ConfigError, RayQueueError, RequestTimeout, StageFailed, StageNotFound
+from rayqueue.errors import RayQueueError, RequestTimeout, StageFailed, StageNotFound
 from rayqueue.ray_api import environments, private
+from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.stage.control import stored_spec
 from rayqueue.stage.messages import StatusResponse, SupervisorState, from_fields, message
 from rayqueue.stage.spec import StageSpec
@@ -116,14 +117,14 @@ class SupervisorHandle:
         return response
 
     def check_environment(self, runtime_env: environments.RuntimeEnv | None) -> None:
-        """Ends the supervisor and raises `ConfigError` if it waits for a process that its node cannot start."""
-        if node_id := private.starting_node_id(self._actor):
+        """Ends the supervisor and raises `StageFailed` if it waits for a process that its node cannot start."""
+        if node_id := _starting_node_id(self.name):
             try:
                 environments.check_node(node_id, runtime_env)
-            except ConfigError:
-                if private.starting_node_id(self._actor):  # Otherwise it has started during the check.
+            except RayQueueError as error:
+                if _starting_node_id(self.name):  # Otherwise it has started during the check.
                     self.kill()
-                    raise
+                    raise StageFailed(f"Failed to start the supervisor of the stage. {error}") from error
 
     def kill(self) -> None:
         """Ends the supervisor and its workers immediately."""
@@ -133,6 +134,14 @@ class SupervisorHandle:
     def call(self, kind: str, response_timeout_s: float = RESPONSE_TIMEOUT_S, /, **arguments: Any) -> Any:
         """Sends a message, and returns the response."""
         return _result(self._actor.handle.remote(message(kind, **arguments)), response_timeout_s)
+
+
+@on_cluster
+def _starting_node_id(name: SupervisorName) -> str:
+    try:
+        return private.starting_node_id(ray.get_actor(name.actor_name, NAMESPACE))
+    except ValueError:  # The supervisor has ended.
+        return ""
 
 
 def _result(reference: Any, timeout_s: float) -> Any:

@@ -64,8 +64,7 @@ class Cluster:
         self.coordinators = Coordinators(self._leaders, [GROUPS_TOPIC], clocks, self._add_host, self._on_append)
 
     def first_metadata(self) -> ClusterState:
-        state = self._leaders.metadata()
-        return state
+        return self._leaders.metadata()
 
     def _add_host(self, process: CoordinatorProcess) -> None:
         self.hosts[process] = Host(self, process)

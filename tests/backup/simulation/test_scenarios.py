@@ -333,6 +333,7 @@ def test_backups_continue_while_deletions_hang(owner: ScriptedCluster) -> None:
     assert "delete" in owner.waiting and owner.entry.has_shut_down
 
 
+@pytest.mark.slow
 def test_denied_deletions_are_reported_until_the_garbage_is_gone(owner: ScriptedCluster) -> None:
     with patch.object(owner.store.store, "delete", side_effect=errors.RemoteStorageError("AccessDenied")):
         write_backups(owner, 20)

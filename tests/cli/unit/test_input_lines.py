@@ -34,6 +34,7 @@ def objects_of(stream: Pipe) -> list[object]:
     return [json.loads(line) for line in lines if line.strip()]
 
 
+@pytest.mark.slow
 @given(
     rows=st.lists(st.dictionaries(TEXTS, VALUES, min_size=1, max_size=2), max_size=3),
     is_array=st.booleans(),

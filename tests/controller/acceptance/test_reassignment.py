@@ -96,6 +96,7 @@ def test_pending_reassignment_is_listed_and_can_be_cancelled(env: Env):
         env.admin.reassign_partitions({(topic, 0): [9]})
 
 
+@pytest.mark.slow
 def test_throttle_slows_only_the_new_replica_and_can_be_lifted(env: Env):
     topic, old, (new, _) = create_topic(env)
     env.fill_batches(topic, 100, size=10_000)

@@ -1,4 +1,4 @@
-"""The data connectors in a process that is connected through Ray Client.
+"""The data connectors and the stages in a process that is connected through Ray Client.
 
 The test runs this file as a script, so that the test process keeps its own connection to Ray.
 """
@@ -76,7 +76,15 @@ def use_datasets() -> None:
         assert sorted(pa.concat_tables(batches)["id"].to_pylist()) == list(range(ROWS))
 
 
+def use_stages() -> None:
+    with pytest.raises(ConfigError, match="not found"):
+        rayqueue.map_topic(print, "source", None, name="sink", runtime_env={"py_executable": "missing-python"})
+    with rayqueue.map_topic(lambda _: None, "source", None, name="sink", num_cpus=0) as stage:
+        assert stage.wait(until_caught_up=True).records_in == ROWS
+
+
 if __name__ == "__main__":
     ray.init(sys.argv[1])
     with rayqueue.start(data_dir=f"{sys.argv[2]}/data", config=SETTINGS):
         use_datasets()
+        use_stages()

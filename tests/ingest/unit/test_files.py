@@ -123,6 +123,7 @@ def test_restart_reads_only_new_files_whatever_their_names_and_times(env: Env, t
     assert source.column() == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_source_finds_files_without_a_request(env: Env, tmp_path: Path) -> None:
     source = numbers_source(env, tmp_path, poll_interval=0.05)
     with source.running():
@@ -205,6 +206,7 @@ def test_retry_adds_only_the_repaired_rows_and_the_new_ones(env: Env, tmp_path: 
     assert source.column() == [0, 2, 4, 1, 5, 3]
 
 
+@pytest.mark.slow
 def test_retry_adds_rows_that_fit_after_a_change_of_the_topic(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.parquet", parquet(n=[1, 1000, 3]))
     source = file_source(env, tmp_path, env.topic(schema={"n": pa.int8()}))
@@ -252,6 +254,7 @@ def test_omission_covers_only_the_rows_that_have_failed(env: Env, tmp_path: Path
     assert source.column() == [1, 3, 0, 4]
 
 
+@pytest.mark.slow
 def test_failed_file_that_the_pattern_excludes_is_no_longer_reported(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "README.md", "n\n1\n")
     source = numbers_source(env, tmp_path, has_letters=False)
@@ -445,6 +448,7 @@ def test_failed_or_empty_listing_forgets_no_file(env: Env, tmp_path: Path) -> No
     assert source.column() == [1]
 
 
+@pytest.mark.slow
 def test_file_that_the_store_denies_delays_no_other(env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     denied = {"a.csv"}
     open_file = DirectoryFiles.open

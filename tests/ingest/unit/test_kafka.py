@@ -326,6 +326,7 @@ def test_records_after_a_batch_that_librdkafka_skips_are_not_collected():
 # Typed targets
 
 
+@pytest.mark.slow
 def test_json_fields_may_have_the_names_of_metadata(env):
     topic = env.topic()
     row = {"key": "field", "timestamp": 5, "offset": 7}
@@ -363,6 +364,7 @@ def test_columns_selects_fields(env, settings):
     assert source.rows() == [{"n": 1}]
 
 
+@pytest.mark.slow
 def test_value_schema_selects_the_fields_of_an_empty_topic(env):
     topic = env.topic()
     with pytest.raises(ConfigError, match="value_schema"):
@@ -373,6 +375,7 @@ def test_value_schema_selects_the_fields_of_an_empty_topic(env):
     assert source.rows() == [{"n": 1}]
 
 
+@pytest.mark.slow
 def test_avro_values_equal_those_that_a_consumer_decodes(env, registry):
     topic = env.topic()
     schema = record(
@@ -426,7 +429,6 @@ def test_avro_outlasts_an_outage_of_the_registry_and_a_new_version(env, registry
 # Deployment
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "named"),
     [
@@ -437,7 +439,7 @@ def test_avro_outlasts_an_outage_of_the_registry_and_a_new_version(env, registry
         ({"config": {"no.such.setting": 1}}, "no.such.setting"),
         ({"config": {"bootstrap.servers": ""}}, "bootstrap.servers"),
         ({"config": {"bootstrap.servers": "me:secret@host"}}, "credentials"),
-        ({"config": {"bootstrap.servers": "127.0.0.1:1"}}, "refused"),
+        pytest.param({"config": {"bootstrap.servers": "127.0.0.1:1"}}, "refused", marks=pytest.mark.slow),
         ({"value_format": "registry"}, "schema_registry_url"),
         ({"auto_offset_reset": "latest"}, "kafka_config"),
     ],

@@ -46,6 +46,7 @@ def test_columns_selects_fields_in_every_format(env: Env, tmp_path: Path) -> Non
     assert source.states() == {"d.csv": "failed", "e.json": "failed"}
 
 
+@pytest.mark.slow
 def test_null_field_gets_the_type_of_its_first_value(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.jsonl", '{"tip": null, "users": [{"id": 1, "age": null}]}\n')
     write(tmp_path / "a.csv", "n,km\n1,\n")
@@ -59,7 +60,6 @@ def test_null_field_gets_the_type_of_its_first_value(env: Env, tmp_path: Path) -
     assert source.rows()[-1] == row
 
 
-@pytest.mark.slow
 def test_keys_that_are_data_leave_room_for_a_repair(env: Env, tmp_path: Path) -> None:
     target = env.topic(schema=pa.schema({"cart": pa.struct({"sku": pa.int64()})}))
     source = file_source(env, tmp_path, target, add_columns=True)
@@ -72,6 +72,7 @@ def test_keys_that_are_data_leave_room_for_a_repair(env: Env, tmp_path: Path) ->
         assert source.catch_up().records_out == 6
 
 
+@pytest.mark.slow
 def test_source_whose_recent_rows_all_fail_reports_a_problem(env: Env, tmp_path: Path) -> None:
     bad_rows = MAX_LETTERS_IN_A_ROW * '{"m": 1}\n'
     source = numbers_source(env, tmp_path)

@@ -186,6 +186,7 @@ def test_reader_chooses_the_format_and_sets_unprocessable_tasks_aside(applicatio
         app.status(task_id)
 
 
+@pytest.mark.slow
 def test_wait_for_result_returns_a_final_status_or_times_out(application):
     app = application()
     task_id = app.enqueue(np.array([0.25, 0.5]))
@@ -199,6 +200,7 @@ def test_wait_for_result_returns_a_final_status_or_times_out(application):
     assert app.client.wait_for_result("nonsense").status == "UNKNOWN"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_failure_queues", [True, False])
 def test_failed_tasks_are_resent_with_their_ids(application, has_failure_queues):
     app, divisors = application(has_failure_queues=has_failure_queues), [0]

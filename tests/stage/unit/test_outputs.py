@@ -135,6 +135,7 @@ def test_batch_that_cannot_be_converted_uses_up_no_record(env: Env, monkeypatch:
     assert env.read(spec.dead_letter_topic) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [429, 503])
 def test_worker_still_reports_a_rate_limit_after_a_success(env: Env, status: int) -> None:
     function = Mock(side_effect=[HTTPError("", status, "", {}, None), None])
