@@ -9,6 +9,7 @@ import ray
 
 from rayqueue.config.broker import NodeKind
 from rayqueue.ray_api import private
+from rayqueue.ray_api.ray_client import on_cluster
 
 Resources = Mapping[str, float]
 
@@ -24,6 +25,7 @@ def needed_by(actor_options: Mapping[str, Any]) -> Resources:
     return {name: amount for name, amount in amounts.items() if amount}
 
 
+@on_cluster
 def supervisor_placement() -> dict[str, Any]:
     """Returns the actor options that prefer the most stable nodes, also when Ray restarts the actor.
 
