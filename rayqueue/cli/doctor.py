@@ -198,7 +198,7 @@ def _check_uv() -> Iterator[Check]:
     if paths := _relative_paths_out_of_project():
         found = (
             f"Ray's copy of this project would lack {', '.join(paths)}. That affects a program that calls Ray before "
-            "rayqueue, and the stages on a cluster of several machines."
+            "rayqueue, and the stages on a Ray cluster that has another Python environment."
         )
         yield Check("uv", WARN, found, environments.UV_ADVICE)
         return
@@ -214,10 +214,11 @@ def _check_uv() -> Iterator[Check]:
 
 
 def _relative_paths_out_of_project() -> list[str]:
-    """Return the relative path dependencies that are outside the uv project in the current directory."""
+    """Return the relative path dependencies that are outside the uv project of the current directory."""
+    files = (directory / "pyproject.toml" for directory in (Path.cwd(), *Path.cwd().parents))
     try:
-        sources = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["uv"]["sources"]
-    except (OSError, KeyError, tomllib.TOMLDecodeError):
+        sources = tomllib.loads(next(filter(Path.exists, files)).read_text())["tool"]["uv"]["sources"]
+    except (StopIteration, OSError, KeyError, tomllib.TOMLDecodeError):
         return []
     paths = [source.get("path", "") for source in sources.values() if isinstance(source, dict)]
     return [path for path in paths if os.path.normpath(path).startswith(os.pardir)]

@@ -49,7 +49,8 @@ UV_ADVICE = (
     "Under 'uv run', Ray uploads the current directory, and runs uv again in that copy. If the nodes already have your "
     "packages, as on a single machine, set RAY_ENABLE_UV_RUN_RUNTIME_ENV=0. Otherwise install uv on every node, use "
     "the cluster's versions of Python and Ray, run uv in the project's directory, keep all path dependencies inside "
-    "that directory, and list large files in .gitignore. See docs/installation.md."
+    "that directory and out of .gitignore, and list large files in .gitignore. To move a dependency there, run "
+    "'uv build --wheel PATH -o vendor --no-create-gitignore' and 'uv add vendor/*.whl'. See docs/installation.md."
 )
 _ADVICE = (
     "Correct the runtime_env of the job or the stage. If the node's Python environment has been moved or changed, "

@@ -67,7 +67,7 @@ def attach(shows_output: bool = False, needs: Needs = Needs.NOTHING) -> bool:
 
     Raises:
         ClusterNotRunning: Ray is not running.
-        ConfigError: Ray cannot upload the uv project.
+        ConfigError: The cluster has another version of Python or Ray, or Ray cannot upload the uv project.
     """
     with connect_lock:
         if ray.is_initialized():
@@ -225,6 +225,13 @@ def _attach(shows_output: bool, uses_uv_hook: bool) -> None:
         if address == "local":
             raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
         connect(address or "auto", shows_output, uses_uv_hook)
+    except RuntimeError as error:
+        if not str(error).startswith("Version mismatch"):  # Ray has no class for this error.
+            raise
+        raise ConfigError(
+            f"Cannot connect to Ray. {' '.join(str(error).split())}. Use the cluster's versions of Python and Ray. In "
+            "a uv project, run 'uv python pin VERSION' and 'uv add ray==VERSION'."
+        ) from error
     except ConnectionError as error:
         place = f"at RAY_ADDRESS={address}" if address else "on this machine"
         if type(error).__name__ == "AuthenticationError" or "InvalidAuthToken" in str(error.__cause__):

@@ -718,7 +718,7 @@ def _advise_on_local_owner(owners: Iterable[MemberDescription]) -> str:
         if (os.getpid(), owner.member_id) in _local_members:
             return (
                 f". Member {owner.member_id} is another consumer in this process, for example from an interrupted "
-                "notebook cell. If you no longer use it, call its close(), or restart the process or the kernel. "
+                "notebook cell. Call its close(). If no variable refers to it, restart the kernel or the process. "
                 "Create each consumer in a `with` block, which also closes it after an interrupt."
             )
     return ""

@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.large_inputs import is_frame, is_pandas
+from rayqueue.client.conversion.table_converter import index_column_name
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, pandas_field
 from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.format.schema.column_types import MAX_DEPTH
@@ -65,18 +66,19 @@ def arrow_schema(schema: Any) -> pa.Schema:
 
 
 def _schema_of_frame(frame: Any) -> pa.Schema:
-    """Returns the columns of a pandas DataFrame. A named level of its index is a column too, as after a `groupby`."""
-    levels = [
-        (name, frame.index.get_level_values(level))
-        for level, name in enumerate(frame.index.names)
-        if name is not None and name not in frame.columns
-    ]
-    return pa.schema([_field_of_series(str(name), series) for name, series in [*levels, *frame.items()]])
+    """Returns the columns of a pandas DataFrame. A level of its index is a column too, as after a `groupby`."""
+    columns = []
+    for level, name in enumerate(frame.index.names):
+        values = frame.index.get_level_values(level)
+        only_numbers_rows = name is None and values.dtype.kind in "iu"
+        if not only_numbers_rows and name not in frame.columns:
+            columns.append((index_column_name(name, level, []), values))
+    return pa.schema([_field_of_series(str(name), series) for name, series in [*columns, *frame.items()]])
 
 
 def _field_of_series(name: str, series: Any) -> pa.Field:
     """Returns the field for the dtype of a column, or for its values if they are Python objects."""
-    advice = "Declare the types instead, as in schema={'city': str, 'km': float}."
+    advice = "Declare the types, as in schema={'city': str, 'image': pa.fixed_shape_tensor(pa.uint8(), [8, 8])}."
     try:
         if series.dtype != np.object_:
             return pandas_field(name, series.dtype)

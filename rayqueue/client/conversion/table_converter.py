@@ -188,7 +188,13 @@ class TableConverter:
             return data
         if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
             return self._from_pandas(data, key_column)
-        if isinstance(data, Mapping) and data and all(isinstance(array, np.ndarray) for array in data.values()):
+        if isinstance(data, Mapping) and data:
+            for name, column in data.items():
+                if not isinstance(column, np.ndarray):  # The caller has converted the lists.
+                    raise _wrong_columns(
+                        f"Column {name!r} of the dict must be a list or a NumPy array, not {type(column).__name__}. "
+                        "Use pa.table() for other columns, or produce() for a single record."
+                    )
             return self._from_arrays(list(data.items()), _from_numpy)
         cause = None
         if hasattr(data, "__arrow_c_stream__"):
@@ -215,7 +221,7 @@ class TableConverter:
             return
         for index in (schema.pandas_metadata or {}).get("index_columns", ()):
             if isinstance(index, dict):
-                name = _index_column_name(index.get("name"), 0, schema.names)
+                name = index_column_name(index.get("name"), 0, schema.names)
                 if self._current_name(name) in self._fields and name not in schema.names:
                     raise SchemaMismatch(
                         f"Column {name!r} was the index of a DataFrame and is missing from the table. Pass "
@@ -269,7 +275,7 @@ class TableConverter:
         names = [str(name) for name in frame.columns]
         # A level of the index is written if the topic has a column for it. Other levels only label the rows.
         for level, level_name in enumerate(frame.index.names):
-            name = _index_column_name(level_name, level, names)
+            name = index_column_name(level_name, level, names)
             if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
         return self._from_arrays(columns, _from_series)
@@ -480,7 +486,7 @@ def _has_time_unit_of_arrow(times: np.ndarray[Any, Any]) -> bool:
     return multiple == 1 and unit in ("s", "ms", "us", "ns")
 
 
-def _index_column_name(name: Any, level: int, column_names: list[str]) -> str:
+def index_column_name(name: Any, level: int, column_names: list[str]) -> str:
     """Returns the name that Arrow gives to a level of a DataFrame's index."""
     return f"{_UNNAMED_INDEX_PREFIX}{level}__" if name is None or str(name) in column_names else str(name)
 

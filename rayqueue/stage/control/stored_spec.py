@@ -107,7 +107,7 @@ def _check_loadable(pickled: bytes, runtime_env: Any) -> None:
     if problem := environments.run_task(load, pickled, runtime_env=runtime_env):
         raise ConfigError(
             f"Ray's workers cannot load the function or its arguments: {problem}. Install the missing code on all "
-            "nodes, or send it with runtime_env, for example in its py_modules."
+            "nodes with 'pip install' or 'uv add', or send it with runtime_env, for example in its py_modules."
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import date, time
+from decimal import Decimal
 
 import numpy as np
 import pandas as pd
@@ -110,3 +111,10 @@ def test_table_gives_its_schema_and_a_dict_of_lists_is_a_table(env: Env, build):
             env.write_table(topic, columns | invalid)
     env.write_table(topic, columns)
     assert [message.value for message in env.read(topic)] == build(columns).to_pylist()
+
+
+def test_schema_of_a_frame_keeps_an_index_of_times_and_has_room_for_larger_decimals(env: Env):
+    frame = pd.DataFrame({"price": [Decimal("1.5"), Decimal("12.5")]}, index=pd.date_range("2026", periods=2))
+    topic = env.topic(schema=frame.head(1))
+    env.write_table(topic, frame)
+    assert [tuple(message.value.values()) for message in env.read(topic)] == list(frame["price"].items())
