@@ -158,7 +158,7 @@ def read_topic(
     """
     on_missing = parse_on_missing(on_missing)
     check_no_address(topic)
-    ray_session.attach_for_user_code()  # Ray Data's own read functions do the same.
+    ray_session.attach_for_dataset()
     names = column_names(columns)
     ray_options = _take_ray_options(options)
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}

@@ -162,7 +162,7 @@ def prepare_target(spec: StageSpec, options: FileOptions) -> FileOptions:
     if target is not None and options.track_changes:
         _check_keeps_documents(target)
     if options.is_bucket:  # The workers can have other credentials than this process.
-        ray_session.attach_for_user_code()
+        ray_session.attach_for_stage()
         runtime_env = spec.actor_options.get("runtime_env")
         outcome = environments.run_task(_inspect, options, target is None, runtime_env=runtime_env)
     else:

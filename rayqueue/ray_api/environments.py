@@ -186,10 +186,10 @@ def _try_command(node_id: str, runtime_env: RuntimeEnv | None, command: str) -> 
                 capture_output=True,
                 errors="replace",
             )
+        if result.returncode == 0:
+            return ""
         output = " ".join(result.stderr[-MAX_OUTPUT_CHARACTERS:].split())
-        return (
-            f"The command exits with status {result.returncode} and the output {output!r}." if result.returncode else ""
-        )
+        return f"The command exits with status {result.returncode} and the output {output!r}."
 
     # With an empty command, the task uses the node's own interpreter, but keeps the directory and the variables.
     return _submit(node_id, {**(runtime_env or {}), "py_executable": ""}, try_command)

@@ -9,7 +9,7 @@ The connections of this module use that *uv hook* only if the nodes may lack wha
 # Decision: rayqueue connects to Ray without Ray's uv hook. It connects again with the hook only if it is about to run
 #   code that the nodes may lack. It never changes a connection that the application has opened.
 # Reason: In the copy of a project, relative dependencies do not resolve, and relative files are temporary. The upload
-#   also fails beside large files. On a cluster of several machines, the hook is still how packages reach the workers.
+#   also fails if the directory has large files. On several machines, the workers still get their packages from uv.
 # Cost: Under `uv run`, a program connects to such a cluster more than once.
 
 from __future__ import annotations
@@ -73,13 +73,17 @@ def attach(shows_output: bool = False, needs: Needs = Needs.NOTHING) -> bool:
         if ray.is_initialized():
             return False
         _attach(shows_output, uses_uv_hook=False)
-        try:
-            if _needs_uv_hook(needs):
-                _reconnect_with_uv_hook(shows_output)
-        except BaseException:
-            ray.shutdown()  # Otherwise the caller's next attempt would use the connection without the hook.
-            raise
+        _add_uv_hook_if_needed(needs, shows_output)
         return True
+
+
+def _add_uv_hook_if_needed(needs: Needs, shows_output: bool) -> None:
+    try:
+        if _needs_uv_hook(needs):
+            _reconnect_with_uv_hook(shows_output)
+    except BaseException:
+        ray.shutdown()  # Otherwise the caller's next attempt would use the connection without the hook.
+        raise
 
 
 def _reconnect_with_uv_hook(shows_output: bool) -> None:
@@ -121,11 +125,19 @@ def attach_if_running(needs: Needs) -> bool:
     return True
 
 
-def attach_for_user_code() -> None:
+def attach_for_stage() -> None:
     """Connects to the running Ray cluster if necessary, or else starts a local instance with Ray's defaults."""
     with connect_lock:
         if not attach_if_running(Needs.PROJECT):
             start_instance(address="local")
+
+
+def attach_for_dataset() -> None:
+    """Calls `ray.init()` if necessary, as Ray Data does. It never joins an instance that ends with another program."""
+    with connect_lock:
+        if not ray.is_initialized():
+            _init(uses_uv_hook=False)
+            _add_uv_hook_if_needed(Needs.PROJECT, shows_output=True)
 
 
 @contextlib.contextmanager
@@ -202,10 +214,15 @@ def has_one_machine() -> bool:
 
 def start_instance(**options: Any) -> None:
     """Calls `ray.init` to start a local instance, whose workers use the interpreter and the directory of the caller."""
-    with contextlib.ExitStack() as restore:
-        private.disable_uv_hook(restore)
-        ray.init(**options)
+    _init(uses_uv_hook=False, **options)
     mark_own_instance()
+
+
+def _init(uses_uv_hook: bool, **options: Any) -> None:
+    with contextlib.ExitStack() as restore:
+        if not uses_uv_hook:
+            private.disable_uv_hook(restore)
+        ray.init(**options)
 
 
 def _is_own_instance() -> bool:
@@ -259,10 +276,8 @@ def connect(address: str, shows_output: bool, uses_uv_hook: bool = False) -> Non
         except (OSError, ValueError) as error:
             raise ConnectionError(f"Cannot connect to Ray at {resolved}: {error}") from error
     # With None, Ray follows the variable RAY_LOG_TO_DRIVER.
-    with keeping_signal_handlers(), contextlib.ExitStack() as restore:
-        if not uses_uv_hook:
-            private.disable_uv_hook(restore)
-        ray.init(address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)
+    with keeping_signal_handlers():
+        _init(uses_uv_hook, address=address, log_to_driver=None if shows_output else False, logging_level=logging.ERROR)
 
 
 @contextlib.contextmanager

@@ -75,7 +75,7 @@ def deploy(spec: StageSpec) -> SupervisorName:
         spec = _with_source(spec, metadata, connection)
         if not spec.is_source:  # A source can create its target later.
             _check_targets(spec, metadata)
-        ray_session.attach_for_user_code()
+        ray_session.attach_for_stage()
         size = stored_spec.check_portable(spec)
         spec, previous = _find_previous(spec, client)
         check_may_take_name(spec, previous, client)
