@@ -82,7 +82,7 @@ except rayqueue.errors.ConfigError as error:
 
 
 class Project:
-    """A uv project without packages of its own."""
+    """A uv project without dependencies."""
 
     def __init__(self, home: Path, address: str) -> None:
         self.directory = home / "app"
@@ -124,18 +124,20 @@ class Project:
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     """A Ray cluster that rayqueue has not started. Only its head has the variable `HAS_PYTHON`."""
-    nodes = Cluster()
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("HAS_PYTHON", "1")
-            patch.delenv("RAY_worker_niceness", raising=False)
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_TMPDIR", directory)  # Otherwise the cluster would become the default one of this machine.
+        patch.delenv("RAY_worker_niceness", raising=False)
+        patch.setenv("HAS_PYTHON", "1")
+        nodes = Cluster()
+        try:
             # Each process that has failed to start counts against this limit for a minute.
             config = {"worker_maximum_startup_concurrency": 8}
             nodes.add_node(num_cpus=1, include_dashboard=False, _system_config=config)
-        yield nodes
-    finally:
-        ray.shutdown()
-        nodes.shutdown()
+            patch.delenv("HAS_PYTHON")
+            yield nodes
+        finally:
+            ray.shutdown()
+            nodes.shutdown()
 
 
 @pytest.fixture

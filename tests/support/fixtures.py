@@ -16,9 +16,6 @@ from tests.support import asyncio_adapters, tiering_support
 from tests.support import env as support
 from tests.support.env import Env, unique_name
 
-# The default of 16 partitions for each internal topic would double the CPU time of a short test with its own cluster.
-FEW_SHARDS = {"offsets.topic.num.partitions": 3}
-
 
 @pytest.fixture(autouse=True)
 def client_classes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,12 +46,21 @@ def env(shared_cluster: InProcessCluster) -> Iterator[Env]:
 
 
 @pytest.fixture
-def start_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Env]]:
+def base_config() -> dict[str, Any]:
+    """The settings to which `start_cluster` adds those of the test."""
+    # The default of 16 partitions for each internal topic would double the CPU time of a short test.
+    return {"offsets.topic.num.partitions": 3}
+
+
+@pytest.fixture
+def start_cluster(
+    tmp_path_factory: pytest.TempPathFactory, base_config: dict[str, Any]
+) -> Iterator[Callable[..., Env]]:
     """A function that starts a cluster for this test only. It takes the keyword arguments of `InProcessCluster`."""
     with ExitStack() as stack:
 
         def start(**options: Any) -> Env:
-            options["config"] = FEW_SHARDS | (options.get("config") or {})
+            options["config"] = base_config | (options.get("config") or {})
             cluster = stack.enter_context(InProcessCluster(tmp_path_factory.mktemp("cluster"), **options))
             return stack.enter_context(closing(Env(cluster)))
 

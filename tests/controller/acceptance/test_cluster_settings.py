@@ -20,6 +20,12 @@ TOKEN = "a-secret-of-sufficient-length"
 QUICK_RETENTION = {"log.retention.check.interval.ms": 20}
 
 
+@pytest.fixture
+def base_config():
+    """These tests begin with the product's defaults."""
+    return {}
+
+
 @contextmanager
 def running(directory, config=None, **options):
     with InProcessCluster(directory, config=config, **options) as cluster, closing(Env(cluster)) as env:
