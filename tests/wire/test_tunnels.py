@@ -153,7 +153,9 @@ def test_proxy_needs_credentials(forwarded):
     assert code == errors.AuthenticationError.code
 
 
-def test_client_of_the_proxy_has_only_the_rights_of_an_external_client(cluster, local):
+def test_client_of_the_proxy_has_only_the_rights_of_an_external_client(cluster, local, monkeypatch):
+    # Some builds of Python lack sealed memory, and the server then offers none to any client.
+    monkeypatch.setattr("rayqueue.server.replication.apis.has_sealed_memory", lambda: True)
     leader = HOST, first_address(local)[1] + REPLICA_OFFSET
     for token in (None, read_token(cluster[0].data_dir / MEMBER_TOKEN_FILE)):
         with pytest.raises(errors.AuthenticationError):
