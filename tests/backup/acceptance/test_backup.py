@@ -482,7 +482,7 @@ def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: st
         write(cluster, b"first")
         back_up(cluster)
         write(cluster, b"second")
-    cli("backup", "verify", site.store)
+    retained = {backup["number"] for backup in cli.json("backup", "verify", site.store)}
     assert cli.json("backup", "describe", site.store)["has_shut_down"]
     damaged = max(site.store.glob(pattern))
     damaged.write_bytes(damaged.read_bytes()[:-5])
@@ -490,6 +490,8 @@ def test_verify_finds_a_damaged_object_without_a_cluster(site: Site, pattern: st
     newest, *older = cli.json("backup", "verify", site.store, status=1)
 
     assert damaged.name in newest["problems"][0]
+    # The entry before a damaged one also lists a backup that has been retired since, and whose objects may be gone.
+    older = [backup for backup in older if backup["number"] in retained]
     assert older
     assert not any(backup["problems"] for backup in older)
 
