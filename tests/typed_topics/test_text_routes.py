@@ -72,8 +72,9 @@ class Source(NamedTuple):
 
 @pytest.fixture(scope="module")
 def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KafkaEnv]:
+    # The records of `build_batch` are from 1970, so the default retention would delete them at its next check.
     with (
-        InProcessCluster(tmp_path_factory.mktemp("cluster"), console=True) as cluster,
+        InProcessCluster(tmp_path_factory.mktemp("cluster"), config={"retention.ms": -1}, console=True) as cluster,
         closing(KafkaEnv(cluster)) as env,
     ):
         yield env
