@@ -97,3 +97,7 @@ def send_signal(pids: Iterable[int], number: signal.Signals) -> None:
 
 def find_files(directory: Path, pattern: str) -> list[Path]:
     return list(directory.glob(pattern))
+
+
+def total_file_size(directory: Path, pattern: str) -> int:
+    return sum(path.stat().st_size for path in directory.glob(pattern))

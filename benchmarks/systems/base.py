@@ -121,6 +121,10 @@ class System(ABC):
         """Returns the sum of the end offsets. Kafka stores a whole Arrow batch as one message."""
 
     @abstractmethod
+    def segment_bytes(self, topic: str) -> int:
+        """Returns the size of one replica of the topic's segments, without separate index files."""
+
+    @abstractmethod
     def leader_process(self, topic: str) -> tuple[Node, int]:
         """Returns the node and the id of the process that leads partition 0."""
 

@@ -85,10 +85,11 @@ class RayqueueSystem(System):
             self._admin.alter_cluster_config({"log.disk.reserved.bytes": None})
 
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
-        """Creates a topic. As in Kafka's protocol, the setting `schema` makes it a typed topic."""
+        """Creates a topic. As in Kafka's protocol, the settings `schema` and `key.column` describe a typed topic."""
         settings = dict(config)
         schema = parse_schema(settings.pop("schema")) if "schema" in settings else None
-        self._admin.create_topic(topic, partitions, self.replication_factor, settings, schema)
+        key_column = settings.pop("key.column", None)
+        self._admin.create_topic(topic, partitions, self.replication_factor, settings, schema, key_column=key_column)
 
     def delete_topic(self, topic: str) -> None:
         node, log_dir = self.leader_node(topic), Path(self._partition(topic).path)
@@ -102,6 +103,9 @@ class RayqueueSystem(System):
 
     def message_count(self, topic: str) -> int:
         return sum(partition.end_offset or 0 for partition in self._admin.describe_topic(topic).partitions)
+
+    def segment_bytes(self, topic: str) -> int:
+        return sum(partition.size or 0 for partition in self._admin.describe_topic(topic).partitions)
 
     def leader_process(self, topic: str) -> tuple[Node, int]:
         endpoint = self._partition(topic).endpoint

@@ -33,7 +33,7 @@ _PLAIN = "without tiering"
 
 
 @contextlib.contextmanager
-def _admin_with_store(session: Session) -> Iterator[rayqueue.AdminClient]:
+def admin_with_store(session: Session) -> Iterator[rayqueue.AdminClient]:
     """Yields an admin client of a cluster that has a store. With several machines, --data-dir must be shared."""
     with rayqueue.AdminClient(**session.rayqueue(brokers=1).connection) as admin:
         admin.alter_cluster_config({"remote.storage.uri": session.nodes[0].directory / "store"})
@@ -68,7 +68,7 @@ def run_read(session: Session) -> dict[Metric, Figure]:
             raise AssertionError(f"The dataset has {dataset.count()} rows instead of {records + 1}.")
         return records / seconds
 
-    with _admin_with_store(session) as admin, system.topic(PARTITIONS) as topic:
+    with admin_with_store(session) as admin, system.topic(PARTITIONS) as topic:
         session.worker(session.nodes[0]).run(write_tables, system.connection, topic, records)
         admin.alter_topic_config(topic, TIERED | {"local.retention.bytes": 0, "file.delete.delay.ms": 0})
         directory = Path(admin.describe_topic(topic).remote_uri or "", "data")
@@ -103,7 +103,7 @@ def run_produce(session: Session) -> dict[Metric, Figure]:
         wait_until(lambda: uri is None or not Path(uri).exists(), "the uploaded files to be deleted")
         return rate
 
-    with _admin_with_store(session) as admin:
+    with admin_with_store(session) as admin:
         configs = {RAYQUEUE: TIERED, _PLAIN: {}}
         rates = session.alternate({name: functools.partial(measure, admin, one) for name, one in configs.items()})
     return {PRODUCE_RATE: Figure(rates[RAYQUEUE], _PLAIN, rates[_PLAIN])}
