@@ -216,8 +216,8 @@ def extents_by_object(logs: Iterable[StoredLog]) -> dict[str, list[Extent]]:
     return objects
 
 
-def batches_of(piece: bytes) -> Iterator[LogBatch]:
-    """Yields the batches of a piece whose CRC has been checked."""
+def slices_of(piece: bytes) -> Iterator[tuple[bytes, memoryview]]:
+    """Yields the index entries and the messages of each slice of a piece whose CRC has been checked."""
     view = memoryview(piece)
     position = 0
     while position < len(piece):
@@ -225,10 +225,16 @@ def batches_of(piece: bytes) -> Iterator[LogBatch]:
         entries_at = position + SLICE_HEADER.size
         message_at = entries_at + entries_size
         position = message_at + data_size
-        for entry in parse_entries(piece[entries_at:message_at]):
-            body_at = message_at + entry.header_length
-            yield LogBatch(entry.header(), piece[message_at:body_at], view[body_at : message_at + entry.length])
-            message_at += entry.length
+        yield piece[entries_at:message_at], view[message_at:position]
+
+
+def batches_of(entries: bytes, data: memoryview) -> Iterator[LogBatch]:
+    """Yields the batches of a slice."""
+    message_at = 0
+    for entry in parse_entries(entries):
+        body_at = message_at + entry.header_length
+        yield LogBatch(entry.header(), data[message_at:body_at].tobytes(), data[body_at : message_at + entry.length])
+        message_at += entry.length
 
 
 class BackupStore:

@@ -31,7 +31,9 @@ from rayqueue.format.backup import (
     SegmentTimes,
     StoredLog,
     batches_of,
+    slices_of,
 )
+from rayqueue.format.batch_header import entry_at
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import gap_batch, is_gap
 from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
@@ -370,20 +372,21 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
     """
     is_empty = True
     for piece in stored.pieces:
-        batches = []
-        for batch in batches_of(read(piece.extent)):
-            if batch.header.last_offset >= max(stored.start_offset, log.end_offset):
-                batches.append(batch)
-        if not batches:
-            continue
-        if is_empty:
-            _start_at(log, batches[0].header.base_offset, stored)
-            is_empty = False
-        batches[0] = _continuing(log, batches[0])
-        if stored.segments:
-            _append_in_segments(log, batches, stored.segments)
-        else:
-            _append_by_timestamps(log, batches, now_ms)
+        start = max(stored.start_offset, log.end_offset)
+        for entries, data in slices_of(read(piece.extent)):
+            if stored.segments and _continue_segment(log, entries, data, stored.segments):
+                continue
+            batches = [batch for batch in batches_of(entries, data) if batch.header.last_offset >= start]
+            if not batches:
+                continue
+            if is_empty:
+                _start_at(log, batches[0].header.base_offset, stored)
+                is_empty = False
+            batches[0] = _continuing(log, batches[0])
+            if stored.segments:
+                _append_in_segments(log, batches, stored.segments)
+            else:
+                _append_by_timestamps(log, batches, now_ms)
     if is_empty:
         _start_at(log, stored.start_offset, stored)
     if log.start_offset > stored.start_offset or log.end_offset != stored.end_offset:
@@ -408,6 +411,12 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
 
 def _segment_at(segments: Sequence[SegmentTimes], offset: int) -> SegmentTimes:
     return segments[bisect_right(segments, offset, lo=1, key=attrgetter("base_offset")) - 1]
+
+
+def _continue_segment(log: Log, entries: bytes, data: memoryview, segments: Sequence[SegmentTimes]) -> bool:
+    """Appends a whole slice if it continues the segment that is being restored, and returns whether it does."""
+    segment = _segment_at(segments, entry_at(entries, -1).last_offset)
+    return segment.base_offset < log.end_offset and log.append_unchanged(entries, data, segment.created_ms)
 
 
 def _append_in_segments(log: Log, batches: list[LogBatch], segments: Sequence[SegmentTimes]) -> None:

@@ -84,6 +84,8 @@ from rayqueue.format.batch_header import (
     NO_TIMESTAMP,
     OPTIONAL_COLUMNS,
     BatchLayout,
+    count_valid_entries,
+    entry_at,
     pack_entry,
     parse_valid_entries,
 )
@@ -144,6 +146,8 @@ _COUNTED_BLOCK_ENTRIES = 1_024
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+# An append to one segment: the segment, the data, the index entries, the new size and the new next offset.
+_Write = tuple[Segment, list[Piece], bytes, int, int]
 
 
 class Log:
@@ -303,9 +307,8 @@ class Log:
             position = 0 if segment is None else segment.size
             max_size = min(self.config.segment_bytes, self.max_segment_bytes)
             pieces: list[Piece] = []
-            entries = b""
-            # For each segment: the segment, the data, the index entries, the new size and the new next offset.
-            writes: list[tuple[Segment, list[Piece], bytes, int, int]] = []
+            entries = bytearray()
+            writes: list[_Write] = []
             for batch in batches:
                 header = batch.header
                 length = len(batch.metadata) + len(batch.body)
@@ -316,11 +319,11 @@ class Log:
                 layout = BatchLayout(header.schema_version, header.attributes & LAYOUT_ATTRIBUTES)
                 if segment is None or segment.layout != layout or position + length > max_size:
                     if segment is not None and pieces:
-                        writes.append((segment, pieces, entries, position, offset))
+                        writes.append((segment, pieces, bytes(entries), position, offset))
                     segment = Segment(self.files, self.directory, offset, layout)
                     segment.created_ms = now_ms
                     pieces = [serialize_schema(self.schemas.stored(layout))]
-                    entries = b""
+                    entries = bytearray()
                     position = len(pieces[0])
                 if not epochs or header.leader_epoch > epochs[-1][0]:
                     epochs = [*epochs, (header.leader_epoch, offset)]
@@ -329,37 +332,64 @@ class Log:
                 position += length
                 offset = header.last_offset + 1
             assert segment is not None
-            writes.append((segment, pieces, entries, position, offset))
+            writes.append((segment, pieces, bytes(entries), position, offset))
+            self._write_batches(writes, epochs, now_ms)
+        return bytes(entries) if len(writes) == 1 else b""
 
-            is_first_write = self._checkpoint is None
-            try:
-                if is_first_write:
-                    self.files.make_directory(self.directory)
-                for target, data, _, size, _ in writes:
-                    target.write(data, size)
-                if is_first_write:
-                    self._create_checkpoint(offset, now_ms)
-            except OSError as error:
-                raise self._undo_append([write[0] for write in writes], error) from error
+    def append_unchanged(self, entries: bytes, data: Piece, now_ms: int) -> bool:
+        """Appends a slice of another log with its index entries, which needs no work in Python for each batch.
 
-            for target, _, new_entries, size, next_offset in writes:
-                written, buffered = target.index
-                target.index = (written, buffered + new_entries)
-                target.size = size
-                target.appended_ms = now_ms
-                target.next_offset = next_offset
-                if target is not self.active_segment:
-                    self._close_active_segment()
-                    self.segments = (*self.segments, target)
-                    self.active_segment = target
-                    # Recovery notices the loss of the last segment only if a checkpoint covers it.
-                    self.rolled |= not is_first_write
-            self.leader_epochs = epochs
-            self.end_offset = offset
-            self.has_buffered_index = True
-            if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
-                self._write_index(segment)
-        return entries if len(writes) == 1 else b""
+        Returns:
+            Whether the slice was appended. It must continue the offsets, the positions, the layout and the leader epoch
+            of the active segment, and fit into it. Otherwise the caller must pass its batches to `append`.
+
+        Raises:
+            StorageError: If `failed` is not set, the disk is full and nothing was appended.
+        """
+        self.check_open()
+        with self._append_lock:
+            segment = self.active_segment
+            if segment is None or now_ms - segment.created_ms >= self.config.segment_ms:
+                return False
+            size = segment.size + len(data)
+            fits = size <= min(self.config.segment_bytes, self.max_segment_bytes)
+            if not (fits and _continues_segment(entries, segment, size, self.leader_epochs[-1][0])):
+                return False
+            next_offset = entry_at(entries, -1).last_offset + 1
+            self._write_batches([(segment, [data], entries, size, next_offset)], self.leader_epochs, now_ms)
+            return True
+
+    def _write_batches(self, writes: list[_Write], epochs: list[tuple[int, int]], now_ms: int) -> None:
+        """Writes and publishes all batches or none. The caller holds `_append_lock`."""
+        segment, _, _, _, offset = writes[-1]
+        is_first_write = self._checkpoint is None
+        try:
+            if is_first_write:
+                self.files.make_directory(self.directory)
+            for target, data, _, size, _ in writes:
+                target.write(data, size)
+            if is_first_write:
+                self._create_checkpoint(offset, now_ms)
+        except OSError as error:
+            raise self._undo_append([write[0] for write in writes], error) from error
+
+        for target, _, new_entries, size, next_offset in writes:
+            written, buffered = target.index
+            target.index = (written, buffered + new_entries)
+            target.size = size
+            target.appended_ms = now_ms
+            target.next_offset = next_offset
+            if target is not self.active_segment:
+                self._close_active_segment()
+                self.segments = (*self.segments, target)
+                self.active_segment = target
+                # Recovery notices the loss of the last segment only if a checkpoint covers it.
+                self.rolled |= not is_first_write
+        self.leader_epochs = epochs
+        self.end_offset = offset
+        self.has_buffered_index = True
+        if len(segment.index[1]) > _MAX_BUFFERED_INDEX_BYTES:
+            self._write_index(segment)
 
     def optional_columns(self, size: int) -> int:
         """Returns the optional columns that a batch of `size` bytes needs in order to continue the active segment."""
@@ -1313,6 +1343,25 @@ class Log:
 
 def _base_offset(segment: Segment) -> int:
     return segment.base_offset
+
+
+def _continues_segment(entries: bytes, segment: Segment, new_size: int, leader_epoch: int) -> bool:
+    """Returns whether index entries are intact, and describe batches from the end of a segment up to `new_size`."""
+    rows = unpack_entries(entries)
+    positions = np.append(segment.size, rows["position"] + rows["length"])
+    offsets = np.append(segment.next_offset, rows["last_offset"] + 1)
+    conditions = (
+        count_valid_entries(entries) == len(rows),
+        rows["position"] == positions[:-1],
+        positions[-1] == new_size,
+        rows["length"] % 8 == 0,
+        rows["base_offset"] == offsets[:-1],
+        rows["last_offset"] >= rows["base_offset"],
+        rows["leader_epoch"] == leader_epoch,
+        rows["schema_version"] == segment.layout.schema_version,
+        rows["attributes"] & LAYOUT_ATTRIBUTES == segment.layout.attributes,
+    )
+    return all(np.all(condition) for condition in conditions)
 
 
 def _epochs_from(epochs: list[tuple[int, int]], start: int) -> list[tuple[int, int]]:

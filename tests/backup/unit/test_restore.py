@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 from rayqueue import errors
 from rayqueue._internal.clock import wall_ms
 from rayqueue.actors import restore as directories
-from rayqueue.format.backup import Extent, SegmentTimes, StoredLog
+from rayqueue.format.backup import SLICE_HEADER, Extent, Piece, SegmentTimes, StoredLog
 from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -112,6 +112,35 @@ def test_producers_survive_a_power_loss_after_the_restore(old: StoredCluster, st
 
         with closing(open_log(directory, files)) as log:
             assert log.latest_snapshot() == (start, b"producers")
+
+
+@pytest.mark.parametrize(
+    ("start", "bases", "split_slices"),
+    [(0, [0, 50], 3), (20, [20, 50], 5), (0, [0, 35, 50], 5)],
+    ids=["whole segments", "after a deletion", "segments of another leader"],
+)
+def test_slices_that_continue_a_segment_are_restored_without_splitting_them(
+    old: StoredCluster, tmp_path: Path, start: int, bases: list[int], split_slices: int
+) -> None:
+    with closing(open_log(log_directory(tmp_path / "source"))) as source:
+        source.append([batch(offset) for offset in range(50)], 1000)
+        source.roll()
+        source.append([batch(offset, epoch=offset // 75) for offset in range(50, 100)], 1000)
+        slices = [source.read(offset, 1 << 20, offset + 10) for offset in range(0, 100, 10)]
+    data = b"".join(SLICE_HEADER.pack(len(one.entries), len(one.data)) + one.entries + one.data for one in slices)
+    segments = tuple(SegmentTimes(base, 1000, 1000) for base in bases)
+    stored = StoredLog(*old.key, 1, start, 100, 0, (Piece(0, 100, old.extent(data)),), segments=segments)
+
+    with patch.object(Log, "append", autospec=True, side_effect=Log.append) as append:
+        assert fill(old, stored) == expected(start, 100)
+
+    assert sum(len(call.args[1]) for call in append.call_args_list) == 10 * split_slices
+    with closing(open_log(log_directory(old.disks))) as log:
+        assert [one.base_offset for one in log.segments] == bases
+        assert log.leader_epochs == [(0, start), (1, 75)]
+    restored, original = contents(log_directory(old.disks)), contents(Path(source.directory))
+    for name in (f"{50:020d}.arrow", f"{50:020d}.index"):
+        assert restored[name] == original[name]
 
 
 def test_gap_batch_that_overlaps_the_previous_piece_is_shortened(old: StoredCluster) -> None:

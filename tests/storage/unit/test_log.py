@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from msgspec.structs import replace
 
 from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format.batch_header import SPARSE_BATCH, BatchLayout, parse_valid_entries
+from rayqueue.format.batch_header import ENTRY_SIZE, SPARSE_BATCH, BatchLayout, pack_entry, parse_valid_entries
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
@@ -58,6 +59,50 @@ def test_segments_are_plain_arrow_streams_within_the_size_limit(directory: Path)
     assert max(path.stat().st_size for path in paths) <= 4096
     table = pa.concat_tables(pa.ipc.open_stream(path.read_bytes()).read_all() for path in paths)
     assert table["value"].to_pylist() == [value for _, value in expected(0, 60).values()]
+
+
+def test_append_does_not_copy_the_earlier_index_entries_for_each_batch(directory: Path, monkeypatch) -> None:
+    copied = []
+
+    class Entry(bytes):
+        def __radd__(self, earlier: object) -> bytes:
+            if isinstance(earlier, bytes):
+                copied.append(len(earlier) // ENTRY_SIZE)
+            return NotImplemented
+
+    monkeypatch.setattr(log_module, "pack_entry", lambda *fields: Entry(pack_entry(*fields)))
+    log = open_log(directory)
+    for first in (0, 50):  # The first append creates a segment, and the second one continues it.
+        log.append([batch(offset) for offset in range(first, first + 50)], 1000)
+    assert sum(copied) <= 100 and read_all(log) == expected(0, 100)
+
+
+def test_slice_is_appended_unchanged_only_if_it_continues_the_active_segment(directory: Path) -> None:
+    log = open_log(directory, segment_ms=5000)
+    fill(log, 1)
+    first, last = batch(1), batch(2)
+    data = b"".join((first.metadata, first.body, last.metadata, last.body))
+    length = len(data) // 2
+
+    def entries(shift: int = 0, padding: int = 0, **changes: int) -> bytes:
+        position = log.size_bytes + shift
+        changed = pack_entry(replace(last.header, **changes), position + length, length + padding, len(last.metadata))
+        return pack_entry(first.header, position, length, len(first.metadata)) + changed
+
+    for field in ("base_offset", "last_offset", "leader_epoch", "schema_version"):
+        assert not log.append_unchanged(entries(**{field: 1}), data, 1000), field
+    assert not log.append_unchanged(entries(attributes=SPARSE_BATCH), data, 1000)
+    assert not log.append_unchanged(entries(shift=8), bytes(8) + data, 1000)
+    assert not log.append_unchanged(entries(padding=4), data + bytes(4), 1000)
+    assert not log.append_unchanged(entries()[:-4] + bytes(4), data, 1000)
+    assert not log.append_unchanged(entries(), data[:-8], 1000)
+    assert not log.append_unchanged(entries(), data, 6000)
+    log.max_segment_bytes = log.size_bytes + len(data) - 1
+    assert not log.append_unchanged(entries(), data, 1000)
+
+    log.max_segment_bytes += 1
+    assert log.append_unchanged(entries(), data, 1000)
+    assert read_all(log) == expected(0, 3)
 
 
 def test_files_are_private(broker: Path, directory: Path) -> None:
