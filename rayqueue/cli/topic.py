@@ -215,6 +215,9 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
     ISR lists the in-sync replicas. START is the first available offset, and END is the offset of the next record. With
     --json, the result is an object for one topic and a list for several.
 
+    The rows per batch and the bytes per record are averages for one replica, with its indexes. They are omitted if the
+    brokers' disks have no records of the topic, or if it has been compacted.
+
     Examples:
 
     \b
@@ -246,6 +249,10 @@ def _print_topic(topic: TopicDescription) -> None:
     partitions = output.count_text(len(topic.partitions), "partition")
     records = output.count_text(topic.records, "record")
     output.write(f"Topic {topic.name}: {partitions}, {records}, {output.size_text(topic.size)}")
+    if topic.rows_per_batch is not None:
+        output.write(
+            f"On disk: {topic.rows_per_batch:,.1f} rows per batch, {topic.bytes_per_record:,.0f} bytes per record"
+        )
     kind = _record_type(topic) + ("" if topic.schema is None else f", schema version {topic.schema_version}")
     output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {kind}\n")
     numeric = ("START", "END", "RECORDS", "SIZE", "SEGMENTS")

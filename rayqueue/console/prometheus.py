@@ -745,6 +745,13 @@ RAYQUEUE_FAMILIES = (
         "Size of the topic on the disks of its leaders.",
         lambda sample: (((name,), topic.size) for name, topic in sample.topics.items()),
     ),
+    Family(
+        "rayqueue_topic_mean_batch_records",
+        "gauge",
+        ("topic",),
+        "Mean number of records in a batch on the disks of the topic's leaders. An empty or compacted topic has none.",
+        lambda sample: (((name,), topic.rows_per_batch) for name, topic in sample.topics.items()),
+    ),
     _tiered_topic(
         "rayqueue_topic_remote_size_bytes",
         "Size of the tiered topic's files in the object store.",

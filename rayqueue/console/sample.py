@@ -76,7 +76,7 @@ class TieringSample:
 
 @dataclass(frozen=True)
 class TopicSample:
-    """The figures of a topic. `records` and `size` are those of `TopicDescription`.
+    """The figures of a topic. `records`, `size` and the two averages are those of `TopicDescription`.
 
     Attributes:
         groups: The lag in this topic of each group that consumes it.
@@ -88,6 +88,8 @@ class TopicSample:
     status: TopicStatus
     records: int | None
     size: int | None
+    rows_per_batch: float | None
+    bytes_per_record: float | None
     rates: Rates | None
     groups: dict[str, int | None]
     tiering: TieringSample | None

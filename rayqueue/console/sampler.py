@@ -101,7 +101,7 @@ class Sampler:
         self._view: MetadataView | None = None
         self._poller = ProcessPoller(context.connector)
         self._timestamps: dict[RecordKey, int] = {}
-        self._skipped: dict[RangeKey, int] = {}
+        self._skipped: descriptions.Skipped = {}
         self._traffic = TrafficMeter()
         self._progress = ProgressMeter()
         self._sources = SourceMeter()
@@ -250,9 +250,9 @@ class Sampler:
         def request(batch: list[RangeKey]) -> CountSkippedRequest:
             return CountSkippedRequest([RangeQuery(*key, read_committed=True) for key in batch])
 
-        known = {key: count for key, count in self._skipped.items() if key in ranges}
+        known = {key: result for key, result in self._skipped.items() if key in ranges}
         results = await self._ask_leaders(view, ranges - known.keys(), COUNT_SKIPPED, request)
-        self._skipped = known | {key: result.count for key, result in results.items()}
+        self._skipped = known | results
 
     async def _ask_leaders(
         self, view: MetadataView, keys: set[Key], api: Api[T, Any], request: Callable[[list[Key]], T]
@@ -438,11 +438,14 @@ def _topic_samples(
             one for info in topic.partitions if isinstance(one := logs[topic.name, info.partition], LogDescription)
         ]
         is_complete = len(found) == len(topic.partitions)
+        rows_per_batch, bytes_per_record = descriptions.disk_averages(topic, logs, skipped)
         return TopicSample(
             info=topic,
             status=status,
             records=add_known(descriptions.count_records(one, skipped) for one in found) if is_complete else None,
             size=sum(one.size for one in found) if is_complete else None,
+            rows_per_batch=rows_per_batch,
+            bytes_per_record=bytes_per_record,
             rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,
             groups={group: add_known(values) for group, values in lags.get(topic.name, {}).items()},
             tiering=tiering.get(topic.name),

@@ -250,6 +250,8 @@ async def describe_topic(request: web.Request) -> web.Response:
             **_summarize_topic(topic),
             "operations": VISITOR.get().operations(TOPIC, name),
             "has_queue_page": name in sample.queues,
+            "rows_per_batch": topic.rows_per_batch,
+            "bytes_per_record": topic.bytes_per_record,
             "tiered": topic.tiering is not None,
             "remote_size": topic.tiering and topic.tiering.remote_size,
             "upload_lag": topic.tiering and add_known(topic.tiering.upload_lags),

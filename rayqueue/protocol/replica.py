@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -474,10 +474,31 @@ class CountSkippedRequest(ApiMessage):
     queries: ShortList[RangeQuery]
 
 
+class DiskUsage(ApiMessage):
+    """The disk space that a part of a local log takes.
+
+    Attributes:
+        records: The number of records, including aborted ones.
+        batches: The number of batches with records.
+        size: The bytes of the data files and the indexes, including those of markers.
+    """
+
+    records: int
+    batches: int
+    size: int
+
+
 class SkippedResult(ApiMessage):
+    """The number of skipped offsets in a range.
+
+    Attributes:
+        usage: The usage of the range's local batches. It also counts the records that compaction has removed from them.
+    """
+
     count: int = 0
     error: int = 0
     message: str = ""
+    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
 
 
 class CountSkippedResponse(ApiMessage):
@@ -597,6 +618,8 @@ class LogDescription(ApiMessage):
     Attributes:
         last_marker_offset: No marker or aborted record is above this offset. It is -1 if the log has never had one.
         local_start: The first offset on the disk. It is above `log_start` if earlier records are in the object store.
+        usage: The usage of the segments after the last marker, or None if the log has a sparse segment. For a log with
+            markers, `SkippedResult` has the complete figures.
     """
 
     topic_id: bytes
@@ -611,6 +634,7 @@ class LogDescription(ApiMessage):
     last_stable_offset: int
     last_marker_offset: int
     local_start: int = 0
+    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
 
 
 class DescribeLogsResponse(ApiMessage):

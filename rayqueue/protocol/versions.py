@@ -22,7 +22,7 @@ from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
 OLDEST_VERSION = 4
-NEWEST_VERSION = 4
+NEWEST_VERSION = 5
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

@@ -116,6 +116,7 @@ def test_figures_agree_with_the_admin_client(env: Monitored) -> None:
     assert scrape.value("kafka_consumergroup_members", consumergroup=group_id) == 0
     assert scrape.value("rayqueue_consumergroup_lag_records", consumergroup=group_id) == group.lag
     assert scrape.value("rayqueue_topic_size_bytes", topic="orders") == topic.size
+    assert scrape.value("rayqueue_topic_mean_batch_records", topic="orders") == topic.rows_per_batch
     assert scrape.total("rayqueue_records_in_total", topic="orders") == 15
     assert scrape.total("rayqueue_fsync_duration_seconds_count") >= 4
     assert scrape.total("rayqueue_request_duration_seconds_count", protocol="native", request="Produce") >= 2

@@ -91,6 +91,11 @@ class Env:
         """Returns the current `PartitionDescription`."""
         return self.admin.describe_topic(topic).partitions[number]
 
+    def disk_averages(self, topic: str) -> tuple[float | None, float | None]:
+        """Returns the rows per batch and the bytes per record."""
+        described = self.admin.describe_topic(topic)
+        return described.rows_per_batch, described.bytes_per_record
+
     def leader(self, topic: str) -> int:
         """Waits until partition 0 has a leader that responds, and returns its broker id."""
 

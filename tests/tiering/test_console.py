@@ -47,6 +47,7 @@ def test_metrics_and_topic_page_show_the_sizes_and_the_upload_lag(tmp_path: Path
         local, page, waiting = (api.get(f"/api/topics/{name}").json() for name in ("local", "uploaded", "waiting"))
         assert (local["tiered"], local["remote_size"], local["upload_lag"]) == (False, None, None)
         assert (page["tiered"], page["size"], page["remote_size"]) == (True, uploaded.size, uploaded.remote_size)
+        assert (page["rows_per_batch"], page["bytes_per_record"]) == (1, uploaded.bytes_per_record)
         assert waiting["upload_lag"] == 1
         assert [row["upload_lag"] for row in waiting["partition_page"]["rows"]] == [1, 0]
         cluster.stop(timeout_s=0)

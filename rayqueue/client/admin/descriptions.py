@@ -24,7 +24,7 @@ from rayqueue.protocol.groups import (
     MemberDescription,
     assigned_partitions,
 )
-from rayqueue.protocol.replica import LogDescription, OffsetResult
+from rayqueue.protocol.replica import DiskUsage, LogDescription, OffsetResult, SkippedResult
 from rayqueue.protocol.share import SharePartitionSummary
 from rayqueue.protocol.stages import DescribedStage
 from rayqueue.security.quotas import QuotaEntity, QuotaType
@@ -41,8 +41,8 @@ NO_RECORD = 2**63 - 1  # This time is in the future, so its age counts as zero.
 Timestamps = Mapping[RecordKey, int]
 # A topic id, a partition, the first offset of a range and the offset after its last one.
 RangeKey = tuple[bytes, int, int, int]
-# Maps a range to the number of its offsets that markers and aborted records take.
-Skipped = Mapping[RangeKey, int]
+# Maps a range to the number of its offsets that markers and aborted records take, and to its disk usage.
+Skipped = Mapping[RangeKey, SkippedResult]
 
 
 @methods_reject_kafka_names
@@ -142,6 +142,11 @@ class TopicDescription:
         iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or `None` without `iceberg.enable`.
         iceberg_table: The name of that table with its namespace, such as `rayqueue.rides`, or `None`.
         read_only: Whether the topic was restored read-only, so that it shows the files of another cluster.
+        rows_per_batch: The average number of records in a batch on the leaders' disks. Aborted records count, and
+            transaction markers do not. It is `None` if those disks have no records, if a log has been compacted, or
+            if a leader did not respond or runs release 0.5.
+        bytes_per_record: The average disk space of those records on one replica, in bytes. It includes the indexes
+            and the markers. It is `None` in the same cases.
     """
 
     name: str
@@ -156,6 +161,8 @@ class TopicDescription:
     iceberg_catalog: str | None = None
     iceberg_table: str | None = None
     read_only: bool = False
+    rows_per_batch: float | None = None
+    bytes_per_record: float | None = None
 
     @property
     def replication_factor(self) -> int:
@@ -194,6 +201,8 @@ class TopicDescription:
             "replication_factor": self.replication_factor,
             "records": self.records,
             "size": self.size,
+            "rows_per_batch": self.rows_per_batch,
+            "bytes_per_record": self.bytes_per_record,
             "remote_uri": self.remote_uri,
             "iceberg_catalog": self.iceberg_catalog,
             "iceberg_table": self.iceberg_table,
@@ -601,13 +610,34 @@ def range_with_markers(log: LogDescription | str, offset: int = 0) -> RangeKey |
 def skipped_offsets(log: LogDescription, offset: int, skipped: Skipped) -> int | None:
     """Returns the number of readable offsets from an offset on that have no record, or None if it is unknown."""
     key = range_with_markers(log, offset)
-    return 0 if key is None else skipped.get(key)
+    if key is None:
+        return 0
+    return skipped[key].count if key in skipped else None
 
 
 def count_records(log: LogDescription, skipped: Skipped) -> int | None:
     """Returns `PartitionDescription.records` without the rest of the description."""
     count = skipped_offsets(log, 0, skipped)
     return None if count is None else log.last_stable_offset - log.log_start - count
+
+
+def _disk_usage(log: LogDescription | str, skipped: Skipped) -> DiskUsage | None:
+    if isinstance(log, str) or log.usage is None:
+        return None
+    key = range_with_markers(log)
+    # The console keeps the result for a range even after tiering has deleted its local segments.
+    if key is None or not log.segments:
+        return log.usage
+    return skipped[key].usage if key in skipped else None
+
+
+def disk_averages(topic: TopicInfo, logs: Logs, skipped: Skipped) -> tuple[float | None, float | None]:
+    """Returns `rows_per_batch` and `bytes_per_record` of `TopicDescription` without the rest of the description."""
+    known = [usage for info in topic.partitions if (usage := _disk_usage(logs[topic.name, info.partition], skipped))]
+    records = sum(usage.records for usage in known)
+    if not records or len(known) < len(topic.partitions):
+        return None, None
+    return records / sum(usage.batches for usage in known), sum(usage.size for usage in known) / records
 
 
 def topic_ranges(logs: Logs) -> set[RangeKey]:
@@ -642,6 +672,7 @@ def _positions(
 
 def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescription:
     """Combines a topic's metadata with the state of its logs."""
+    rows_per_batch, bytes_per_record = disk_averages(topic, logs, skipped)
     return TopicDescription(
         name=topic.name,
         topic_id=topic.topic_id.hex(),
@@ -655,6 +686,8 @@ def describe_topic(topic: TopicInfo, logs: Logs, skipped: Skipped) -> TopicDescr
         iceberg_catalog=topic.iceberg_catalog or None,
         iceberg_table=topic.iceberg_table or None,
         read_only=topic.is_read_only,
+        rows_per_batch=rows_per_batch,
+        bytes_per_record=bytes_per_record,
     )
 
 

@@ -75,7 +75,7 @@ async def find_timestamps(
 async def count_skipped(
     core: AdminCore, ranges: set[descriptions.RangeKey], topics: list[TopicInfo]
 ) -> descriptions.Skipped:
-    """Returns the number of skipped offsets in each range, unless its leader is unavailable."""
+    """Returns the skipped offsets and the disk usage of each range, unless its leader is unavailable."""
     names = {topic.topic_id: topic.name for topic in topics}
     keys = list(ranges)
     read_committed = True  # Every lag and size is that of a reader with the default isolation level.
@@ -84,7 +84,7 @@ async def count_skipped(
         for topic_id, number, start, end in keys
     ]
     outcomes = zip(keys, await _ask_available_leaders(core, queries, core.metadata.count_skipped), strict=True)
-    return {key: outcome.count for key, outcome in outcomes if isinstance(outcome, SkippedResult)}
+    return {key: outcome for key, outcome in outcomes if isinstance(outcome, SkippedResult)}
 
 
 async def _ask_available_leaders(core: AdminCore, queries: list[PartitionQuery], send: SendQueries[Any]) -> list[Any]:

@@ -157,7 +157,7 @@ class Segment:
         self.index = (0, b"")
         self.checkpointed = False
         self.timestamps = Timestamps()
-        self.skipped_counts: dict[tuple[int, bool], tuple[int, int]] = {}
+        self.skipped_counts: dict[tuple[int, bool], tuple[list[int], int]] = {}
 
     @property
     def sparse(self) -> bool:

@@ -297,7 +297,12 @@ class ReplicaApis:
             log = partition.leader_log()
             bounds = partition.read_bounds(FetchIsolation.of_consumer(query.read_committed))
             end = min(query.end, bounds.limit)
-            return lambda: rpc.SkippedResult(log.count_skipped(query.start, end, bounds.aborted))
+
+            def count_local() -> rpc.SkippedResult:
+                count, usage = log.count_skipped(query.start, end, bounds.aborted)
+                return rpc.SkippedResult(count, usage=rpc.DiskUsage(*usage))
+
+            return count_local
 
         async def add_remote(found: tuple[rpc.RangeQuery, rpc.SkippedResult]) -> rpc.SkippedResult:
             query, result = found

@@ -46,7 +46,7 @@ from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTra
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import NO_LEADER, PartitionRecord
 from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.replica import LogDescription, ProduceBatch
+from rayqueue.protocol.replica import DiskUsage, LogDescription, ProduceBatch
 from rayqueue.protocol.tiering import CommitRemoteLogRequest, read_only_error
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
@@ -252,6 +252,7 @@ class Partition:
 
     def describe_log(self, log: Log, path: str, size: int) -> LogDescription:
         """Describes the open log, with the given path and size in bytes."""
+        usage = log.disk_usage(self.last_marker_offset)
         return LogDescription(
             *self.key,
             path=path,
@@ -264,6 +265,7 @@ class Partition:
             last_stable_offset=max(log.start_offset, self.unified_log.last_stable_offset),
             last_marker_offset=self.last_marker_offset,
             local_start=max(log.start_offset, self.log_start_offset),
+            usage=None if usage is None else DiskUsage(*usage),
         )
 
     def not_leader_error(self) -> RayQueueError:

@@ -251,6 +251,22 @@ class Log:
     def segment_count(self) -> int:
         return len(self.segments)
 
+    def disk_usage(self, last_marker_offset: int) -> tuple[int, int, int] | None:
+        """Returns the records, the batches and the bytes of the segments after the last marker, with their indexes.
+
+        It reads no file, because each offset of those segments has a record. That is not true of a sparse segment, so
+        the result is None if the log has one.
+        """
+        records = batches = size = 0
+        for segment in self.segments:
+            if segment.sparse:
+                return None
+            if segment.base_offset > last_marker_offset:
+                records += segment.next_offset - segment.base_offset
+                batches += segment.batch_count
+                size += segment.size
+        return records, batches, size + batches * ENTRY_SIZE
+
     # Errors
 
     def check_open(self) -> None:
@@ -919,8 +935,8 @@ class Log:
         offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
         return offsets, int64_values(batch.column(0))
 
-    def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> int:
-        """Returns how many offsets from `start` up to `end` belong to batches that are aborted or have no records.
+    def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> tuple[int, list[int]]:
+        """Counts how many offsets from `start` up to `end` belong to batches that are aborted or have no records.
 
         Monitoring repeats this call for long ranges. Each segment therefore remembers the result for whole blocks of
         its index, so that a later call reads only the blocks at the two ends of its range.
@@ -930,11 +946,14 @@ class Log:
             end: The offset after the last one. It must not exceed the limit of the reader's isolation level.
             aborted: The transactions that this reader skips.
 
+        Returns:
+            That count, and the three figures of `disk_usage` for the batches in the range. A marker adds only bytes.
+
         Raises:
             CorruptRecord: An index that had to be read is corrupt.
         """
 
-        def count_block(segment: Segment) -> tuple[int, int]:
+        def count_block(segment: Segment) -> tuple[list[int], int]:
             key = (start, aborted is NO_ABORTED_TRANSACTIONS)
             remembered = segment.skipped_counts
             if key in remembered and remembered[key][1] <= end:
@@ -943,19 +962,23 @@ class Log:
             entries = segment.entries(row, _COUNTED_BLOCK_ENTRIES - row % _COUNTED_BLOCK_ENTRIES)
             skipped = entries[(entries["record_count"] == 0) | aborted.mask(entries)]
             lengths = (skipped["last_offset"] + 1).clip(start, end) - skipped["base_offset"].clip(start, end)
-            count = int(lengths.sum())
+            records = entries["record_count"][entries["base_offset"] < end]
+            schema_size = 0 if row else int(entries["position"][0])
+            size = schema_size + int(entries["length"][: len(records)].sum()) + len(records) * ENTRY_SIZE
+            counts = [int(lengths.sum()), int(records.sum()), int(np.count_nonzero(records)), size]
             block_end = int(entries["last_offset"][-1]) + 1
             if len(entries) == _COUNTED_BLOCK_ENTRIES and entries["base_offset"][0] == start and block_end <= end:
-                remembered[key] = count, block_end
-            return count, block_end
+                remembered[key] = counts, block_end
+            return counts, block_end
 
         self.check_open()
-        total = 0
+        blocks = [[0, 0, 0, 0]]
         while (start := max(start, self.start_offset)) < min(end, self.end_offset):
             with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
-                count, start = self.with_segment(start, count_block)
-                total += count
-        return total
+                counts, start = self.with_segment(start, count_block)
+                blocks.append(counts)
+        total, *usage = map(sum, zip(*blocks, strict=True))
+        return total, usage
 
     def measure(self, start: int, end: int, splits: int, aborted: AbortedTransactions | None = None) -> SplitPoints:
         """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.

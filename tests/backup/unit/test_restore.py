@@ -93,6 +93,10 @@ def test_every_replica_gets_the_records_the_producers_and_the_horizon(old: Store
     for broker_id in (0, 1):
         with restored_log(old, broker_id) as log:
             assert read_all(log) == expected(start, 6)
+            boundaries = [
+                (one["base_offset"], one["last_offset"]) for block in log.entries_from(start) for one in block
+            ]
+            assert boundaries == ([(2, 3), (4, 5)] if start < 6 else [])
             assert log.latest_snapshot() == (start, b"producers")
             assert (log.high_watermark, log.tombstone_horizon, log.loss_epoch) == (6, 5, image.state.restore.epoch)
             assert log.compacted_offset <= start

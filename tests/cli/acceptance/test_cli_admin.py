@@ -80,8 +80,12 @@ def test_topic_lifecycle(cli, env):
     cli("topic", "alter-config", name, "retention.ms=1d", "--reset", "retention_ms", status=USAGE_ERROR)
 
     cli("topic", "add-partitions", name, 3)
-    env.fill(name, 4, partition=2)
-    assert [p["end_offset"] for p in cli.json("topic", "describe", name)["partitions"]] == [0, 0, 4]
+    assert "per batch" not in cli("topic", "describe", name).stdout
+    env.fill_batches(name, 4, partition=2)
+    described = cli.json("topic", "describe", name)
+    assert [p["end_offset"] for p in described["partitions"]] == [0, 0, 4]
+    assert described["rows_per_batch"] == 1
+    assert f"1.0 rows per batch, {described['bytes_per_record']:,.0f} bytes" in cli("topic", "describe", name).stdout
     assert [(t["partitions"], t["records"]) for t in cli.json("topic", "list") if t["name"] == name] == [(3, 4)]
     assert name in cli("topic", "list").stdout and name in cli("topic", "describe", name).stdout
 

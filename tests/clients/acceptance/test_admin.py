@@ -197,10 +197,11 @@ def test_describe_cluster(admin, topic):
 def test_offline_partition_is_described_with_an_error(start_cluster):
     env = start_cluster(brokers=2)
     topic = env.topic(2, replication_factor=1)
+    env.fill(topic, 1, partition=1)
     env.cluster.stop_replica(env.leader(topic))
     with AdminClient(env.servers, request_timeout_ms=1500) as admin:
         described = admin.describe_topic(topic)
     offline, online = described.partitions
     assert offline.error and offline.end_offset is None
-    assert online.end_offset == 0
-    assert described.records is None
+    assert online.end_offset == 1
+    assert (described.records, described.rows_per_batch, described.bytes_per_record) == (None, None, None)

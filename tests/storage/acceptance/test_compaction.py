@@ -59,6 +59,7 @@ def topic(env: Env) -> str:
 @pytest.mark.slow
 def test_records_keep_their_offsets(env: Env, topic, mapped_reads):
     assert_compacted(env.read(topic, mapped_reads=mapped_reads))
+    assert env.disk_averages(topic) == (None, None)
     consumer = env.consumer(topic, mapped_reads=mapped_reads)
     table = pa.concat_tables(consumer.iter_batches(columns=["offset", "value"], max_records=9, stop_at="latest"))
     assert table["offset"].to_pylist() == [int(value.rstrip(b".")) for value in table["value"].to_pylist()]

@@ -5,9 +5,11 @@ from __future__ import annotations
 import logging
 from concurrent.futures import ThreadPoolExecutor, wait
 
+import pyarrow as pa
 import pytest
 
 from rayqueue import OFFSET_END, TopicPartition, errors
+from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.testing import wait_until
 from tests.support.env import TIMEOUT, Env
 
@@ -26,6 +28,8 @@ def test_size_retention_deletes_the_oldest_segments_on_every_replica(start_clust
     remaining = env.read_numbers(topic)
     assert 0 < remaining[0] < 39
     assert remaining == list(range(remaining[0], 40))
+    size = env.partition(topic).size
+    assert env.disk_averages(topic) == (1, pytest.approx(size / len(remaining) + ENTRY_SIZE, rel=0.05))
 
 
 @pytest.mark.slow
@@ -37,6 +41,21 @@ def test_time_retention_deletes_only_expired_segments(start_cluster):
     env.admin.alter_topic_config(topic, {"retention.ms": 3_600_000})
     wait_until(lambda: env.partition(topic).start_offset >= 9)
     assert env.read_numbers(topic)[-3:] == [10, 11, 12]
+
+
+@pytest.mark.slow
+def test_disk_averages_survive_a_partial_deletion_and_a_restart(start_cluster):
+    env = start_cluster()
+    topic = env.topic()
+    for rows in (1, 2, 9):
+        env.write_table(topic, pa.table({"value": [b"row"] * rows}))
+    averages = (4, (len(env.stored_bytes(0, topic)) + 3 * ENTRY_SIZE) / 12)
+    assert env.disk_averages(topic) == averages
+    env.admin.delete_records({(topic, 0): 2})  # The segment stays on the disk.
+    env.restart_replica(0)
+    wait_until(lambda: env.disk_averages(topic) == averages)
+    env.admin.delete_records({(topic, 0): OFFSET_END})
+    assert env.disk_averages(topic) == (None, None)
 
 
 @pytest.mark.slow

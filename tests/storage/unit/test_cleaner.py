@@ -277,6 +277,16 @@ def test_last_batch_of_a_known_producer_keeps_its_header(directory: Path) -> Non
     assert [(one.base_offset, one.last_offset) for one in headers(log)] == [(0, 3), (4, 4)]
 
 
+def test_batches_with_rows_keep_their_boundaries(directory: Path) -> None:
+    log = compacted_log(directory)
+    for keys in ([b"a", b"b", b"c"], [b"a"], [b"c"]):
+        log.append([batch_of(log.end_offset, [(key, b"value") for key in keys], 1000)], 1000)
+    log.roll_if_due(NO_LIMIT)
+    assert clean(log)
+    assert list(read_all(log)) == [1, 3, 4]
+    assert [(header.base_offset, header.last_offset) for header in headers(log)] == [(0, 2), (3, 3), (4, 4)]
+
+
 def test_gap_batch_does_not_span_leader_epochs(directory: Path) -> None:
     log = compacted_log(directory)
     for epoch in (1, 2):

@@ -11,6 +11,7 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
+from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.cli_support import Cli
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
@@ -54,11 +55,13 @@ def test_consumer_reads_across_the_boundary(env: Env, mapped_reads):
     env.fill(topic, 6000, size=1000)
     wait_until_only_remote(env, topic)
     env.admin.alter_topic_config(topic, {"local.retention.bytes": -1})
-    env.fill(topic, 10, start=6000)
+    assert env.disk_averages(topic) == (None, None)
+    env.fill_batches(topic, 10, start=6000)
 
     partition = env.partition(topic)
     assert (partition.start_offset, partition.local_start_offset, partition.records) == (0, 6000, 6010)
     assert partition.remote_size > 0
+    assert env.disk_averages(topic) == (1, (partition.size + 10 * ENTRY_SIZE) / 10)
     assert env.read_numbers(topic, mapped_reads=mapped_reads) == list(range(6010))
     assert [message.offset() for message in read_with_kafka(env, topic, 6010)] == list(range(6010))
 

@@ -164,6 +164,12 @@ export function topicPage(name, signal) {
       summary,
       stat("Partitions", format.number(topic.partitions), `${format.count(topic.replication_factor, "replica")} each`),
       stat("Records", format.number(topic.records), format.bytes(topic.size) + (topic.tiered ? " local" : "")),
+      topic.rows_per_batch != null &&
+        stat(
+          "Rows per batch",
+          format.shortNumber(topic.rows_per_batch),
+          `${format.bytes(topic.bytes_per_record)} per record`,
+        ),
       topic.tiered &&
         stat("Remote size", format.bytes(topic.remote_size), `Upload lag ${format.number(topic.upload_lag)}`),
       topic.iceberg_table && stat("Iceberg table", topic.iceberg_table),
