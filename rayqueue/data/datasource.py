@@ -59,7 +59,7 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.schema.column_types import ColumnType, normalize, with_fields
+from rayqueue.format.schema.column_types import ColumnType, has_bitmap, normalize, with_fields
 from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
@@ -192,9 +192,7 @@ def read_topic(
     has_gaps = any(interval.records[-1] < interval.offsets[-1] - interval.offsets[0] for interval in intervals)
     may_change = has_gaps or on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", "")
     journal = _get_journal() if may_change and intervals else None
-    task_options = _ReadOptions(
-        connection, on_missing, layout.metadata_columns, journal, bool(info.remote_uri) or is_decoded
-    )
+    task_options = _ReadOptions(connection, on_missing, layout.metadata_columns, journal)
     sources = {
         node: TopicDatasource(offsets, assigned, schema, column_bytes, task_options)
         for node, assigned in by_node.items()
@@ -448,14 +446,12 @@ class _ReadOptions:
         on_missing: What to do if retention deletes part of the range.
         metadata_columns: The names of the topic's metadata columns.
         journal: The actor from `_get_journal`, or None if every offset must have a record.
-        copies_columns: Whether the topic is tiered or decoded, so that its chunks can differ between attempts.
     """
 
     connection: ConnectionSettings
     on_missing: OnMissing
     metadata_columns: MetadataColumns
     journal: Any
-    copies_columns: bool
 
 
 class TopicDatasource(Datasource):  # type: ignore[misc]
@@ -574,11 +570,11 @@ class _SplitReader:
             tables = reader.read(self.offsets, columns)
             if self.options.journal is None:
                 selected = (table.select(self.columns) for table in self._require_all_offsets(tables))
-                checked = rebatch(selected, self.table_rows, names.computed)
+                checked = rebatch(selected, self.table_rows)
             else:
-                checked = self._require_earlier_result(rebatch(tables, self.table_rows, names.computed))
+                checked = self._require_earlier_result(rebatch(tables, self.table_rows))
             for table in checked:
-                yield _with_schema(table.select(self.columns), self.schema, self.options.copies_columns)
+                yield with_schema(table.select(self.columns), self.schema)
 
     def _require_all_offsets(self, tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
         """Yields the tables of a `RangeReader`, and raises `RangeChanged` at the first offset without a record."""
@@ -658,20 +654,23 @@ def _get_journal() -> Any:
     return journal
 
 
-def _with_schema(table: pa.Table, schema: pa.Schema, copies_columns: bool) -> pa.Table:
-    """Gives a table the names and the types that the driver has chosen.
+def with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Gives a table the names and the types that the driver has chosen, and a size that depends only on its values.
 
-    The worker may have other extension types registered than the driver. The columns of a tiered or decoded topic are
-    copied, so that their size does not depend on where the records were stored, or on which of them were decoded
-    together.
+    The worker may have other extension types registered than the driver. The chunks differ between the attempts of a
+    task, because they depend on where the records were stored, and on which of them were decoded together. Only
+    bitmaps, dictionaries and views make the size depend on the chunks, so other columns are not copied.
     """
-    stored = map(column_to_storage, table.columns, map(ColumnType, table.schema))
-    columns = list(map(to_declared, map(normalize, stored) if copies_columns else stored, map(ColumnType, schema)))
+    columns = []
+    for column, given, wanted in zip(table.columns, table.schema, map(ColumnType, schema), strict=True):
+        stored = column_to_storage(column, ColumnType(given))
+        depends_on_chunks = wanted.has_encoded_values or any(map(has_bitmap, stored.chunks))
+        columns.append(to_declared(normalize(stored) if depends_on_chunks else stored, wanted))
     return pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns))
 
 
-def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) -> Iterator[pa.Table]:
-    """Yields tables of exactly `rows` rows, and a last one that may be shorter. It does not copy stored columns.
+def rebatch(tables: Iterable[pa.Table], rows: int) -> Iterator[pa.Table]:
+    """Yields tables of exactly `rows` rows, and a last one that may be shorter. It copies no columns.
 
     Ray Data forms blocks by the sizes of the tables, so those sizes must be the same in every attempt of a task.
     """
@@ -684,17 +683,8 @@ def rebatch(tables: Iterable[pa.Table], rows: int, computed: Collection[str]) ->
             continue
         joined = concat_tables(buffered)
         for start in range(0, count - rows + 1, rows):
-            yield _combine_computed_columns(joined.slice(start, rows), computed)
+            yield joined.slice(start, rows)
         buffered = [joined.slice(count - count % rows)]
         count = count % rows
     if count:
-        yield _combine_computed_columns(concat_tables(buffered), computed)
-
-
-def _combine_computed_columns(table: pa.Table, computed: Collection[str]) -> pa.Table:
-    """Computed columns have one chunk for each fetched table, and the number of chunks affects the table's size."""
-    for index, name in enumerate(table.column_names):
-        column = table.column(index)
-        if name in computed and column.num_chunks > 1:
-            table = table.set_column(index, table.field(index), column.combine_chunks())
-    return table
+        yield concat_tables(buffered)

@@ -68,13 +68,14 @@ DELAYED_BATCH = 1 << 14
 # The leader sets this bit for the dead letters that a broker has written. Every replica lets them use a part of its
 # disk's reserve.
 DEAD_LETTER_BATCH = 1 << 15
+# A reader joins the records of batches only if they agree in these bits. See `runs`.
+RUN_ATTRIBUTES = CONTROL_BATCH | DEAD_LETTER_BATCH | LOG_APPEND_TIME | LAYOUT_ATTRIBUTES
 
 MAX_BATCH_OFFSETS = 1 << 31  # The stored header has a 32-bit distance between the first and the last offset.
 
 _ENTRY_WITHOUT_CRC = struct.Struct("<6qIIiIiihHHB13x")
 _ENTRY = struct.Struct(_ENTRY_WITHOUT_CRC.format + "4x")
 ENTRY_SIZE = _ENTRY.size
-ENTRY_EXTENT = struct.Struct("<qq32xI22xH20x")  # Only base_offset, last_offset, length and attributes.
 # The CRC32C of any bytes followed by their own little-endian CRC32C has this constant value.
 VALID_ENTRY_CRC = 0x48674BC7
 # The CRC32C of several valid entries therefore depends only on their number, and one call checks a block of them.
@@ -212,6 +213,12 @@ def count_valid_entries(entries: bytes) -> int:
     return count
 
 
+def check_entries(entries: bytes) -> None:
+    """Raises `CorruptRecord` if an index entry is corrupt or incomplete."""
+    if count_valid_entries(entries) * ENTRY_SIZE != len(entries):
+        raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
+
+
 def parse_entries(entries: bytes) -> list[IndexEntry]:
     """Returns whole index entries, without checking their CRCs."""
     return list(starmap(IndexEntry, _ENTRY.iter_unpack(entries)))
@@ -233,6 +240,5 @@ def parse_valid_entries(entries: bytes) -> list[IndexEntry]:
     Raises:
         CorruptRecord: An entry is corrupt or incomplete.
     """
-    if count_valid_entries(entries) * ENTRY_SIZE != len(entries):
-        raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
-    return list(starmap(IndexEntry, _ENTRY.iter_unpack(entries)))
+    check_entries(entries)
+    return parse_entries(entries)

@@ -70,6 +70,8 @@ ROWS_AT = PREFIX_SIZE + _RECORD_BATCH_TABLE + 8
 BUFFERS_REFERENCE_AT = PREFIX_SIZE + _RECORD_BATCH_TABLE + 16
 NODES_AT = PREFIX_SIZE + _NODES
 MAX_NODE_LENGTH = 1 << 48  # No batch has this many values, and arithmetic on such a length cannot overflow.
+# Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
+MAX_VALUES_WITHOUT_BYTES = 1 << 16
 
 # The custom metadata up to the value. These bytes are the same in every stored batch.
 SIGNATURE = struct.pack("<IIiII I8s4x I", 1, 80 - 76, 80 - 18, 92 - 84, 108 - 88, 8, b"rayqueue", VALUE_DIGITS)

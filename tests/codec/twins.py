@@ -5,23 +5,31 @@ Each `check` function accepts hostile input. It raises `AssertionError` if the i
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 from collections.abc import Callable, Sequence
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
+from msgspec.structs import replace
 
+from rayqueue.client.conversion.decoding import resolve, to_python, to_storage
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
+from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge, UnsupportedVersion
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
 from rayqueue.format.codec import plain
+from rayqueue.format.codec.layouts import describe_field, describe_row, describe_values
 from rayqueue.format.codec.types import RECORD_OVERHEAD, JsonConverter, KafkaRun
 from rayqueue.format.json.json_layout import json_layout
 from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.log.runs import Run, RunDecoder
+from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, timestamp_array
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
+from tests.support.schemas import typed_schema
 
 _EXTENSION = "rayqueue.format.codec._compiled"
 compiled: Any = importlib.import_module(_EXTENSION) if importlib.util.find_spec(_EXTENSION) else None
@@ -50,6 +58,13 @@ def store(*batches: tuple[ipc.IpcMessage, BatchHeader]) -> tuple[bytes, bytes]:
     return data, entries
 
 
+def stored_rows(table: pa.Table) -> tuple[LogSchema, pa.RecordBatch]:
+    """Returns the schema of a topic for a table, and the table as the log stores it."""
+    schema = typed_schema(table.schema)
+    columns = [to_storage(table[field.name].combine_chunks(), ColumnType(field)) for field in table.schema]
+    return schema, schema.build_batch(columns, timestamp_array(range(table.num_rows)))
+
+
 def store_rows(rows: pa.RecordBatch, attributes: int = 0, version: int = 0) -> tuple[bytes, bytes]:
     """Returns `store` for one batch at offset 0."""
     return store((encode_batch(rows), header_of(0, max(1, rows.num_rows), attributes, version=version)))
@@ -75,6 +90,66 @@ def check_twins(name: str, *arguments: Any) -> Any:
         actual = _outcome(getattr(compiled, name), *arguments)
         assert actual == expected, f"{name}: {actual!r:.500} != {expected!r:.500}"
     return expected
+
+
+@functools.lru_cache(maxsize=4096)
+def run_decoder(
+    implementation: Any, schema: LogSchema, attributes: int = 0, columns: tuple[str, ...] | None = None
+) -> RunDecoder:
+    """Returns a decoder that joins batches with one implementation of the codec."""
+    with mock.patch("rayqueue.format.codec.batch_joiner", implementation.batch_joiner):
+        return RunDecoder(schema, attributes, columns)
+
+
+def check_runs(
+    schema: LogSchema, attributes: int, columns: tuple[str, ...] | None, data: bytes, entries: bytes, check_crc: bool
+) -> Run | None:
+    """Decodes the first run of small batches with both implementations. Returns None if its first batch is damaged."""
+
+    def read(implementation: Any) -> tuple[Run | None, Any]:
+        try:
+            run = run_decoder(implementation, schema, attributes, columns).read(data, entries, check_crc=check_crc)
+        except (CorruptRecord, UnsupportedVersion) as error:
+            return None, (type(error), str(error))
+        for batch in run.batches:
+            batch.validate(full=True)
+        assert sum(map(len, run.batches)) == len(run.offsets)
+        return run, (list(run.offsets), run.stop, run.next_offset, run.size)
+
+    expected, expected_summary = read(plain)
+    actual, summary = read(compiled or plain)
+    assert summary == expected_summary
+    for ours, theirs in zip(actual.batches, expected.batches, strict=True) if expected else ():
+        # NaN does not equal itself.
+        assert ours.equals(theirs) or list(map(str, ours.columns)) == list(map(str, theirs.columns))
+    return expected
+
+
+@functools.lru_cache(maxsize=256)
+def _resolved_types(schema: LogSchema) -> dict[str, ColumnType]:
+    return {name: resolve(one, pickled_values=False, pickled_metadata=False) for name, one in schema.declared.items()}
+
+
+@functools.lru_cache(maxsize=4096)
+def _row_reader(schema: LogSchema, attributes: int) -> Any:
+    fields = list(map(describe_values, _resolved_types(schema).values()))
+    if compiled is None or None in fields:
+        return None
+    layout = describe_row([*fields, *map(describe_field, list(schema.stored(attributes))[len(fields) :])])
+    return compiled.row_reader(replace(layout, row=replace(layout.row, children=layout.row.children[: len(fields)])))
+
+
+def check_row_reader(schema: LogSchema, attributes: int, message: bytes) -> bool:
+    """Compares the extension's dicts for a stored message with `to_python`. Returns False if it declines them."""
+    reader = _row_reader(schema, attributes)
+    rows = reader and reader.read(message)
+    if rows is None:
+        return False
+    batch = pa.ipc.read_record_batch(pa.py_buffer(message), schema.stored(attributes)).select(list(schema.declared))
+    batch.validate(full=True)
+    for name, column in _resolved_types(schema).items():
+        assert repr([row[name] for row in rows]) == repr(to_python(batch[name], column)), column
+    return True
 
 
 def check_kafka_records(data: bytes, count: int, base_timestamp: int, uses_append_time: bool = False) -> bool:

@@ -22,10 +22,13 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
+    COMPRESSION_MASK,
+    CONTROL_BATCH,
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
     SPARSE_BATCH,
+    BatchHeader,
     pack_entry,
     parse_entries,
 )
@@ -249,6 +252,9 @@ def fuzz_stored_batches(data: bytes) -> None:
     twins.check_twins("count_intact_batches", _exact(messages), entries)
     messages, entries = _repair_checksums(bytearray(messages), entries)
     twins.check_stored_batches(_exact(messages), entries, offset, max_bytes)
+    parsed = parse_entries(entries)
+    if parsed and not any(entry.attributes & COMPRESSION_MASK for entry in parsed):
+        twins.check_runs(UNTYPED_SCHEMA, parsed[0].layout.attributes, None, _exact(messages), entries, count < 128)
 
 
 def _repair_checksums(messages: bytearray, entries: bytes) -> tuple[bytes, bytes]:
@@ -311,11 +317,8 @@ def _json_value_seeds() -> Iterator[bytes]:
 _MESSAGE_PREFIX = "<BHbhh"  # The topic, the attributes, the first offset and the limit of a fetch, and the rows.
 
 
-def fuzz_produced_message(data: bytes) -> bool:
-    """Converts any columns for a Kafka consumer. Returns whether the leader accepts them.
-
-    The conversion must be correct for accepted columns. For others, it must only stay within their memory.
-    """
+def _parse_message(data: bytes) -> tuple[SchemaHistory, LogSchema, int, int, int, ipc.IpcMessage]:
+    """Returns a topic's history and first version, the next three numbers of `_MESSAGE_PREFIX`, and a message."""
     number, attributes, offset, max_bytes, rows, rest = _split(_MESSAGE_PREFIX, data)
     history = TOPICS[number].history if number < len(TOPICS) else SchemaHistory()
     stored = history.version(min(1, history.latest))
@@ -326,7 +329,37 @@ def fuzz_produced_message(data: bytes) -> bool:
     described = struct.pack(f"<{len(numbers)}q", *map(_widen, numbers))
     nodes, buffers = described[: 16 * node_count], described[16 * node_count :]
     message = ipc.IpcMessage(_widen(rows), nodes, buffers, "none", b"", pa.py_buffer(body + bytes(-len(body) % 8)))
-    messages, entries = twins.store((message, header_of(0, max(1, rows), attributes, version=stored.version)))
+    return history, stored, attributes, offset, max_bytes, message
+
+
+def _header_for(message: ipc.IpcMessage, offset: int, attributes: int, schema: LogSchema) -> BatchHeader:
+    count = 100 if attributes & SPARSE_BATCH else min(max(1, message.length), 2**15)
+    return header_of(offset, count, attributes, version=schema.version)
+
+
+def fuzz_joined_batches(data: bytes) -> None:
+    """Joins any columns with themselves and with a row of nulls, and reads them as dicts."""
+    _, stored, attributes, options, selection, message = _parse_message(data)  # It has no fetch.
+    schema = stored.stored(attributes)
+    columns = tuple(name for index, name in enumerate(schema.names) if selection >> index % 3 & 1) or None
+    nulls = encode_batch(pa.record_batch([pa.nulls(1, kind) for kind in schema.types], schema=schema))
+    batches = []
+    for index, one in enumerate([message, message, nulls, message]):
+        flags = options & (LOG_APPEND_TIME | (CONTROL_BATCH if index == 1 else 0))
+        offset = 0 if attributes & SPARSE_BATCH else index * 2**15
+        batches.append((one, _header_for(one, offset, attributes | flags, stored)))
+    messages, entries = twins.store(*batches)
+    twins.check_runs(stored, attributes, columns, _exact(messages), entries, bool(options & 1))
+    twins.check_row_reader(stored, attributes, _exact(twins.store(batches[0])[0]))
+
+
+def fuzz_produced_message(data: bytes) -> bool:
+    """Converts any columns for a Kafka consumer. Returns whether the leader accepts them.
+
+    The conversion must be correct for accepted columns. For others, it must only stay within their memory.
+    """
+    history, stored, attributes, offset, max_bytes, message = _parse_message(data)
+    messages, entries = twins.store((message, _header_for(message, 0, attributes, stored)))
 
     if stored.typed and (converter := twins.converter_of(stored, history.current)):
         with contextlib.suppress(CorruptRecord):
@@ -449,6 +482,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_murmur2: _murmur2_seeds,
     fuzz_produce_requests: _produce_request_seeds,
     fuzz_record_buffer: _record_buffer_seeds,
+    fuzz_joined_batches: _produced_message_seeds,
 }
 
 

@@ -8,12 +8,11 @@ message needs it.
 from __future__ import annotations
 
 import copy
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import chain, compress, count, repeat
-from operator import attrgetter
+from itertools import accumulate, chain, compress, count, repeat
 from typing import Any, NamedTuple
 
 import msgspec
@@ -22,7 +21,7 @@ import pyarrow as pa
 
 from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.consumer.message import LazyMessage, Message
-from rayqueue.client.conversion.decoding import to_python
+from rayqueue.client.conversion.decoding import DictConverter, to_python
 from rayqueue.client.conversion.serialization import decode_numpy
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
 from rayqueue.errors import ConfigError, CorruptRecord, SerializationError
@@ -30,33 +29,35 @@ from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     DEAD_LETTER_BATCH,
     ENTRY_SIZE,
-    LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
     OPTIONAL_COLUMNS,
-    SPARSE_BATCH,
     IndexEntry,
-    count_valid_entries,
-    parse_entries,
+    check_entries,
+    entry_at,
+    find_entry,
 )
-from rayqueue.format.codec.types import Records
 from rayqueue.format.log.batches import (
+    ENTRY,
     check_crc,
-    message_size,
-    offsets_of,
+    place_entries,
     read_records,
     unpack_entries,
 )
-from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.projection import projection
 from rayqueue.format.log.pruning import ALL_COLUMNS
+from rayqueue.format.log.runs import RunDecoder
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.schema.column_types import ColumnType, validity
 from rayqueue.format.schema.log_schema import key_bytes
 from rayqueue.net.framing import Buffer
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
-_last_offset = attrgetter("last_offset")
-# Batches are decoded together only if they agree in these attributes, their schema version and their leader epoch.
-_KIND_ATTRIBUTES = CONTROL_BATCH | DEAD_LETTER_BATCH | LOG_APPEND_TIME | LAYOUT_ATTRIBUTES
+# `verify_ahead` leaves smaller batches to the decoder, because their checksums do not release the GIL.
+_MIN_VERIFIED_AHEAD_BYTES = 64 << 10
+# For the messages of up to this many untyped batches, copying out their records is faster than one call of Arrow.
+_MAX_BATCHES_WITHOUT_ARROW = 4
+# Consecutive fetches up to this size are copied into one, so that the decoder can join their batches.
+_SMALL_FETCH_BYTES = 64 << 10
 
 Deserializer = Callable[[bytes], Any]
 
@@ -82,13 +83,13 @@ def resolve_deserializer(setting: Any, name: str) -> Deserializer | None:
 
 
 class CompletedFetch:
-    """Consecutive stored batches of one partition.
+    """Stored batches of one partition in the order of their offsets. They have one layout.
 
     Args:
         data: The Arrow IPC messages, from a response or from a mapped segment.
         entries: Their index entries.
         size: Their size after decompression, in bytes.
-        check_crcs: Whether to verify the checksums.
+        check_crcs: Whether to verify the checksums of the messages.
         is_mapped: Whether `data` is in a mapped segment, whose index entries were verified when they were read.
         column_mask: The columns that the batches have.
 
@@ -96,6 +97,7 @@ class CompletedFetch:
         base_offset: The first offset of the first batch.
         next_offset: The offset after the last batch.
         stored_size: The size of `data`, in bytes.
+        schema_version: The schema version of the batches.
 
     Raises:
         CorruptRecord: An index entry is corrupt.
@@ -110,51 +112,72 @@ class CompletedFetch:
         is_mapped: bool = False,
         column_mask: bytes = ALL_COLUMNS,
     ) -> None:
-        valid = count_valid_entries(entries) if check_crcs and not is_mapped else len(entries) // ENTRY_SIZE
-        if valid * ENTRY_SIZE != len(entries):
-            raise CorruptRecord("An index entry is incomplete or does not match its CRC32C.")
+        if not is_mapped:
+            check_entries(entries)
         self._data = data
         self._entries = entries
-        self._fields = parse_entries(entries)
         self._check_crcs = check_crcs
-        self._verified = [not check_crcs] * len(self._fields)
+        self._to_verify: list[int] = []
+        self._verified: set[int] = set()
         self._decoded: DecodedBatches | None = None
-        self.base_offset: int = self._fields[0].base_offset
-        self.next_offset: int = self._fields[-1].last_offset + 1
+        self._first = entry_at(entries, 0)
+        self._last = self._first if len(entries) == ENTRY_SIZE else entry_at(entries, -1)
+        self.base_offset: int = self._first.base_offset
+        self.next_offset: int = self._last.last_offset + 1
+        self.schema_version = self._last.schema_version
         self.size = size
         self.stored_size = len(data)
         self.is_mapped = is_mapped
         self.column_mask = column_mask
 
+    def can_join(self, other: CompletedFetch) -> bool:
+        """Returns whether `join` should combine this fetch with a later one of its partition."""
+        has_same_columns = self.column_mask == other.column_mask and self._first.layout == other._first.layout
+        return has_same_columns and self._is_small() and other._is_small() and self.next_offset <= other.base_offset
+
+    def _is_small(self) -> bool:
+        # A fetch that lacks bytes would take them from its successor.
+        is_complete = self.stored_size == self._last.position + self._last.length - self._first.position
+        return is_complete and not self.is_mapped and self.size <= _SMALL_FETCH_BYTES
+
+    @staticmethod
+    def join(fetches: Sequence[CompletedFetch]) -> CompletedFetch:
+        """Returns one fetch with the batches of several. At the tail of a log, each batch arrives by itself."""
+        first = fetches[0]
+        if len(fetches) == 1:
+            return first
+        data = b"".join([fetch._data for fetch in fetches])
+        entries = place_entries(unpack_entries(b"".join([fetch._entries for fetch in fetches])))
+        size = sum(fetch.size for fetch in fetches)
+        return CompletedFetch(data, entries, size, first._check_crcs, column_mask=first.column_mask)
+
     def skip_aborted(self, aborted: AbortedTransactions) -> None:
         """Treats the batches of aborted transactions like markers, which have no records."""
         if aborted.reaches(self.base_offset):
-            for entry in filter(aborted.is_aborted, self._fields):
-                entry.attributes |= CONTROL_BATCH
+            entries = np.frombuffer(bytearray(self._entries), ENTRY)
+            entries["attributes"][aborted.mask(entries)] |= CONTROL_BATCH
+            self._entries = entries.tobytes()
 
     def offset_after_batch(self, offset: int) -> int:
         """Returns the offset after the batch that contains `offset`."""
-        return self._fields[bisect_left(self._fields, offset, key=_last_offset)].last_offset + 1
+        return entry_at(self._entries, find_entry(self._entries, offset)).last_offset + 1
 
-    def schema_version_at(self, offset: int) -> int:
-        """Returns the schema version of the batch that contains `offset`."""
-        return self._fields[bisect_left(self._fields, offset, key=_last_offset)].schema_version
+    def verify_ahead(self, run_in_background: Callable[[Callable[[], None]], None]) -> None:
+        """Lets another thread verify the checksums of the large batches, so that `decode` need not."""
+        lengths = unpack_entries(self._entries)["length"]
+        self._to_verify = np.flatnonzero(lengths >= _MIN_VERIFIED_AHEAD_BYTES).tolist()
+        if self._to_verify:
+            run_in_background(self._verify)
 
-    def verify_ahead(self) -> None:
-        """Verifies the checksums from the first batch on, so that `decode` need not. Another thread may call this."""
-        for index in range(len(self._fields)):
-            if self._find_corruption(index) is not None:
-                return  # `decode` raises the error when it reaches the batch.
-
-    def _find_corruption(self, index: int) -> CorruptRecord | None:
-        if not self._verified[index]:
-            entry = self._fields[index]
-            try:
-                check_crc(pa.py_buffer(self._data), entry.position - self._fields[0].position, entry)
-            except CorruptRecord as error:
-                return error
-            self._verified[index] = True
-        return None
+    def _verify(self) -> None:
+        """Verifies the batches that `verify_ahead` has chosen. Two threads can share this work."""
+        # The other thread can take the last batch. `decode` raises the error for a corrupt one when it reaches it.
+        with suppress(IndexError, CorruptRecord):
+            while self._to_verify:
+                row = self._to_verify.pop(0)
+                entry = entry_at(self._entries, row)
+                check_crc(pa.py_buffer(self._data), entry.position - self._first.position, entry)
+                self._verified.add(row)
 
     def decode(
         self,
@@ -165,15 +188,15 @@ class CompletedFetch:
         columns: tuple[str, ...] | None,
         deserializers: Deserializers | None,
     ) -> DecodedBatches:
-        """Decodes the batch that contains `offset`, and the following ones up to about `max_bytes`.
+        """Decodes the run that starts with the batch that contains `offset`, up to about `max_bytes`.
 
         The result ends before a corrupt batch, so that the records before it are returned first.
 
         Args:
             offset: An offset in this fetch.
-            layout: The topic's columns. It must know the schema version of the batch that contains `offset`.
+            layout: The topic's columns. It must know `schema_version`.
             partition: The partition number.
-            max_bytes: The stored size at which to stop.
+            max_bytes: The decompressed size at which to stop.
             columns: The columns to read from the log, by their names in `layout`. None selects the user's columns
                 and the system columns that the batches have.
             deserializers: The deserializers if the caller wants messages, or None if it wants Arrow data.
@@ -189,127 +212,51 @@ class CompletedFetch:
         ):
             return cached
 
-        fields = self._fields
-        first = 0 if offset <= self.base_offset else bisect_left(fields, offset, key=_last_offset)
-        entry = fields[first]
-        end = first + 1
-        kind = entry.attributes & _KIND_ATTRIBUTES
-        limit = entry.position + max_bytes
-        while (
-            end < len(fields)
-            and fields[end].position < limit
-            and fields[end].attributes & _KIND_ATTRIBUTES == kind
-            and fields[end].leader_epoch == entry.leader_epoch
-            and fields[end].schema_version == entry.schema_version
-        ):
-            end += 1
-
+        row = 0 if offset <= self.base_offset else find_entry(self._entries, offset)
+        entry = entry_at(self._entries, row)
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
-        if kind & CONTROL_BATCH:
-            decoded.next_offset = fields[end - 1].last_offset + 1
-        elif not (deserializers and not layout.typed and self._read_small_batches(decoded, first, end)):
-            self._read_arrow_batches(decoded, first, end, sparse=bool(kind & SPARSE_BATCH))
+        records = None
+        if deserializers and not layout.typed and len(self._entries) <= _MAX_BATCHES_WITHOUT_ARROW * ENTRY_SIZE:
+            records = read_records(self._data, entry.position - self._first.position, entry, self._check_crcs)
+        if records is None:
+            self._read_run(decoded, row, entry, max_bytes)
+        else:
+            decoded.next_offset = entry.last_offset + 1
+            decoded.offsets = range(decoded.base_offset, decoded.next_offset)
+            decoded.raw_keys, decoded.raw_values, headers, decoded.timestamps = records
+            decoded.raw_headers = headers or [None] * len(decoded.offsets)
         self._decoded = decoded
         return decoded
 
-    def _read_small_batches(self, decoded: DecodedBatches, first: int, end: int) -> bool:
-        """Copies the records out of small batches, which is faster than Arrow. Returns whether there were any."""
-        origin = self._fields[0].position
-        parts: list[Records] = []
-        for entry in self._fields[first:end]:
-            try:
-                records = read_records(self._data, entry.position - origin, entry, self._check_crcs)
-            except CorruptRecord:
-                if not parts:
-                    raise
-                break
-            if records is None:
-                break
-            parts.append(records)
-            decoded.next_offset = entry.last_offset + 1
-        if not parts:
-            return False
-        decoded.offsets = range(decoded.base_offset, decoded.next_offset)
-        decoded.raw_keys, decoded.raw_values, headers, decoded.timestamps = (
-            parts[0] if len(parts) == 1 else _concatenate(parts)
-        )
-        decoded.raw_headers = headers or [None] * len(decoded.offsets)
-        return True
-
-    def _read_arrow_batches(self, decoded: DecodedBatches, first: int, end: int, sparse: bool) -> None:
+    def _read_run(self, decoded: DecodedBatches, row: int, entry: IndexEntry, max_bytes: int) -> None:
+        """Fills `decoded` with the run that starts at an index entry."""
         layout = decoded.layout
-        columns = decoded.columns
-        if columns is None:
-            columns = tuple(layout.schema.stored(self._fields[first].attributes & OPTIONAL_COLUMNS).names)
-        origin = self._fields[0].position
-        entries = unpack_entries(self._entries)
-
-        def read(start: int, stop: int) -> list[pa.RecordBatch]:
-            data = pa.py_buffer(self._data)[self._fields[start].position - origin :]
-            if self.is_mapped and decoded.deserializers is not None:
-                # An idle application still holds its last message, which must not keep a deleted segment on the disk.
-                size = self._fields[stop].position - self._fields[start].position if stop < len(entries) else None
-                data = _copy(memoryview(data)[:size])
-            return read_batches(
-                data,
-                entries[start:stop],
-                layout.schemas,
-                layout.schema,
-                columns,
-                check_crc=False,
-                mask=self.column_mask,
-            )
-
-        # This loop runs backward, so that it meets `verify_ahead` instead of repeating its work.
-        for index in reversed(range(first, end)):
-            if (corruption := self._find_corruption(index)) is not None:
-                if index == first:
-                    raise corruption
-                end = index
-        try:
-            batches = read(first, end)
-        except CorruptRecord as error:
-            end = bisect_left(self._fields, error.offset or 0, key=_last_offset)
-            if end <= first:
-                raise
-            batches = read(first, end)
-        fields = self._fields[first:end]
-        decoded.next_offset = fields[-1].last_offset + 1
-        decoded.size = sum(message_size(self._data, entry.position - origin, entry) for entry in fields)
-        if sparse:
-            decoded.offsets = np.concatenate([offsets_of(batch) for batch in batches])
-            decoded.batches = [batch.select(range(batch.num_columns - 1)) for batch in batches if batch.num_rows]
-        else:
-            decoded.offsets = range(decoded.base_offset, decoded.next_offset)
-            decoded.batches = batches
-
-
-def _copy(data: memoryview) -> pa.Buffer:
-    buffer = pa.allocate_buffer(len(data))
-    memoryview(buffer).cast("B")[:] = data.cast("B")
-    return buffer
-
-
-def _concatenate(parts: list[Records]) -> Records:
-    return Records(
-        [key for part in parts for key in part.keys],
-        [value for part in parts for value in part.values],
-        [pairs for part in parts for pairs in part.headers or [[] for _ in part.values]],
-        [time for part in parts for time in part.times],
-    )
+        source = layout.schemas.version(entry.schema_version)
+        selected = projection(source, entry.attributes & OPTIONAL_COLUMNS, layout.schema, decoded.columns)
+        decoder = source.conversion(RunDecoder, entry.layout.attributes, selected.decoded, self.column_mask)
+        if self._to_verify:
+            self._verify()
+        # An idle application still holds its last message, which must not keep a deleted segment on the disk.
+        copies = self.is_mapped and decoded.deserializers is not None
+        run = decoder.read(self._data, self._entries, row, max_bytes, self._check_crcs, self._verified, copies)
+        decoded.batches = selected.apply_in_slices(run.batches)
+        decoded.offsets = run.offsets
+        decoded.next_offset = run.next_offset
+        decoded.size = run.size
 
 
 class DecodedBatches:
-    """The records of consecutive batches with one leader epoch and one timestamp type.
+    """The records of one run of batches, which have one leader epoch and one timestamp type.
 
     Every `Message` refers to one of these objects and to a row in it.
 
     Attributes:
         base_offset: The first offset of the first batch.
         next_offset: The offset after the last batch.
-        offsets: The offset of each row. It is a range, or an array if compaction has removed records.
-        batches: The record batches, which share memory with the fetch. Small batches fill the `raw_*` lists instead.
-        size: The size of the record batches in bytes.
+        offsets: The offset of each row. It is a range, or an array if some offsets have no record.
+        batches: The record batches. Large ones share memory with the fetch. A single small batch of an untyped topic
+            can fill the `raw_*` lists instead.
+        size: The decompressed size of the stored batches, in bytes.
         has_dead_letters: Whether a broker has written the records as dead letters, which no client can imitate.
         delivery_count: The number of this delivery to a share group, or None.
         latest_values: A decoder of `value.format`, and its latest result for some of these records, or None.
@@ -358,7 +305,9 @@ class DecodedBatches:
         """Returns the rows from `start` up to but excluding `stop`, for a table."""
         batches = list(self.batches)
         if start or stop < len(self.offsets):
-            batches = pa.Table.from_batches(batches).slice(start, stop - start).to_batches()
+            starts = list(accumulate(map(len, batches), initial=0))
+            first, end = bisect_right(starts, start) - 1, bisect_left(starts, stop)
+            batches = [batches[at][max(0, start - starts[at]) : stop - starts[at]] for at in range(first, end)]
         return PartitionRows(self.layout, self.partition, self.timestamp_type, batches, self.offsets[start:stop])
 
     def messages(self, start: int, stop: int) -> Iterator[Message]:
@@ -411,7 +360,7 @@ class DecodedBatches:
         """The deserialized or decoded keys, or the values of the key column."""
         layout = self.layout
         if layout.decoding is not None and layout.decoding.key is not None:
-            return self._decoded_keys(layout.decoding.key, layout.decoding.simplify_key)
+            return self._decoded_keys(layout.decoding.simplify_key)
         if not layout.key_column:
             return self._deserialized(self.raw_keys, "key")
         kind = layout.types[layout.key_column]
@@ -425,9 +374,9 @@ class DecodedBatches:
             ]
         return keys
 
-    def _decoded_keys(self, kind: ColumnType, simplify: Callable[[Any], Any] | None) -> Any:
+    def _decoded_keys(self, simplify: Callable[[Any], Any] | None) -> Any:
         name = self.layout.metadata_columns.key
-        keys = self._rows({name: kind}, lambda row: row[name] if simplify is None else simplify(row[name]))
+        keys = self._rows(self.layout.key_converter, lambda row: row[name] if simplify is None else simplify(row[name]))
         if any(self.rescued_errors):
             for row, is_null in enumerate(chain.from_iterable(~validity(batch.column(name)) for batch in self.batches)):
                 if is_null and self.rescued_errors[row] is not None:
@@ -440,24 +389,19 @@ class DecodedBatches:
         decoding = self.layout.decoding
         if not self.layout.typed or (decoding is not None and decoding.keeps_values):
             return self._deserialized(self.raw_values, "value")
-        rows = self._rows(self.layout.types, decoding and decoding.simplify_value)
+        rows = self._rows(self.layout.value_converter, decoding and decoding.simplify_value)
         for row in compress(count(), self._column(self.layout.metadata_columns.tombstone)):
             rows[row] = None
         return rows
 
-    def _rows(self, types: dict[str, ColumnType], finish: Callable[[dict[str, Any]], Any] | None) -> Any:
+    def _rows(self, converter: DictConverter, finish: Callable[[dict[str, Any]], Any] | None) -> Any:
         """Returns some columns as one dict for each row, or as the result of `finish` for that dict."""
-        table = pa.Table.from_batches(self.batches).select(list(types))
-        # Python objects are unpickled only when their message is accessed.
-        if not any(kind.has_pickles for kind in types.values()):
+        if not converter.has_pickles:  # Python objects are unpickled only when their message is accessed.
             with suppress(*CONVERSION_ERRORS):  # The error is raised for the affected rows only.
-                columns = [
-                    list(chain.from_iterable(to_python(chunk, kind) for chunk in table.column(name).chunks))
-                    for name, kind in types.items()
-                ]
-                rows = map(dict, map(zip, repeat(list(types)), zip(*columns, strict=True)))
+                rows = chain.from_iterable(map(converter.convert, self.batches))
                 return list(rows if finish is None else map(finish, rows))
-        return _LazyColumn(partial(_convert_row, table, types, finish), self._name, self.offsets)
+        table = pa.Table.from_batches(self.batches).select(list(converter.types))
+        return _LazyColumn(partial(_convert_row, table, converter.types, finish), self._name, self.offsets)
 
     @property
     def _name(self) -> str:

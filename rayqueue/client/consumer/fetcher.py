@@ -899,7 +899,7 @@ class Fetcher:
             )
             if fetch is not None:
                 state.fetches.append(fetch)
-                self._run_in_background(fetch.verify_ahead)
+                fetch.verify_ahead(self._run_in_background)
 
     def _advance(self, state: TopicPartitionState, decoded: DecodedBatches, stop: int) -> None:
         """Moves a partition's position behind the rows before `stop`."""
@@ -964,7 +964,7 @@ class Fetcher:
                     reads.size += fetch.stored_size
 
             layout = state.layout
-            if layout.typed and fetch.schema_version_at(position) > layout.schemas.latest:
+            if layout.typed and fetch.schema_version > layout.schemas.latest:
                 del ready[state]
                 self._awaiting_schema[state] = None
                 self._scheduler.call_soon(self._metadata.request_update)
@@ -1077,7 +1077,7 @@ class Fetcher:
         fetches = state.fetches
         session = state.session
         while fetches and fetches[0].base_offset <= position:
-            fetch = fetches.popleft()
+            fetch = _pop_joined(fetches)
             if session is not None and not fetch.is_mapped:
                 state.charged_bytes -= fetch.size
                 session.buffered_bytes -= fetch.size
@@ -1137,6 +1137,19 @@ class Fetcher:
             timer = self._scheduler.call_later(config.fetch_max_wait_ms / 1000, self._on_change)
             self._min_bytes_deadline = timer.deadline
         return now >= self._min_bytes_deadline
+
+
+def _pop_joined(fetches: deque[CompletedFetch]) -> CompletedFetch:
+    """Removes the first fetch of a buffer, and joins it with the small ones that directly follow it."""
+    taken = [fetches.popleft()]
+    size = taken[0].size
+    while fetches and size < DECODE_BYTES:
+        # The batches between two fetches are in the mapped segments.
+        if fetches[0].base_offset != taken[-1].next_offset or not taken[-1].can_join(fetches[0]):
+            break
+        taken.append(fetches.popleft())
+        size += taken[-1].size
+    return CompletedFetch.join(taken)
 
 
 def _add_aborted(state: TopicPartitionState, transactions: Sequence[tuple[int, int, int]]) -> None:

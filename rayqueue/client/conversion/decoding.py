@@ -12,13 +12,17 @@ import pickle
 import pickletools
 import re
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from contextlib import suppress
+from itertools import islice, repeat
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue.format import codec, ipc
+from rayqueue.format.codec.layouts import describe_row, describe_values
+from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.column_types import (
     ColumnType,
     Tensor,
@@ -33,6 +37,8 @@ from rayqueue.format.schema.schemas import leaf_types
 
 log = logging.getLogger("rayqueue.consumer")
 
+# The extension reads a copy of a batch. For larger values, that copy costs more than the extension saves.
+_MAX_COPIED_BYTES_PER_VALUE = 256
 _NANOSECOND_TIME = pa.time64("ns")
 _PICKLE_OPCODES = frozenset(opcode.code.encode("latin-1") for opcode in pickletools.opcodes)
 # A pickle can refer to a function only with STACK_GLOBAL, with EXT1 to EXT4, or with a name that ends in a newline.
@@ -224,6 +230,37 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
         return values
     present = iter(values)
     return [next(present) if is_valid else None for is_valid in validity(stored)]
+
+
+class DictConverter:
+    """Converts some columns of stored batches to one dict for each row, with the values of `to_python`.
+
+    Attributes:
+        types: The columns.
+        has_pickles: Whether a conversion would unpickle Python objects.
+    """
+
+    def __init__(self, types: dict[str, ColumnType]) -> None:
+        self.types = types
+        self.has_pickles = any(column.has_pickles for column in types.values())
+        self._reader = None
+        fields = [field for field in map(describe_values, types.values()) if field is not None]
+        is_resolved = not any(node.is_opaque for column in types.values() for node in column.walk())
+        if is_resolved and len(fields) == len(types):
+            with suppress(pa.ArrowException, KeyError, ValueError):  # `to_python` reports an unknown time zone.
+                self._reader = codec.row_reader(describe_row(fields))
+
+    def convert(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
+        """Returns the rows of a batch that has the columns. It raises the errors of `to_python`."""
+        names = list(self.types)
+        batch = batch.select(names)
+        if self._reader and batch.get_total_buffer_size() <= _MAX_COPIED_BYTES_PER_VALUE * len(names) * len(batch):
+            message = encode_batch(batch)
+            before, after = ipc.metadata_template(message)
+            if (rows := self._reader.read(b"".join((before, ipc.EMPTY_HEADER, after, message.body)))) is not None:
+                return rows
+        columns = map(to_python, batch.columns, self.types.values())
+        return list(map(dict, map(zip, repeat(names), zip(*columns, strict=True))))
 
 
 def _check_nanoseconds(stored: pa.Array) -> None:

@@ -19,8 +19,6 @@ from rayqueue.client.conversion.json_encoding import encode_json
 from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.codec.types import USUAL_TIMESTAMPS
-from rayqueue.format.ipc import wire_crc
-from rayqueue.format.log.batches import serialize_batch
 from rayqueue.format.schema.row_sizes import find_oversized_row
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
@@ -255,16 +253,12 @@ def _fits(batch: pa.RecordBatch, limit: int) -> bool:
 # IPC messages
 
 
-def encode_batch(batch: pa.RecordBatch, codec: str, memory: ClientMemory | None = None) -> tuple[pa.Buffer, int]:
-    """Returns the IPC message of a batch and its `ipc.wire_crc`.
+def encode_batch(batch: pa.RecordBatch, memory: ClientMemory | None = None) -> pa.Buffer:
+    """Returns the uncompressed IPC message of a batch.
 
     Args:
         batch: The records.
-        codec: "none", "lz4" or "zstd".
-        memory: The memory shared with the leader. A large uncompressed message is written there if it fits.
+        memory: The memory shared with the leader. A large message is written there if it fits.
     """
-    is_shared = memory is not None and codec == "none" and batch.get_total_buffer_size() >= BATCH_BYTES_MIN
-    message = memory.write(batch) if memory is not None and is_shared else None
-    if message is None:
-        message = serialize_batch(batch, codec)
-    return message, wire_crc(message)
+    message = memory.write(batch) if memory is not None and batch.get_total_buffer_size() >= BATCH_BYTES_MIN else None
+    return batch.serialize() if message is None else message

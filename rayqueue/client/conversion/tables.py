@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.decoding import resolve, to_declared
+from rayqueue.client.conversion.decoding import DictConverter, resolve, to_declared
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
 from rayqueue.format.log.batches import Offsets
@@ -170,6 +170,16 @@ class TopicLayout:
         }
 
     @functools.cached_property
+    def value_converter(self) -> DictConverter:
+        """The converter for the values of a typed topic's messages."""
+        return DictConverter(self.types)
+
+    @functools.cached_property
+    def key_converter(self) -> DictConverter:
+        """The converter for the column with the decoded keys."""
+        return DictConverter({self.metadata_columns.key: ColumnType(self.optional_fields()[0])})
+
+    @functools.cached_property
     def table_schema(self) -> pa.Schema:
         """The schema of a table with the default columns.
 
@@ -251,7 +261,7 @@ class PartitionRows:
 
     Attributes:
         batches: The stored columns.
-        offsets: The offsets of the rows. They are a range unless the log was compacted.
+        offsets: The offsets of the rows. They are a range unless some offsets have no record.
     """
 
     __slots__ = ("batches", "layout", "offsets", "partition", "timestamp_type")

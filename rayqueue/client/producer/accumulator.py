@@ -71,7 +71,8 @@ from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
 from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, write_buffers
-from rayqueue.format.ipc import declared_decompressed_size
+from rayqueue.format.ipc import declared_decompressed_size, wire_crc
+from rayqueue.format.log.batches import compress_batch
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
@@ -721,10 +722,12 @@ def _concatenate(tables: list[pa.RecordBatch]) -> pa.RecordBatch:
 def _encode_table(
     slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str, memory: ClientMemory | None = None
 ) -> ProducerBatch:
-    message, crc = encode_batch(table, STORED_CODECS[codec], memory)
+    message = None if codec == "none" else compress_batch(table, STORED_CODECS[codec])
+    if message is None:
+        codec, message = "none", encode_batch(table, memory)
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
-    batch = ProducerBatch(slices, table.num_rows, message, crc, int(times.min()), int(times.max()))
+    batch = ProducerBatch(slices, table.num_rows, message, wire_crc(message), int(times.min()), int(times.max()))
     batch.attributes = CODEC_ATTRIBUTES[codec] | layout.attributes
     batch.schema_version = layout.schema_version
     if codec != "none":

@@ -525,8 +525,7 @@ class QueueCore:
         assert self._layout is not None
         return [
             message
-            for acquired in wanted.acquired
-            for decoded in decode_acquired(acquired, self._layout, Deserializers(None, None))
+            for decoded in decode_acquired(wanted.acquired, self._layout, Deserializers(None, None))
             for message in decoded.messages(0, len(decoded.offsets))
         ]
 

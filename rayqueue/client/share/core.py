@@ -10,13 +10,13 @@ import socket
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 
 from rayqueue.client.arguments import positive_int, topic_list
-from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.membership import LEAVE_TIMEOUT_S
 from rayqueue.client.consumer.message import Message, offsets_by_batch, topic_id_of
 from rayqueue.client.conversion.tables import LEADING_COLUMNS, TableBuilder, TopicLayout, untyped_table_schema
@@ -257,10 +257,9 @@ class ShareConsumerCore:
         return True
 
     def _decode_with(self, decoder: TopicDecoder, acquired: list[AcquiredBatches]) -> Iterator[DecodedBatches]:
-        for one in acquired:
-            for stored in decode_acquired(one, self._layouts[one.partition.topic_id], None):
-                for values in stored.rows(0, len(stored.offsets)).decode_in_steps(decoder.decode):
-                    yield stored.with_values(values, self._deserializers)
+        for stored in decode_acquired(acquired, self._layouts[acquired[0].partition.topic_id], None):
+            for values in stored.rows(0, len(stored.offsets)).decode_in_steps(decoder.decode):
+                yield stored.with_values(values, self._deserializers)
 
     def _topic_name(self, acquired: AcquiredBatches) -> str:
         topic = self._leaders.topics.get(acquired.partition.topic_id)
@@ -270,7 +269,7 @@ class ShareConsumerCore:
 
     def _can_decode(self, acquired: AcquiredBatches) -> bool:
         layout = self._layouts.get(acquired.partition.topic_id)
-        return layout is not None and layout.schemas.latest >= acquired.batches.schema_version_at(acquired.offsets[-1])
+        return layout is not None and layout.schemas.latest >= acquired.batches.schema_version
 
     def _update_layouts(self) -> None:
         layouts = dict(self._layouts)
@@ -330,10 +329,9 @@ class ShareConsumerCore:
     ) -> Iterator[DecodedBatches]:
         if demand.values is not None:
             yield from demand.values
-            return
-        layouts = self._layouts
-        for acquired in demand.acquired:
-            yield from decode_acquired(acquired, layouts[acquired.partition.topic_id], deserializers, selected)
+        elif demand.acquired:
+            layout = self._layouts[demand.acquired[0].partition.topic_id]
+            yield from decode_acquired(demand.acquired, layout, deserializers, selected)
 
     # Acknowledging
 
@@ -417,24 +415,29 @@ def subscribed_names(topics: Any) -> list[str]:
 
 
 def decode_acquired(
-    acquired: AcquiredBatches,
+    acquired: Sequence[AcquiredBatches],
     layout: TopicLayout,
     deserializers: Deserializers | None,
     selected: tuple[str, ...] | None = None,
 ) -> Iterator[DecodedBatches]:
-    """Decodes all acquired records, for messages if there are deserializers, and otherwise for a table."""
-    batches = acquired.batches
-    offset = acquired.offsets.start
+    """Decodes acquired records of one topic, for messages if there are deserializers, and otherwise for a table."""
     columns = None
     if deserializers is None:
         columns = layout.project(_with_positions(layout.metadata_columns, selected)).stored
-    while offset < batches.next_offset:
-        decoded = batches.decode(
-            offset, layout, acquired.partition.partition, batches.stored_size, columns, deserializers
-        )
-        decoded.delivery_count = acquired.delivery_count
-        offset = decoded.next_offset
-        yield decoded
+    for (partition, delivery_count), parts in groupby(acquired, attrgetter("partition", "delivery_count")):
+        # The leader starts a new part after each offset that it does not deliver, such as that of a marker.
+        groups: list[list[CompletedFetch]] = []
+        for part in parts:
+            if not groups or not groups[-1][-1].can_join(part.batches):
+                groups.append([])
+            groups[-1].append(part.batches)
+        for batches in map(CompletedFetch.join, groups):
+            offset = batches.base_offset
+            while offset < batches.next_offset:
+                decoded = batches.decode(offset, layout, partition.partition, batches.size, columns, deserializers)
+                decoded.delivery_count = delivery_count
+                offset = decoded.next_offset
+                yield decoded
 
 
 def _not_acquired_error() -> ConfigError:

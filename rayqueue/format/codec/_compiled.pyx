@@ -7,8 +7,11 @@ read. It reads each length and offset once, so input that changes during a call 
 A `nogil` function reports an error by calling one of the `fail` functions, which acquire the GIL and raise.
 """
 
+cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.datetime cimport date_new, datetime_new, import_datetime, time_new, timedelta_new
+from cpython.object cimport PyObject
 from cpython.sequence cimport PySequence_GetItem
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.math cimport INFINITY, NAN, isinf, isnan
@@ -16,7 +19,11 @@ from libc.stdint cimport INT32_MAX, INT64_MAX, int32_t, int64_t, uint8_t, uint16
 from libc.stdlib cimport calloc, free, realloc
 from libc.string cimport memcmp, memcpy, memset
 
+from decimal import Decimal
+from uuid import UUID
+
 import pyarrow
+from numpy import ndarray
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import batch_header, ipc
@@ -47,7 +54,10 @@ include "arrow_reader.pxi"
 include "record_messages.pxi"
 include "record_buffer.pxi"
 include "calendar.pxi"
-include "json_fields.pxi"
+include "fields.pxi"
+include "arrow_checker.pxi"
+include "batch_joiner.pxi"
+include "row_reader.pxi"
 include "json_syntax.pxi"
 include "json_parser.pxi"
 include "json_writer.pxi"

@@ -33,6 +33,7 @@ cdef struct Entry:
     int64_t max_timestamp
     uint32_t length
     uint32_t header_length
+    int32_t record_count
     uint32_t crc
     int32_t leader_epoch
     uint16_t attributes
@@ -49,6 +50,7 @@ cdef inline Entry entry_at(Span entries, int64_t index) noexcept nogil:
     entry.max_timestamp = load_int64(packed + 32)
     entry.length = <uint32_t>load_int32(packed + 48)
     entry.header_length = <uint32_t>load_int32(packed + 52)
+    entry.record_count = load_int32(packed + 56)
     entry.crc = <uint32_t>load_int32(packed + 60)
     entry.leader_epoch = load_int32(packed + 64)
     entry.attributes = load_uint16(packed + 74)

@@ -212,8 +212,6 @@ cdef class JsonParser:
     cdef int64_t* last_use  # For each name of a dropped field, 1 + the last row of its struct that had the name.
 
     def __cinit__(self, FieldTable table, MessageBuilder builder, int64_t max_null_bytes):
-        cdef const Field* field
-        cdef int index
         self.table = table
         self.columns = builder.columns
         self.copier = JsonCopier()
@@ -221,12 +219,7 @@ cdef class JsonParser:
         self.last_use = <int64_t*>calloc(table.name_count + 1, sizeof(int64_t))
         if self.last_use == NULL:
             raise MemoryError
-        for index in range(1, table.field_count):
-            field = &table.fields[index]
-            if not 0 <= field.node < table.node_count:
-                raise ValueError("Only the layout of the current schema version can parse JSON.")
-            if field.kind != KIND_NULL:
-                declare_column(&self.columns[field.node], field.offset_width, has_values(field))
+        declare_fields(builder, table)
 
     def __dealloc__(self):
         free(self.string.data)
@@ -430,10 +423,7 @@ cdef class JsonParser:
             read_integer_text(&value, string, field)
         else:
             read_signed(&value, &self.text, 0)
-        if field.kind == KIND_DATE and field.value_width == 8 and value % MILLISECONDS_PER_DAY:
-            decline()
-        if field.kind == KIND_TIME and not 0 <= value < SECONDS_PER_DAY * field.per_second:
-            decline()
+        check_range(field, value)
         return add_integer(&self.columns[field.node], field, value)
 
     cdef int _parse_float(self, const Field* field, bint is_string) except -1 nogil:
@@ -456,16 +446,14 @@ cdef class JsonParser:
         return add_fixed(&self.columns[field.node], &narrow, 4)
 
     cdef int _parse_decimal(self, const Field* field, bint is_string) except -1 nogil:
-        cdef int128 value, limit = 1
-        cdef int digit
+        cdef int128 value
         if is_string:
             expect(&self.text, QUOTE)
         read_signed(&value, &self.text, field.scale)
         if is_string:
             expect(&self.text, QUOTE)
-        for digit in range(field.precision):
-            limit *= 10
-        return add_fixed(&self.columns[field.node], &value, field.value_width) if -limit < value < limit else decline()
+        check_range(field, value)
+        return add_fixed(&self.columns[field.node], &value, field.value_width)
 
     cdef int _parse_binary(self, const Field* field, bint is_string) except -1 nogil:
         cdef Span string
@@ -485,16 +473,6 @@ cdef class JsonParser:
             expect_token(&self.text, c'}')
             decode_base64(&self.content, string)
         return add_content(&self.columns[field.node], field, span_of(&self.content))
-
-
-cdef inline int128 load_integer(const uint8_t* at, const Field* field) noexcept nogil:
-    """Returns a stored integer or decimal."""
-    cdef int128 value = -1 if field.is_signed and at[field.value_width - 1] >= 0x80 else 0
-    if field.value_width == 8:  # A constant size makes the usual copy one instruction.
-        memcpy(&value, at, 8)
-    else:
-        memcpy(&value, at, field.value_width)
-    return value
 
 
 cdef inline Span integer_key(uint8_t* eight_bytes, int128 value) noexcept nogil:

@@ -11,14 +11,6 @@ cdef enum:
     BACKSLASH = 0x5C
 
 
-class Declined(Exception):
-    """The extension cannot convert a value."""
-
-
-cdef int decline() except -1 with gil:
-    raise Declined
-
-
 # Reading
 
 

@@ -217,14 +217,11 @@ cdef class JsonWriter:
 
     cdef int _open_field(self, const Message* message, const Field* field, int64_t min_length) except -1 nogil:
         cdef Column* column = self._column_of(field)
-        cdef int64_t value_bits = 1 if field.kind == KIND_BOOLEAN else 8 * <int64_t>field.value_width
         cdef int position
         if field.kind == KIND_NULL:
             column.length = MAX_NODE_LENGTH  # No row is ever read.
             return 0
-        if not has_values(field):
-            value_bits = NO_VALUES
-        open_column(column, message, field.node, field.buffer, min_length, field.offset_width, value_bits)
+        open_column(column, message, field.node, field.buffer, min_length, field.offset_width, value_bits(field))
         for position in range(field.child_count):
             self._open_field(message, &field.children[position], column.length if field.kind == KIND_STRUCT else 0)
         return 0
@@ -235,7 +232,7 @@ cdef class JsonWriter:
         if field == NULL or is_null(self._column_of(field), row):
             key[0] = null_span()
             return 0
-        self._read_content(key, field, row)
+        read_content(key, self._column_of(field), field, row)
         if field.kind == KIND_INTEGER:
             key[0] = integer_key(self.key, load_integer(key.data, field))
         return 0
@@ -245,14 +242,6 @@ cdef class JsonWriter:
         self.output.size = 0
         self._write_struct(self.table.fields, row)
         value[0] = span_of(&self.output)
-        return 0
-
-    cdef inline int _read_content(self, Span* content, const Field* field, int64_t row) except -1 nogil:
-        """Reads the bytes of a value that is neither null, nor a boolean, nor nested."""
-        cdef const Column* column = self._column_of(field)
-        if field.offset_width:
-            return read_bytes(content, column, row)
-        content[0] = Span(column.values.data + row * field.value_width, field.value_width)
         return 0
 
     # Structs, lists and maps
@@ -324,7 +313,7 @@ cdef class JsonWriter:
             return self._write_map(field, row)
         if field.kind == KIND_BOOLEAN:
             return append(output, b"true", 4) if bit_at(column.values.data, row) else append(output, b"false", 5)
-        self._read_content(&content, field, row)
+        read_content(&content, self._column_of(field), field, row)
         if content.size < 0 or content.size > self.table.max_value_bytes:
             decline()
         return self._write_content(field, content)

@@ -43,6 +43,14 @@ cdef class Input:
         PyBuffer_Release(&self.view)
 
 
+class Declined(Exception):
+    """The extension leaves this input to the Python code."""
+
+
+cdef int decline() except -1 with gil:
+    raise Declined
+
+
 cdef int fail_corrupt(const char* message) except -1 with gil:
     raise CorruptRecord(message.decode())
 

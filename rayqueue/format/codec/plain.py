@@ -57,12 +57,14 @@ from rayqueue.format.codec.types import (
     RECORD_OVERHEAD,
     USUAL_TIMESTAMPS,
     ArrowBatch,
+    BatchJoiner,
     HeaderPairs,
     JsonConverter,
-    JsonLayout,
     KafkaRun,
     ProduceRequest,
     Records,
+    RowLayout,
+    RowReader,
     run_key,
 )
 from rayqueue.format.ipc import Bytes
@@ -444,6 +446,22 @@ def count_intact_batches(data: Bytes, entries: bytes) -> int:
     return len(parsed)
 
 
+def batch_joiner(layout: RowLayout, timestamp_column: str, max_batch_bytes: int) -> BatchJoiner | None:
+    """Returns the joiner for a layout. Without the extension there is none, so `runs` joins the batches with Arrow.
+
+    Args:
+        layout: The selected columns of the stored messages.
+        timestamp_column: The name of the column that the append time replaces.
+        max_batch_bytes: The size of the largest message that is joined.
+    """
+    return None
+
+
+def row_reader(layout: RowLayout) -> RowReader | None:
+    """Returns the reader for a layout. Without the extension there is none, so the caller uses `to_python`."""
+    return None
+
+
 def _view(data: Bytes) -> memoryview:
     return memoryview(data).cast("B") if len(data) else memoryview(b"")
 
@@ -758,7 +776,7 @@ def _wrap(number: int) -> int:
 # JSON
 
 
-def json_converter(layout: JsonLayout) -> JsonConverter | None:
+def json_converter(layout: RowLayout) -> JsonConverter | None:
     """Returns the converter for a layout. Without the extension there is none, so the caller uses `json_columns`."""
     return None
 

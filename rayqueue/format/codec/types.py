@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -134,8 +134,8 @@ class ProduceRequest(Protocol):
         """Returns the frame of the response, in the version of the request. `outcomes` has an entry for each batch."""
 
 
-class JsonKind(enum.IntEnum):
-    """The forms of `json_columns` that the extension can convert."""
+class FieldKind(enum.IntEnum):
+    """The kinds of value that the extension distinguishes. It can only copy the bytes of an `OPAQUE` value."""
 
     NULL = 0
     BOOLEAN = 1
@@ -150,13 +150,14 @@ class JsonKind(enum.IntEnum):
     TIME = 10
     TIMESTAMP = 11
     DURATION = 12
-    STRUCT = 13
-    LIST = 14
-    MAP = 15
+    OPAQUE = 13
+    STRUCT = 14
+    LIST = 15
+    MAP = 16
 
 
-class JsonField(msgspec.Struct, frozen=True, kw_only=True):
-    """The JSON form of a field, and the place of its values in an Arrow message.
+class FieldLayout(msgspec.Struct, frozen=True, kw_only=True):
+    """The kind of a field, and the place of its values in an Arrow message.
 
     Attributes:
         node: The position of the field's node in the message. It is -1 for the row, and for a field that the message
@@ -168,14 +169,16 @@ class JsonField(msgspec.Struct, frozen=True, kw_only=True):
         is_widened: Whether a stored float32 is written as a float64.
         scale: The number of digits after the decimal point of a decimal, or of the seconds of a time.
         precision: The number of digits of a decimal.
-        has_zone: Whether a timestamp has a time zone.
+        zone: The time zone of a timestamp, or "".
+        shape: The shape of the NumPy arrays that are the Python values of a tensor, or None for another list.
+        dtype: The dtype of those arrays.
         list_size: The number of items that each list must have, or -1 if it can have any number.
         null_size: The bytes that a null counts towards the limit for nulls.
         children: The fields of a struct, the item of a list, or the entries of a map.
         former_names: For a struct, each former name with the current one, or with None if the field was dropped.
     """
 
-    kind: JsonKind
+    kind: FieldKind
     name: str = ""
     nullable: bool = True
     node: int = -1
@@ -186,29 +189,65 @@ class JsonField(msgspec.Struct, frozen=True, kw_only=True):
     is_widened: bool = False
     scale: int = 0
     precision: int = 0
-    has_zone: bool = False
+    zone: str = ""
+    shape: tuple[int, ...] | None = None
+    dtype: object = None
     list_size: int = -1
     null_size: int = 0
-    children: tuple[JsonField, ...] = ()
+    children: tuple[FieldLayout, ...] = ()
     former_names: dict[str, str | None] = {}
 
 
-class JsonLayout(msgspec.Struct, frozen=True):
-    """The JSON form of the rows that one schema version has stored.
+class RowLayout(msgspec.Struct, frozen=True):
+    """The columns of the messages that one schema version has stored.
 
     Attributes:
-        row: The struct whose fields are the user's columns.
-        node_count: The number of field nodes of the stored user's columns. The system columns follow them.
+        row: The struct whose fields are the columns that the extension reads or writes.
+        node_count: The number of field nodes in a message. For JSON, it excludes the system columns at the end.
         buffer_count: The number of their buffers.
         key_column: The position of the key column among the fields of `row`, or -1.
         max_value_bytes: The limit for the JSON of one record, in both directions.
     """
 
-    row: JsonField
+    row: FieldLayout
     node_count: int
     buffer_count: int
-    key_column: int
-    max_value_bytes: int
+    key_column: int = -1
+    max_value_bytes: int = 0
+
+
+class BatchJoiner(Protocol):
+    """Joins the small uncompressed batches of a run, as `runs.RunDecoder` defines it. It is thread-safe."""
+
+    def join(
+        self, data: Bytes, entries: bytes, first: int, start: int, max_bytes: int, check_crc: bool
+    ) -> tuple[bytes, int, int] | None:
+        """Joins batches up to the end of the run, or up to one that is large, compressed, unusual or damaged.
+
+        It checks every length and offset of the selected columns, regardless of `check_crc`.
+
+        Args:
+            data: Consecutive stored messages.
+            entries: Their index entries.
+            first: The position of the run's first entry.
+            start: The position of the first entry to join.
+            max_bytes: The stored size from which it adds no further batch.
+            check_crc: Whether to check the CRC of each message.
+
+        Returns:
+            A message with the selected columns, the position of the entry after its batches, and their stored size
+            without that of control batches. None if the extension declines the batch at `start`.
+        """
+
+
+class RowReader(Protocol):
+    """Converts the rows of typed topics to Python values, as `decoding.to_python` defines them. It is thread-safe."""
+
+    def read(self, message: Bytes) -> list[dict[str, Any]] | None:
+        """Returns a dict for each row of an uncompressed message with stored metadata. It does not check the CRC.
+
+        It returns None if the message is unusual or damaged, or has a value that the standard library cannot represent.
+        """
 
 
 class JsonConverter(Protocol):

@@ -54,7 +54,8 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import RecordTooLarge
-from rayqueue.format.codec.types import JsonField, JsonKind
+from rayqueue.format.codec.layouts import FRACTION_DIGITS, describe_field
+from rayqueue.format.codec.types import FieldKind, FieldLayout
 from rayqueue.format.schema.column_types import (
     UUID,
     ColumnType,
@@ -62,7 +63,6 @@ from rayqueue.format.schema.column_types import (
     fixed_width_values,
     is_list,
     is_text_or_bytes,
-    offset_width,
     to_bitmap,
     validity,
     value_offsets,
@@ -86,7 +86,6 @@ _CONTAINER_BYTES = 96
 _RESCUE_BLOCK = 32
 _MAX_SINGLE_CHECKS = 100_000
 _UNCHECKED = "the batch has too many invalid values to check each of them"
-_FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _SECONDS_PER_DAY = 86_400
 _EPOCH = datetime(1970, 1, 1)
 _EPOCH_UTC = _EPOCH.replace(tzinfo=UTC)
@@ -220,7 +219,7 @@ class JsonRows:
         """Returns the rows as objects for `encode_json`."""
         return self._row.write_fields(columns)
 
-    def describe(self) -> JsonField | None:
+    def describe(self) -> FieldLayout | None:
         """Returns the form of the rows for the extension, or None if a column has a type that it cannot convert."""
         return self._row.describe()
 
@@ -535,19 +534,16 @@ class _Form(ABC):
     def write_present(self, array: pa.Array) -> list[Any]:
         """Converts an array without nulls."""
 
-    def describe(self) -> JsonField | None:
+    def describe(self) -> FieldLayout | None:
         """Returns this form for the extension, or None if the extension cannot convert it."""
-        return None
+        return self.described()
 
-    def described(self, kind: JsonKind, children: Sequence[JsonField | None] = (), **details: Any) -> JsonField | None:
-        """Returns the result of `describe` for a kind, or None if one of the children has no description."""
-        if None in children:
+    def described(self, *children: FieldLayout | None, **changes: Any) -> FieldLayout | None:
+        """Returns the description of the storage type with some changes, or None if the extension lacks a form."""
+        field = describe_field(self.column.storage_field)
+        if None in children or field.kind == FieldKind.OPAQUE:
             return None
-        field = self.column.field
-        known = tuple(child for child in children if child is not None)
-        return JsonField(
-            kind=kind, name=field.name, nullable=field.nullable, null_size=self.null_size, children=known, **details
-        )
+        return msgspec.structs.replace(field, null_size=self.null_size, children=children, **changes)
 
     def each(self, convert: Callable[[Any], Any], values: list[Any]) -> list[Any]:
         """Applies a function that raises `ValueError` or `ArithmeticError` for an invalid value."""
@@ -627,9 +623,6 @@ class _Null(_Form):
     def write_present(self, array: pa.Array) -> list[Any]:
         return [None] * len(array)
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.NULL)
-
 
 class _Boolean(_Form):
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
@@ -638,9 +631,6 @@ class _Boolean(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return fixed_width_values(array.cast(pa.uint8()), np.dtype(np.bool_)).tolist()
-
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.BOOLEAN)
 
 
 class _Integer(_Form):
@@ -663,9 +653,6 @@ class _Integer(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return self.format(fixed_width_values(array, self.dtype))
-
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.INTEGER, value_width=self.dtype.itemsize, is_signed=self.dtype.kind == "i")
 
     def _to_integer(self, value: Any) -> int:
         if type(value) is str:
@@ -721,9 +708,6 @@ class _Float(_Form):
             values[index] = json.dumps(values[index])
         return values
 
-    def describe(self) -> JsonField | None:
-        return None if self._dtype == np.float16 else self.described(JsonKind.FLOAT, value_width=self._dtype.itemsize)
-
 
 def _to_float(value: Any) -> float:
     if type(value) is float:
@@ -770,11 +754,6 @@ class _Decimal(_Form):
         style = "f" if 0 <= self._scale <= self._precision else ""
         return [format(Decimal(f"{int.from_bytes(n, 'little', signed=True)}e{-self._scale}"), style) for n in stored]
 
-    def describe(self) -> JsonField | None:
-        if pa.types.is_decimal256(self.type) or not 0 <= self._scale <= self._precision:
-            return None
-        return self.described(JsonKind.DECIMAL, value_width=self._width, scale=self._scale, precision=self._precision)
-
 
 class _NumberWithoutText(_Form):
     """An integer or a decimal type that rejects the strings which its usual form accepts."""
@@ -783,6 +762,9 @@ class _NumberWithoutText(_Form):
         super().__init__(number.column)
         self._number = number
         self.null_size = number.null_size
+
+    def describe(self) -> FieldLayout | None:
+        return None
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         if str in classes:
@@ -809,9 +791,6 @@ class _String(_Form):
     def write_present(self, array: pa.Array) -> list[Any]:
         return array.to_pylist()
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.STRING, offset_width=offset_width(self.type))
-
 
 class _Json(_String):
     """Any JSON value, which is stored as compact text. Its numbers keep all of their digits."""
@@ -831,8 +810,8 @@ class _Json(_String):
             for text in array.to_pylist()
         ]
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.JSON, offset_width=offset_width(self.type))
+    def describe(self) -> FieldLayout | None:
+        return self.described(kind=FieldKind.JSON)
 
 
 class _Binary(_Form):
@@ -851,11 +830,6 @@ class _Binary(_Form):
 
     def write_present(self, array: pa.Array) -> list[Any]:
         return list(map(bytes_to_json, array.to_pylist()))
-
-    def describe(self) -> JsonField | None:
-        if self._size is None:
-            return self.described(JsonKind.BINARY, offset_width=offset_width(self.type))
-        return self.described(JsonKind.BINARY, value_width=self._size) if self._size else None
 
     def _to_bytes(self, value: Any) -> bytes:
         content = value if type(value) is bytes else self.parse(value)
@@ -880,8 +854,8 @@ class _Uuid(_Binary):
     def write_present(self, array: pa.Array) -> list[Any]:
         return [str(uuid.UUID(bytes=content)) for content in array.to_pylist()]
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.UUID, value_width=self._size)
+    def describe(self) -> FieldLayout | None:
+        return self.described(kind=FieldKind.UUID)
 
 
 # Dates and times
@@ -903,9 +877,6 @@ class _Date(_Integer):
         days = stored // self._per_day
         return _format_moments(days.astype("M8[D]"), days, stored, "naive")
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.DATE, value_width=self.dtype.itemsize)
-
 
 class _WithUnit(_Integer):
     """A type that counts seconds, milliseconds, microseconds or nanoseconds."""
@@ -913,7 +884,7 @@ class _WithUnit(_Integer):
     def __init__(self, column: ColumnType) -> None:
         super().__init__(column)
         self.unit = self.type.unit
-        self.digits = _FRACTION_DIGITS[self.unit]
+        self.digits = FRACTION_DIGITS[self.unit]
         self.per_second: int = 10**self.digits
 
     def fraction(self, digits: str | None) -> int:
@@ -954,9 +925,6 @@ class _Timestamp(_WithUnit):
         days = stored // (_SECONDS_PER_DAY * self.per_second)
         return _format_moments(stored.view(f"M8[{self.unit}]"), days, stored, "UTC" if self._has_zone else "naive")
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.TIMESTAMP, value_width=8, scale=self.digits, has_zone=self._has_zone)
-
 
 def _format_moments(
     moments: npt.NDArray[Any], days: npt.NDArray[Any], stored: npt.NDArray[Any], zone: Any
@@ -985,9 +953,6 @@ class _Time(_WithUnit):
         moments = np.datetime_as_string(stored.astype(f"M8[{self.unit}]")).tolist()
         return [moment.partition("T")[2] for moment in moments]
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.TIME, value_width=self.dtype.itemsize, scale=self.digits)
-
 
 class _Duration(_WithUnit):
     def parse(self, text: str) -> int:
@@ -1002,9 +967,6 @@ class _Duration(_WithUnit):
 
     def format(self, stored: npt.NDArray[Any]) -> list[Any]:
         return list(map(self._to_text, stored.tolist()))
-
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.DURATION, value_width=8, scale=self.digits)
 
     def _to_text(self, count: int) -> str:
         seconds, fraction = divmod(abs(count), self.per_second)
@@ -1050,8 +1012,8 @@ class _Struct(_Form):
     def write_present(self, array: pa.Array) -> list[Any]:
         return self.write_fields(children_of(array)) if self._forms else [{}] * len(array)
 
-    def describe(self) -> JsonField | None:
-        return self.described(JsonKind.STRUCT, [form.describe() for form in self._forms])
+    def describe(self) -> FieldLayout | None:
+        return self.described(*(form.describe() for form in self._forms))
 
     def read_fields(self, objects: list[dict[str, Any]], budget: _NullBudget) -> list[pa.Array]:
         if unknown := set().union(*objects).difference(self.names):
@@ -1112,7 +1074,7 @@ class _RaggedTensor(_Struct):
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         return _checked_tensors(super().read_present(values, classes, budget), self.column)
 
-    def describe(self) -> JsonField | None:
+    def describe(self) -> FieldLayout | None:
         return None
 
 
@@ -1155,10 +1117,8 @@ class _List(_Form):
     def write_present(self, array: pa.Array) -> list[Any]:
         return _split_items(array, self.item.write(children_of(array)[0]))
 
-    def describe(self) -> JsonField | None:
-        if self._size is None:
-            return self.described(JsonKind.LIST, [self.item.describe()], offset_width=offset_width(self.type))
-        return self.described(JsonKind.LIST, [self.item.describe()], list_size=self._size)
+    def describe(self) -> FieldLayout | None:
+        return self.described(self.item.describe())
 
     def rescue_present(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:
         if self.column.tensor is not None:
@@ -1208,19 +1168,18 @@ class _FixedTensor(_List):
         items = self.item.write(children_of(array)[0])
         return np.fromiter(items, object, len(items)).reshape(-1, *self._stored_shape).transpose(self._axes).tolist()
 
-    def describe(self) -> JsonField | None:
+    def describe(self) -> FieldLayout | None:
         """Describes a vector of numbers, which is a list of a fixed length without nulls."""
         item = self.item.describe()
         if (
             len(self._shape) > 1
             or not self._count
             or item is None
-            or item.kind not in (JsonKind.INTEGER, JsonKind.FLOAT)
+            or item.kind not in (FieldKind.INTEGER, FieldKind.FLOAT)
         ):
             return None
-        width = offset_width(self.type) if self._size is None else 0
         required_item = msgspec.structs.replace(item, nullable=False)
-        return self.described(JsonKind.LIST, [required_item], offset_width=width, list_size=self._count)
+        return self.described(required_item, list_size=self._count)
 
 
 class _Map(_Form):
@@ -1250,11 +1209,11 @@ class _Map(_Form):
             return maps
         return [entries if len(entries := dict(pairs)) == len(pairs) else pairs for pairs in maps]
 
-    def describe(self) -> JsonField | None:
+    def describe(self) -> FieldLayout | None:
         if type(self._key) is not _String:
             return None
-        entries = self.described(JsonKind.STRUCT, [self._key.describe(), self._item.describe()])
-        return self.described(JsonKind.MAP, [entries], offset_width=offset_width(self.type))
+        entries = self.described(self._key.describe(), self._item.describe(), kind=FieldKind.STRUCT, offset_width=0)
+        return self.described(entries)
 
 
 def _map_entries(value: Any) -> Any:

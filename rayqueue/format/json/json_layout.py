@@ -17,16 +17,16 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.format.codec.types import JsonField, JsonKind, JsonLayout
+from rayqueue.format.codec.layouts import describe_row
+from rayqueue.format.codec.types import FieldKind, FieldLayout, RowLayout
 from rayqueue.format.json.json_columns import JsonRows
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema
 
-_KEY_KINDS = (JsonKind.INTEGER, JsonKind.STRING, JsonKind.BINARY, JsonKind.UUID)
-_NESTED_KINDS = (JsonKind.STRUCT, JsonKind.LIST, JsonKind.MAP)
+_KEY_KINDS = (FieldKind.INTEGER, FieldKind.STRING, FieldKind.BINARY, FieldKind.UUID)
 
 
-def json_layout(stored: LogSchema, current: LogSchema, max_value_bytes: int) -> JsonLayout | None:
+def json_layout(stored: LogSchema, current: LogSchema, max_value_bytes: int) -> RowLayout | None:
     """Returns the layout for messages of one version and JSON of another, or None if the extension lacks a type.
 
     Args:
@@ -37,38 +37,18 @@ def json_layout(stored: LogSchema, current: LogSchema, max_value_bytes: int) -> 
     row = JsonRows(list(stored.declared.values())).describe()
     if row is None:
         return None
-    positions = _Positions()
-    row = replace(row, children=tuple(map(positions.assign, row.children)))
-    row = _project(row, stored.root, current.root)
+    layout = describe_row(row.children)
+    row = _project(layout.row, stored.root, current.root)
     key_column = list(current.declared).index(current.key_column) if current.key_column else -1
     if key_column >= 0 and row.children[key_column].kind not in _KEY_KINDS:
         return None
-    return JsonLayout(row, positions.node_count, positions.buffer_count, key_column, max_value_bytes)
+    return replace(layout, row=row, key_column=key_column, max_value_bytes=max_value_bytes)
 
 
-class _Positions:
-    """Numbers field nodes and buffers in the order of an Arrow message, in which a field precedes its children."""
-
-    def __init__(self) -> None:
-        self.node_count = 0
-        self.buffer_count = 0
-
-    def assign(self, field: JsonField) -> JsonField:
-        """Returns the next field with its positions and those of its children."""
-        node = self.node_count
-        buffer = self.buffer_count
-        self.node_count += 1
-        if field.kind != JsonKind.NULL:
-            has_offsets = field.offset_width > 0
-            has_values = field.kind not in _NESTED_KINDS
-            self.buffer_count += 1 + has_offsets + has_values  # The first buffer is the validity bitmap.
-        return replace(field, node=node, buffer=buffer, children=tuple(map(self.assign, field.children)))
-
-
-def _project(described: JsonField, stored: SchemaField, current: SchemaField) -> JsonField:
+def _project(described: FieldLayout, stored: SchemaField, current: SchemaField) -> FieldLayout:
     """Gives the description of a stored field the name and the children of its current version."""
     if not current.children:
-        is_widened = described.kind == JsonKind.FLOAT and stored.type != current.type
+        is_widened = described.kind == FieldKind.FLOAT and stored.type != current.type
         return replace(described, name=current.name, is_widened=is_widened)
     if current.is_map:
         (entries,) = described.children
@@ -79,9 +59,9 @@ def _project(described: JsonField, stored: SchemaField, current: SchemaField) ->
     return replace(described, name=current.name, children=children, former_names=former_names)
 
 
-def _project_children(described: JsonField, stored: SchemaField, current: SchemaField) -> tuple[JsonField, ...]:
+def _project_children(described: FieldLayout, stored: SchemaField, current: SchemaField) -> tuple[FieldLayout, ...]:
     by_id = {field.id: (child, field) for child, field in zip(described.children, stored.children, strict=True)}
     return tuple(
-        _project(*by_id[field.id], field) if field.id in by_id else JsonField(kind=JsonKind.NULL, name=field.name)
+        _project(*by_id[field.id], field) if field.id in by_id else FieldLayout(kind=FieldKind.NULL, name=field.name)
         for field in current.children
     )

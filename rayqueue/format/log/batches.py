@@ -10,14 +10,14 @@ that every batch still starts where the previous one ends. It never spans the st
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
 from functools import lru_cache
 
+import google_crc32c
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, SchemaMismatch, UnsupportedVersion
+from rayqueue.errors import CorruptRecord, UnsupportedVersion
 from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
@@ -31,16 +31,19 @@ from rayqueue.format.batch_header import (
     BatchHeader,
     BatchLayout,
     IndexEntry,
-    count_valid_entries,
     parse_entries,
+    parse_valid_entries,
 )
 from rayqueue.format.codec.types import Records
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import deserialize_schema, serialize_schema, timestamp_array
+from rayqueue.format.schema.schemas import deserialize_schema, empty_batch, serialize_schema, timestamp_array
 
 # Arrow passes each buffer of a batch to its thread pool, which pays only from these sizes of the codec's input on.
 _PARALLEL_COMPRESSION_BYTES = 1 << 20
 _PARALLEL_DECOMPRESSION_BYTES = 64 << 10
+# `compress_batch` does not try to compress values that take less than this, plus the overhead for each column.
+_MIN_COMPRESSED_BYTES = 512
+_COMPRESSED_BUFFER_OVERHEAD = 24
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
 ENTRY = np.dtype(
@@ -65,6 +68,7 @@ ENTRY = np.dtype(
         ("entry_crc", "<u4"),
     ]
 )
+_ENTRY_CONTENT = np.dtype([("content", f"V{ENTRY_SIZE - 4}"), ("entry_crc", "<u4")])
 
 Entries = npt.NDArray[np.void]
 Offsets = npt.NDArray[np.int64]
@@ -79,6 +83,14 @@ def unpack_entries(data: bytes) -> Entries:
     if len(data) % ENTRY_SIZE:
         raise CorruptRecord(f"{len(data)} bytes are not a whole number of {ENTRY_SIZE}-byte index entries.")
     return np.frombuffer(data, ENTRY)
+
+
+def place_entries(entries: Entries, position: int = 0) -> bytes:
+    """Returns valid index entries with new positions and CRCs, for messages that follow each other from `position`."""
+    placed = np.frombuffer(bytearray(entries.tobytes()), ENTRY)
+    placed["position"] = position + np.cumsum(entries["length"], dtype=np.int64) - entries["length"]
+    placed["entry_crc"] = list(map(google_crc32c.value, placed.view(_ENTRY_CONTENT)["content"].tolist()))
+    return placed.tobytes()
 
 
 def first_layout(entries: Entries) -> BatchLayout:
@@ -108,14 +120,15 @@ def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.
     header_length = entry.header_length
     crc = entry.crc
     if start < 0 or start + length > data.size or header_length > length:
-        raise _corrupt(entry, "is incomplete")
+        raise corrupt_batch(entry, "is incomplete")
     message = data.slice(start, length)
     if check and not ipc.matches_crc(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
-        raise _corrupt(entry, "does not match its CRC32C")
+        raise corrupt_batch(entry, "does not match its CRC32C")
     return message
 
 
-def _corrupt(entry: IndexEntry, problem: str) -> CorruptRecord:
+def corrupt_batch(entry: IndexEntry, problem: str) -> CorruptRecord:
+    """Returns the error for a damaged batch. `problem` continues a sentence about the batch."""
     return CorruptRecord(
         f"The batch with offsets {entry.base_offset} to {entry.last_offset} {problem}.", offset=entry.base_offset
     )
@@ -131,6 +144,16 @@ def message_size(data: ipc.Bytes, start: int, entry: IndexEntry) -> int:
     return ipc.compressed_message_size(message[:header_length], message[header_length:])
 
 
+def message_sizes(data: ipc.Bytes, entries: Entries) -> Offsets:
+    """Returns `message_size` for each of consecutive messages."""
+    sizes = entries["length"].astype(np.int64)
+    is_compressed = entries["attributes"] & COMPRESSION_MASK != 0
+    origin = int(entries["position"][0])
+    compressed = parse_entries(entries[is_compressed].tobytes())
+    sizes[is_compressed] = [message_size(data, entry.position - origin, entry) for entry in compressed]
+    return sizes
+
+
 def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool = True) -> Records | None:
     """Copies the records out of a small batch of the default schema, without using Arrow.
 
@@ -141,7 +164,7 @@ def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool
         check_crc: Whether to check the message's CRC first.
 
     Returns:
-        The records, or None if the batch must be read with `decode`.
+        The records, or None if the batch must be read with Arrow.
 
     Raises:
         CorruptRecord: The message is corrupt.
@@ -155,98 +178,94 @@ def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool
     if count > codec.SMALL_BATCH_RECORDS or length > codec.SMALL_BATCH_BYTES:
         return None
     if start < 0 or start + length > len(data) or header_length > length:
-        raise _corrupt(entry, "is incomplete")
+        raise corrupt_batch(entry, "is incomplete")
     message = bytes(data[start : start + length])
     if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], entry.crc):
-        raise _corrupt(entry, "does not match its CRC32C")
+        raise corrupt_batch(entry, "does not match its CRC32C")
     try:
         records = codec.read_message(message)
     except CorruptRecord as error:
-        raise _corrupt(entry, f"is corrupt ({error})") from error
+        raise corrupt_batch(entry, f"is corrupt ({error})") from error
     if len(records.times) != count:
-        raise _corrupt(entry, f"has {len(records.times)} rows instead of {count}")
+        raise corrupt_batch(entry, f"has {len(records.times)} rows instead of {count}")
     if attributes & LOG_APPEND_TIME:
         return records._replace(times=[entry.max_timestamp] * count)
     return records
 
 
-def decode(
-    data: pa.Buffer,
-    entries: Entries,
-    log_schema: LogSchema,
-    columns: Sequence[str] | None = None,
-    check_crc: bool = True,
-    pruned_schema: pa.Schema | None = None,
-) -> list[pa.RecordBatch]:
-    """Decodes consecutive batches with one layout. Uncompressed columns share memory with `data`.
+def decode(data: pa.Buffer, entries: Entries, log_schema: LogSchema, check_crc: bool = True) -> list[pa.RecordBatch]:
+    """Returns `decode_batch` for each of consecutive batches with one layout. Readers use `runs` instead.
 
     Args:
         data: The messages.
         entries: Their index entries.
         log_schema: The schema version that the batches name.
-        columns: The stored columns to return, in this order, or None for all.
         check_crc: Whether to check the CRC of each message and each entry first.
-        pruned_schema: The columns that the messages still have if they were pruned.
-
-    Returns:
-        One record batch for each entry. With `LogAppendTime`, the `timestamp` column holds the append time.
 
     Raises:
         CorruptRecord: A message or an entry is corrupt, or a batch has another schema version or layout.
-        SchemaMismatch: One of `columns` does not exist.
         UnsupportedVersion: A batch has an unknown format version.
     """
-    raw = entries.tobytes()
-    if check_crc and (valid := count_valid_entries(raw)) < len(entries):
-        raise CorruptRecord(f"Index entry {valid} of {len(entries)} does not match its CRC32C.")
-    fields = parse_entries(raw)
-    if not fields:
-        return []
-    layout_attributes = fields[0].attributes & LAYOUT_ATTRIBUTES
-    schema = log_schema.stored(layout_attributes) if pruned_schema is None else pruned_schema
-    indices = None if columns is None else _column_indices(schema, columns)
+    fields = (parse_valid_entries if check_crc else parse_entries)(entries.tobytes())
     batches = []
     for entry in fields:
-        count = entry.record_count
-        attributes = entry.attributes
-        if entry.format_version != FORMAT_VERSION:
-            raise UnsupportedVersion(
-                f"The batch at offset {entry.base_offset} has format version {entry.format_version}, but this release "
-                f"supports only version {FORMAT_VERSION}. Upgrade rayqueue."
-            )
-        if entry.schema_version != log_schema.version or attributes & LAYOUT_ATTRIBUTES != layout_attributes:
-            raise _corrupt(entry, "does not have the layout of its segment")
-        message = _message(data, entry.position - fields[0].position, entry, check_crc)
-        try:
-            if indices is not None and attributes & COMPRESSION_MASK:
-                # Only the stream reader can skip decompressing a column. That saves more than the copy costs.
-                batch = read_columns(message, schema, indices).read_next_batch()
-            elif attributes & COMPRESSION_MASK and len(message) < _PARALLEL_DECOMPRESSION_BYTES:
-                # Only the stream reader can work without threads.
-                batch = read_columns(message, schema, []).read_next_batch()
-            else:
-                batch = pa.ipc.read_record_batch(message, schema)
-        except (pa.ArrowException, OSError) as error:
-            raise _corrupt(entry, f"is not a record batch of the topic's schema ({error})") from error
-        if batch.num_rows != count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
-            raise _corrupt(entry, f"has {batch.num_rows} rows instead of {count}")
-        if attributes & LOG_APPEND_TIME:
-            batch = _with_timestamp(batch, log_schema.names.timestamp, entry.max_timestamp)
-        batches.append(batch if columns is None else batch.select(columns))
+        if entry.schema_version != log_schema.version or entry.layout != fields[0].layout:
+            raise corrupt_batch(entry, "does not have the layout of its segment")
+        start = entry.position - fields[0].position
+        schema = log_schema.stored(entry.attributes)
+        batches.append(decode_batch(data, start, entry, schema, log_schema.names.timestamp, None, check_crc))
     return batches
+
+
+def decode_batch(
+    data: pa.Buffer,
+    start: int,
+    entry: IndexEntry,
+    schema: pa.Schema,
+    timestamp_column: str,
+    indices: list[int] | None,
+    check_crc: bool,
+) -> pa.RecordBatch:
+    """Decodes one batch. Uncompressed columns share memory with `data`.
+
+    Args:
+        data: Consecutive messages.
+        start: The position of the message in `data`.
+        entry: The message's index entry.
+        schema: The columns of the message.
+        timestamp_column: The column that holds the append time in the result if the batch has `LogAppendTime`.
+        indices: The ascending positions of the columns to return, or None for all.
+        check_crc: Whether to check the message's CRC first.
+
+    Raises:
+        CorruptRecord: The message is corrupt.
+        UnsupportedVersion: The batch has an unknown format version.
+    """
+    if entry.format_version != FORMAT_VERSION:
+        raise UnsupportedVersion(
+            f"The batch at offset {entry.base_offset} has format version {entry.format_version}, but this release "
+            f"supports only version {FORMAT_VERSION}. Upgrade rayqueue."
+        )
+    attributes = entry.attributes
+    message = _message(data, start, entry, check_crc)
+    try:
+        if attributes & COMPRESSION_MASK and (indices or len(message) < _PARALLEL_DECOMPRESSION_BYTES):
+            # Only the stream reader can skip a column or work without threads. That saves more than its copy costs.
+            batch = read_columns(message, schema, indices or []).read_next_batch()
+        else:
+            batch = pa.ipc.read_record_batch(message, schema)
+            batch = batch if indices is None else batch.select(indices)
+    except (pa.ArrowException, OSError, EOFError, StopIteration) as error:  # The last two follow a length of zero.
+        raise corrupt_batch(entry, f"is not a record batch of the topic's schema ({error})") from error
+    if batch.num_rows != entry.record_count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
+        raise corrupt_batch(entry, f"has {batch.num_rows} rows instead of {entry.record_count}")
+    return _with_timestamp(batch, timestamp_column, entry.max_timestamp) if attributes & LOG_APPEND_TIME else batch
 
 
 def read_columns(messages: ipc.Bytes, schema: pa.Schema, indices: list[int]) -> pa.ipc.RecordBatchStreamReader:
     """Returns a reader over a copy of consecutive messages. It decodes the listed columns, or all for an empty list."""
     options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=indices)
     return pa.ipc.open_stream(pa.py_buffer(b"".join((serialize_schema(schema), messages))), options=options)
-
-
-def _column_indices(schema: pa.Schema, columns: Sequence[str]) -> list[int]:
-    indices = [schema.get_field_index(name) for name in columns]
-    if missing := [name for name, index in zip(columns, indices, strict=True) if index < 0]:
-        raise SchemaMismatch(f"The topic has no column {', '.join(missing)}. It has {', '.join(schema.names)}.")
-    return sorted(set(indices))
 
 
 def _with_timestamp(batch: pa.RecordBatch, name: str, timestamp: int) -> pa.RecordBatch:
@@ -298,6 +317,19 @@ def serialize_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer:
     return sink.getvalue().slice(start, end - start)
 
 
+def compress_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer | None:
+    """Returns the message of a batch compressed with "lz4" or "zstd", or None if the batch should stay uncompressed.
+
+    Arrow compresses each buffer separately, which adds about 20 bytes to each. That makes a batch of a few rows larger,
+    and several times slower to read. A small batch is therefore compressed only if that saves a tenth of its size.
+    """
+    if batch.get_total_buffer_size() <= _MIN_COMPRESSED_BYTES + _COMPRESSED_BUFFER_OVERHEAD * batch.num_columns:
+        return None
+    message = serialize_batch(batch, compression)
+    is_small = message.size <= codec.SMALL_BATCH_BYTES
+    return None if is_small and message.size > 0.9 * pa.ipc.get_record_batch_size(batch) else message
+
+
 def encode_batch(batch: pa.RecordBatch, compression: str = "none") -> ipc.IpcMessage:
     """Returns the parts of the message that `serialize_batch` returns."""
     return ipc.split_message(serialize_batch(batch, compression))
@@ -331,8 +363,7 @@ def empty_message(schema: pa.Schema) -> ipc.IpcMessage:
 
 @lru_cache(maxsize=256)
 def _empty_message(serialized_schema: bytes) -> ipc.IpcMessage:
-    schema = deserialize_schema(serialized_schema)
-    return encode_batch(pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema))
+    return encode_batch(empty_batch(deserialize_schema(serialized_schema)))
 
 
 def is_gap(header: BatchHeader) -> bool:

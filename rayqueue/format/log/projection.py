@@ -15,12 +15,9 @@ import pyarrow as pa
 
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.batch_header import LAYOUT_ATTRIBUTES, OPTIONAL_COLUMNS, SPARSE_BATCH
-from rayqueue.format.ipc import Bytes
-from rayqueue.format.log.batches import Entries, decode, first_layout
-from rayqueue.format.log.pruning import ALL_COLUMNS, PrunedLayout
 from rayqueue.format.schema.column_types import children_of, with_children
 from rayqueue.format.schema.fields import SchemaField
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
+from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.format.schema.schemas import nulls
 
@@ -40,18 +37,25 @@ class Projection:
         attributes: The attributes of the batches.
         target: The version of the result. It can be older than `source`.
         columns: The user's columns and the system columns to return, by their names in `target`. The offsets of a
-            sparse batch follow them.
+            sparse batch follow them. None selects the user's columns and the system columns that the batches have.
         record_keys: Whether the `key` column is the key of the record, instead of the stored system column.
 
     Attributes:
-        decoded: The stored columns that `apply` needs, or None if it needs all.
+        decoded: The stored columns that `apply` needs, in their stored order, or None if it needs all.
         sources: For each of `columns` that the batches have, its stored name.
     """
 
     def __init__(
-        self, source: LogSchema, attributes: int, target: LogSchema, columns: Sequence[str], record_keys: bool = True
+        self,
+        source: LogSchema,
+        attributes: int,
+        target: LogSchema,
+        columns: Sequence[str] | None,
+        record_keys: bool = True,
     ) -> None:
         stored = source.stored(attributes)
+        if columns is None:
+            columns = target.stored(attributes & OPTIONAL_COLUMNS).names
         every_column = target.stored(OPTIONAL_COLUMNS)
         fields = [every_column.field(name) for name in columns]
         self._source = source
@@ -80,10 +84,11 @@ class Projection:
             fields.append(offsets.with_name(target.names.offset))
             self.sources[target.names.offset] = offsets.name
             needed.append(offsets.name)
-        needed = list(dict.fromkeys(needed)) or [source.names.timestamp]  # A batch without columns has no length.
-        self.decoded = None if len(needed) == len(stored) else needed
+        # A batch without columns has no length.
+        needed = sorted(set(needed), key=stored.get_field_index) or [source.names.timestamp]
+        self.decoded = None if len(needed) == len(stored) else tuple(needed)
         self._schema = pa.schema(fields)
-        unchanged = self._schema.names == (self.decoded or stored.names) == list(self.sources.values())
+        unchanged = self._schema.names == needed == list(self.sources.values())
         self._is_identity = unchanged and not self._changed and self._key not in columns
 
     def apply(self, batch: pa.RecordBatch, create_nulls: _Nulls = nulls) -> pa.RecordBatch:
@@ -140,37 +145,9 @@ class Projection:
         return int(size)
 
 
-def projection(source: LogSchema, attributes: int, target: LogSchema, columns: tuple[str, ...]) -> Projection:
+def projection(source: LogSchema, attributes: int, target: LogSchema, columns: tuple[str, ...] | None) -> Projection:
     """Returns a cached `Projection` for readers, in which the column `key` is the key of the record."""
     return source.conversion(Projection, attributes, target, columns)
-
-
-def read_batches(
-    data: Bytes,
-    entries: Entries,
-    schemas: SchemaHistory,
-    target: LogSchema,
-    columns: tuple[str, ...],
-    check_crc: bool = True,
-    mask: bytes = ALL_COLUMNS,
-) -> list[pa.RecordBatch]:
-    """Decodes consecutive batches with one layout, and converts them as `Projection.apply_in_slices` does.
-
-    If the batches were pruned, `mask` must be their column mask.
-
-    Raises:
-        CorruptRecord: A message or an entry is corrupt.
-        UnknownSchemaVersion: `schemas` does not have the version of the batches yet.
-    """
-    layout = first_layout(entries)
-    source = schemas.version(layout.schema_version)
-    selected = projection(source, layout.attributes, target, columns)
-    pruned_schema = None
-    if mask != ALL_COLUMNS:
-        pruned_schema = source.conversion(PrunedLayout, layout.attributes, mask).schema
-    return selected.apply_in_slices(
-        decode(pa.py_buffer(data), entries, source, selected.decoded, check_crc, pruned_schema)
-    )
 
 
 class LayoutConverter:

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.files import TEMPORARY_SUFFIX, AppendFile, FileSystem, Piece, sync_file
@@ -19,7 +20,6 @@ from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     DELETE_HORIZON,
-    ENTRY_EXTENT,
     ENTRY_SIZE,
     NO_TIMESTAMP,
     SPARSE_BATCH,
@@ -27,10 +27,9 @@ from rayqueue.format.batch_header import (
     count_valid_entries,
     entry_is_valid,
     pack_entry,
-    parse_entries,
 )
 from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log.batches import Entries, message_size, unpack_entries
+from rayqueue.format.log.batches import Entries, message_sizes, unpack_entries
 from rayqueue.format.log.checkpoint import offset_path
 from rayqueue.format.schema.column_types import read_opaque_schema
 from rayqueue.format.schema.schemas import serialize_schema
@@ -41,6 +40,7 @@ NEVER_MS = 1 << 62
 
 _SEARCH_BLOCK_ENTRIES = 128
 _BLOCK_ENTRIES = 65_536
+_FIRST_READ_ENTRIES = 32  # A read estimates from this many batches how much of the index it needs.
 _IO_BYTES = 1 << 20
 _MAX_METADATA_BYTES = 64 << 20
 _INT64 = struct.Struct("<q")
@@ -335,49 +335,45 @@ class Segment:
         expected_offset, row = self._next_read
         if offset != expected_offset:
             row = self.find_row(offset)
-        entries, length, attributes, next_offset = self._select(row, offset, max_bytes, limit)
-        if not entries:
+        entries = self._select(row, offset, max_bytes, limit)
+        if not len(entries):
             return None
-        (first,) = parse_entries(entries[:ENTRY_SIZE])
-        start = first.position
+        start = int(entries["position"][0])
+        ends = np.cumsum(entries["length"], dtype=np.int64)
+        length = int(ends[-1])
         data = read_data(start, length) if read_data else self.read_file(self.data_path, start, length)
-        found: LogSlice | None = LogSlice(entries, data, first.base_offset, next_offset, length)
-        if attributes & COMPRESSION_MASK or len(data) < length:
-            found = _fitting_batches(entries, data, max_bytes)
-        if found is None:
-            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=first.base_offset)
-        self._next_read = (found.next_offset, row + len(found.entries) // ENTRY_SIZE)
+        base_offset = int(entries["base_offset"][0])
+        complete = bisect_right(ends, len(data))
+        if not complete:
+            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=base_offset)
+        is_compressed = np.bitwise_or.reduce(entries["attributes"]) & COMPRESSION_MASK
+        sizes = np.cumsum(message_sizes(data, entries[:complete])) if is_compressed else ends[:complete]
+        last = max(0, bisect_right(sizes, max_bytes) - 1)
+        next_offset = int(entries["last_offset"][last]) + 1
+        found = LogSlice(
+            entries[: last + 1].tobytes(), data[: int(ends[last])], base_offset, next_offset, int(sizes[last])
+        )
+        self._next_read = (found.next_offset, row + last + 1)
         return found
 
-    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> tuple[bytes, int, int, int]:
-        """Finds the batches from `row` whose stored size fits the limits.
-
-        Returns:
-            Their index entries, their stored size, the union of their attributes, and the offset after them.
-        """
-        entries = b""
-        count = 0
-        size = 0
-        all_attributes = 0
-        block_entries = 16
-        while block := self._read_index(row + count, min(block_entries, limit - offset)):
-            entries += block
-            valid = block[: count_valid_entries(block) * ENTRY_SIZE]
-            for base_offset, last_offset, length, attributes in ENTRY_EXTENT.iter_unpack(valid):
-                if not base_offset <= offset <= last_offset:
-                    break
-                if last_offset >= limit or (count and size + length > max_bytes):
-                    return entries[: count * ENTRY_SIZE], size, all_attributes, offset
-                count += 1
-                size += length
-                offset = last_offset + 1
-                all_attributes |= attributes
-            if offset >= limit or count * ENTRY_SIZE < len(entries):
+    def _select(self, row: int, offset: int, max_bytes: int, limit: int) -> Entries:
+        """Returns the index entries from `row` whose stored size fits the limits. They end before a corrupt one."""
+        wanted = _FIRST_READ_ENTRIES
+        while True:
+            block = self._read_index(row, min(wanted, limit - offset))
+            entries = unpack_entries(block[: count_valid_entries(block) * ENTRY_SIZE])
+            sizes = np.cumsum(entries["length"], dtype=np.int64)
+            if len(entries) < wanted or sizes[-1] > max_bytes:
                 break
-            block_entries *= 4
-        if not count:
+            wanted = max(2 * wanted, min(_BLOCK_ENTRIES, wanted * max_bytes // int(sizes[-1]) * 9 // 8))
+        base_offsets = entries["base_offset"]
+        last_offsets = entries["last_offset"]
+        if not len(entries) or not base_offsets[0] <= offset <= last_offsets[0]:
             raise CorruptIndex(self)
-        return entries[: count * ENTRY_SIZE], size, all_attributes, offset
+        (breaks,) = (base_offsets[1:] != last_offsets[:-1] + 1).nonzero()
+        consecutive = int(breaks[0]) + 1 if len(breaks) else len(entries)
+        fitting = max(1, bisect_right(sizes, max_bytes))
+        return entries[: min(fitting, bisect_left(last_offsets, limit, hi=consecutive))]
 
     def load_timestamps(self) -> Timestamps:
         """Updates `timestamps` from the index entries that it does not cover yet, and returns it."""
@@ -398,28 +394,6 @@ class Segment:
     def scanner(self, size: int) -> SegmentScanner:
         """Returns a scanner for the first `size` bytes of the data file."""
         return SegmentScanner(lambda position, length: self._files.read(self.data_path, position, length), size)
-
-
-def _fitting_batches(entries: bytes, data: ipc.Bytes, max_bytes: int) -> LogSlice | None:
-    """Returns the leading batches that are complete in `data` and fit the limit when decompressed, or the first one."""
-    parsed = parse_entries(entries)
-    count = 0
-    total = 0
-    end = 0
-    for entry in parsed:
-        if end + entry.length > len(data):
-            break
-        size = message_size(data, end, entry)
-        if count and total + size > max_bytes:
-            break
-        count += 1
-        total += size
-        end += entry.length
-    if not count:
-        return None
-    return LogSlice(
-        entries[: count * ENTRY_SIZE], data[:end], parsed[0].base_offset, parsed[count - 1].last_offset + 1, total
-    )
 
 
 class SegmentWriter:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
+from itertools import chain
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -19,16 +20,23 @@ from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     LAYOUT_ATTRIBUTES,
     TRANSACTIONAL,
-    IndexEntry,
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.ipc import Bytes, to_log_batch
-from rayqueue.format.log.batches import Entries, empty_message, message_size
+from rayqueue.format.ipc import Bytes, build_metadata, crc_of, metadata_template
+from rayqueue.format.log.batches import (
+    Entries,
+    empty_message,
+    first_layout,
+    message_size,
+    place_entries,
+    unpack_entries,
+)
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 
 _marker_offset = attrgetter("marker_offset")
+_bounds = attrgetter("first_offset", "marker_offset")
 
 
 class AbortedTransaction(NamedTuple):
@@ -67,25 +75,22 @@ class AbortedTransactions:
         """Returns whether an aborted record can be at or after an offset."""
         return bool(self.ordered) and offset < self.ordered[-1].marker_offset
 
-    def contains(self, producer_id: int, offset: int) -> bool:
-        """Returns whether a producer's transactional batch that ends at an offset has been aborted."""
-        transactions = self._by_producer.get(producer_id, ())
-        position = bisect_left(transactions, offset, key=_marker_offset)
-        return position < len(transactions) and transactions[position].first_offset <= offset
-
-    def is_aborted(self, entry: IndexEntry) -> bool:
-        """Returns whether a batch has the records of an aborted transaction."""
-        is_transactional = entry.attributes & (TRANSACTIONAL | CONTROL_BATCH) == TRANSACTIONAL
-        return is_transactional and self.contains(entry.producer_id, entry.last_offset)
-
     def mask(self, entries: Entries) -> npt.NDArray[np.bool_]:
-        """Returns `is_aborted` for each of several consecutive batches."""
+        """Returns for each of several consecutive batches whether it has the records of an aborted transaction."""
         aborted = np.zeros(len(entries), np.bool_)
-        if len(entries) and self.reaches(int(entries["base_offset"][0])):
-            rows = np.flatnonzero(entries["attributes"] & (TRANSACTIONAL | CONTROL_BATCH) == TRANSACTIONAL)
-            producer_ids = entries["producer_id"][rows].tolist()
-            offsets = entries["last_offset"][rows].tolist()
-            aborted[rows] = list(map(self.contains, producer_ids, offsets))
+        if not len(entries) or not self.reaches(int(entries["base_offset"][0])):
+            return aborted
+        rows = np.flatnonzero(entries["attributes"] & (TRANSACTIONAL | CONTROL_BATCH) == TRANSACTIONAL)
+        rows = rows[np.argsort(entries["producer_id"][rows], kind="stable")]
+        producer_ids = entries["producer_id"][rows]
+        for producer_id in filter(self._by_producer.__contains__, set(producer_ids.tolist())):
+            own_rows = rows[slice(*np.searchsorted(producer_ids, [producer_id, producer_id + 1]))]
+            offsets = entries["last_offset"][own_rows]
+            transactions = self._by_producer[producer_id]
+            first, last = (bisect_left(transactions, int(offsets[end]), key=_marker_offset) for end in (0, -1))
+            # A producer's transactions do not overlap, so an offset within one has an odd number of bounds below it.
+            bounds = np.fromiter(chain.from_iterable(map(_bounds, transactions[first : last + 1])), np.int64)
+            aborted[own_rows] = np.searchsorted(bounds, offsets, side="right") % 2
         return aborted
 
     def remove_from(self, batches: LogSlice, schemas: SchemaHistory) -> LogSlice:
@@ -95,35 +100,33 @@ class AbortedTransactions:
         """
         if not self.reaches(batches.base_offset):
             return batches
-        entries = parse_entries(batches.entries)
-        aborted = list(map(self.is_aborted, entries))
-        if not any(aborted):
+        entries = unpack_entries(batches.entries)
+        rows = np.flatnonzero(self.mask(entries))
+        if not len(rows):
             return batches
         data = memoryview(batches.data)
-        origin = entries[0].position
+        origin = int(entries["position"][0])
+        empty = empty_message(schemas.stored(first_layout(entries)))
+        template = metadata_template(empty)
         pieces: list[Bytes] = []
-        new_entries: list[bytes] = []
-        position = decompressed_size = 0
-        for entry, is_aborted in zip(entries, aborted, strict=True):
+        replacements: list[bytes] = []
+        copied = 0
+        size = batches.decompressed_size
+        for entry in parse_entries(entries[rows].tobytes()):
             header = entry.header()
+            header.record_count = 0
+            header.attributes = CONTROL_BATCH | entry.attributes & LAYOUT_ATTRIBUTES
+            metadata = build_metadata(template, header, crc_of(empty.body))
+            length = len(metadata) + len(empty.body)
             start = entry.position - origin
-            if is_aborted:
-                header.record_count = 0
-                header.attributes = CONTROL_BATCH | entry.attributes & LAYOUT_ATTRIBUTES
-                empty = to_log_batch(empty_message(schemas.stored(entry.layout)), header)
-                pieces += empty.metadata, empty.body
-                length = len(empty.metadata) + len(empty.body)
-                header_length = len(empty.metadata)
-                decompressed_size += length
-            else:
-                length = entry.length
-                header_length = entry.header_length
-                pieces.append(data[start : start + length])
-                decompressed_size += message_size(data, start, entry)
-            new_entries.append(pack_entry(header, position, length, header_length))
-            position += length
-        first, end = batches.base_offset, batches.next_offset
-        return LogSlice(b"".join(new_entries), b"".join(pieces), first, end, decompressed_size)
+            pieces += data[copied:start], metadata, empty.body
+            copied = start + entry.length
+            size += length - message_size(data, start, entry)
+            replacements.append(pack_entry(header, entry.position, length, len(metadata)))
+        entries = entries.copy()
+        entries[rows] = unpack_entries(b"".join(replacements))
+        new_data = b"".join([*pieces, data[copied:]])
+        return LogSlice(place_entries(entries), new_data, batches.base_offset, batches.next_offset, size)
 
 
 NO_ABORTED_TRANSACTIONS = AbortedTransactions()  # For readers that want all records. Nothing is ever added to it.

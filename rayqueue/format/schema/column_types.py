@@ -517,6 +517,13 @@ def with_children(array: pa.Array, kind: pa.DataType, children: Sequence[pa.Arra
     return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=children)
 
 
+def has_bitmap(array: pa.Array) -> bool:
+    """Returns whether an array of a storage type has booleans or a validity bitmap, at any depth."""
+    if pa.types.is_boolean(array.type) or array.buffers()[0] is not None:
+        return True
+    return array.type.num_fields > 0 and any(map(has_bitmap, children_of(array)))
+
+
 def normalize(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """Copies a column of a storage type, so that its `nbytes` depends only on its values.
 

@@ -119,8 +119,7 @@ def check_columns(schema: pa.Schema) -> pa.Schema:
     with rejecting_invalid_schemas():
         columns = deserialize_schema(serialize_schema(opaque_columns(schema)))
         stored = deserialize_schema(serialize_schema(pa.schema([log_field(ColumnType(field)) for field in columns])))
-        empty = pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in stored.types], schema=stored)
-        for column in pa.ipc.read_record_batch(empty.serialize(), stored).columns:
+        for column in pa.ipc.read_record_batch(empty_batch(stored).serialize(), stored).columns:
             column.validate(full=True)
         for field in stored:
             declared_type(field)
@@ -209,6 +208,11 @@ def binary_array(values: Sequence[bytes | None]) -> pa.Array:
         view[position : position + len(joined)] = joined
         position += len(joined)
     return pa.Array.from_buffers(pa.binary(), count, [bitmap, pa.py_buffer(offsets), data], null_count)
+
+
+def empty_batch(schema: pa.Schema) -> pa.RecordBatch:
+    """Returns a record batch without rows."""
+    return pa.RecordBatch.from_arrays([pa.nulls(0, kind) for kind in schema.types], schema=schema)
 
 
 def nulls(rows: int, kind: pa.DataType) -> pa.Array:

@@ -26,7 +26,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, OPTIONAL_COLUMNS
-from rayqueue.format.log.batches import Entries
+from rayqueue.format.log.batches import Entries, Offsets
 from rayqueue.format.schema.column_types import children_of, to_bitmap, validity, value_offsets, with_children
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema
@@ -116,24 +116,25 @@ class FileLayout:
         self.file_names |= self._raw_names
         self.schema = pa.schema(fields)
 
-    def to_rows(self, batch: pa.RecordBatch, entries: Entries, partition: int) -> pa.RecordBatch:
+    def to_rows(self, batch: pa.RecordBatch, offsets: Offsets, entries: Entries, partition: int) -> pa.RecordBatch:
         """Returns the rows of a file for stored batches.
 
         Args:
-            batch: The joined records of batches with this version and one layout, which is not sparse.
-            entries: The index entries of those batches. Each has a record for all of its offsets.
+            batch: The joined records of batches with this version and one layout.
+            offsets: The offset of each record.
+            entries: The index entries of those batches.
             partition: The number of their partition.
 
         Raises:
             pa.ArrowInvalid: A time does not fit, so the caller needs the layout with raw times.
         """
         names = self.names
-        counts = entries["record_count"].astype(np.int64)
+        counts = np.diff(np.searchsorted(offsets, entries["last_offset"], side="right"), prepend=0)
         rows = batch.num_rows
         is_append_time = entries["attributes"] & LOG_APPEND_TIME != 0
         numbers = {
             names.partition: np.full(rows, partition, np.int32),
-            names.offset: np.repeat(entries["base_offset"] - (np.cumsum(counts) - counts), counts) + np.arange(rows),
+            names.offset: offsets,
             names.timestamp_type: np.repeat(is_append_time.astype(np.int32), counts),
             names.producer_id: np.repeat(entries["producer_id"], counts),
         }

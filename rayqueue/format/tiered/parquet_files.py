@@ -27,12 +27,13 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.errors import CorruptRemoteObject, RayQueueError, SchemaMismatch
-from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.ipc import Bytes
-from rayqueue.format.log.batches import decode, first_layout, int64_values, unpack_entries
+from rayqueue.format.log.batches import first_layout, int64_values, unpack_entries
+from rayqueue.format.log.runs import read_all
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.row_sizes import row_sizes
+from rayqueue.format.schema.schemas import empty_batch
 from rayqueue.format.tiered.manifests import DataFile, start_offset_of
 from rayqueue.format.tiered.parquet_columns import FileLayout, convert, field_id_of, file_layout
 from rayqueue.format.tiered.store import ObjectStore
@@ -67,27 +68,15 @@ def to_file_rows(batches: LogSlice, schemas: SchemaHistory, partition: int) -> t
         CorruptRecord: A batch is corrupt.
     """
     entries = unpack_entries(batches.entries)
-    layout = first_layout(entries)
-    log_schema = schemas.version(layout.schema_version)
-    decoded = decode(pa.py_buffer(batches.data), entries, log_schema)
+    log_schema = schemas.version(first_layout(entries).schema_version)
     with _unsupported_values(batches.base_offset):
-        batch = decoded[0] if len(decoded) == 1 else pa.concat_batches(decoded)
-    offsets = None
-    if layout.attributes & SPARSE_BATCH:
-        batch, offsets = batch.remove_column(batch.num_columns - 1), batch.column(batch.num_columns - 1)
-        entries = entries.copy()
-        entries["record_count"] = [one.num_rows for one in decoded]
-    with _unsupported_values(batches.base_offset):
+        batch, offsets = read_all(batches.data, batches.entries, log_schema)
         target = file_layout(log_schema)
         try:
-            rows = target.to_rows(batch, entries, partition)
+            return target, target.to_rows(batch, offsets, entries, partition)
         except pa.ArrowInvalid:
             target = file_layout(log_schema, has_raw_times=True)
-            rows = target.to_rows(batch, entries, partition)
-    if offsets is not None:  # The topic was compacted before its tiering was enabled.
-        position = target.schema.get_field_index(target.names.offset)
-        rows = rows.set_column(position, target.schema.field(position), offsets)
-    return target, rows
+            return target, target.to_rows(batch, offsets, entries, partition)
 
 
 def rows_between(layout: FileLayout, rows: pa.RecordBatch, start: int, end: int) -> pa.RecordBatch:
@@ -279,7 +268,7 @@ class FileReader:
 
         expected = self.row_groups[number].records
         if not expected:
-            return pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in fields], schema=pa.schema(fields))
+            return empty_batch(pa.schema(fields))
         leaves = [leaf for field in fields for leaf in self._leaves[field.name]]
         ranges = [(start, self._store.read(self._key, start, end)) for start, end in self._byte_ranges(number, leaves)]
         with _corruption(self._store, self._key):

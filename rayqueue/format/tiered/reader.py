@@ -27,6 +27,7 @@ from rayqueue.format.batch_header import (
     MAX_BATCH_OFFSETS,
     NO_PRODUCER,
     NO_TIMESTAMP,
+    SPARSE_BATCH,
     BatchHeader,
     pack_entry,
 )
@@ -94,12 +95,17 @@ class RemoteBatches:
         self._version = layout.log_schema.version
         self._attributes = layout.log_schema.attributes_of(self._records) if layout.log_schema.typed else 0
         self._offsets = int64_values(rows.column(layout.names.offset))
+        # Markers have left gaps, for example after each result of a quiet stage. A sparse batch can span them.
+        if rows.num_rows and self._offsets[-1] - self._offsets[0] >= rows.num_rows:
+            self._attributes |= SPARSE_BATCH
+            columns = [*self._records.columns, rows.column(layout.names.offset)]
+            self._records = pa.RecordBatch.from_arrays(columns, schema=layout.log_schema.stored(self._attributes))
         self._timestamps = int64_values(layout.timestamps(rows))
         self._is_append_time = fixed_width_values(rows.column(layout.names.timestamp_type), np.dtype(np.int32)) != 0
         self._byte_ends = np.cumsum(row_sizes(self._records.columns)) if rows.num_rows else np.zeros(0)
-        # A batch has consecutive offsets. It has one type of timestamp, and with `LogAppendTime` also one timestamp.
+        # A batch has one type of timestamp, and with `LogAppendTime` also one timestamp.
         has_new_time = self._is_append_time[1:] & (np.diff(self._timestamps) != 0)
-        is_boundary = (np.diff(self._offsets) != 1) | np.diff(self._is_append_time) | has_new_time
+        is_boundary = np.diff(self._is_append_time) | has_new_time
         self._run_ends = np.append(np.flatnonzero(is_boundary) + 1, rows.num_rows)
         self.size = self._records.nbytes + 32 * rows.num_rows
 
@@ -131,10 +137,12 @@ class RemoteBatches:
             return ipc.to_log_batch(empty_message(self._records.schema), header)
         run_end = int(self._run_ends[np.searchsorted(self._run_ends, row, side="right")])
         fitting = int(np.searchsorted(self._byte_ends, (self._byte_ends[row - 1] if row else 0) + max_bytes * 7 // 8))
-        count = max(1, min(run_end - row, fitting - row, end - offset))
+        in_range = int(np.searchsorted(self._offsets, min(end, offset + MAX_BATCH_OFFSETS - 1)))
+        count = max(1, min(run_end, fitting, in_range) - row)
+        last = int(self._offsets[row + count - 1])
         times = self._timestamps[row : row + count]
         attributes = LOG_APPEND_TIME if self._is_append_time[row] else 0
-        header = self._header(offset, offset + count - 1, count, int(times.min()), int(times.max()), attributes)
+        header = self._header(offset, last, last - offset + 1, int(times.min()), int(times.max()), attributes)
         return ipc.to_log_batch(encode_batch(self._records.slice(row, count)), header)
 
     def _header(self, first: int, last: int, count: int, low: int, high: int, attributes: int) -> BatchHeader:

@@ -34,7 +34,14 @@ from rayqueue.format.batch_header import (
 )
 from rayqueue.format.codec.types import ArrowBatch, JsonConverter, KafkaBatch, KafkaRun, run_key
 from rayqueue.format.json.json_layout import json_layout
-from rayqueue.format.log.batches import decode, encode_batch, offsets_of, serialize_batch, unpack_entries, with_offsets
+from rayqueue.format.log.batches import (
+    compress_batch,
+    decode,
+    encode_batch,
+    offsets_of,
+    unpack_entries,
+    with_offsets,
+)
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
@@ -45,7 +52,7 @@ from rayqueue.protocol.kafka.records import decompress
 # the size of the records.
 _INLINE_NULL_FACTOR = 32
 # Arrow compresses each buffer of a message separately. For a message up to this size, that takes longer than the rest
-# of the request and saves little space or none. Such a message is not compressed unless the topic requires it.
+# of the request and saves little space or none. Such a message is not compressed unless the topic asks for it.
 _SMALL_MESSAGE_BYTES = 3072
 # The event loop decompresses and compresses this much of one request itself. It is faster than two thread switches.
 _INLINE_COMPRESSION_BYTES = 128 << 10 if codec.NAME == "compiled" else 8 << 10
@@ -144,11 +151,13 @@ def from_kafka_inline(
 
 
 def _compress(records: ArrowBatch, schema: LogSchema, codec_name: str) -> ProducedBatch:
-    """Returns converted records in the codec with Kafka's name for it, which may be "none"."""
-    if codec_name == "none":
+    """Returns converted records in the codec with Kafka's name for it, unless `compress_batch` declines that."""
+    message = None
+    if codec_name != "none":
+        rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
+        message = compress_batch(rows, STORED_CODECS[codec_name])
+    if message is None:
         return ProducedBatch(records, records.message, records.crc, records.optional_columns)
-    rows = pa.ipc.read_record_batch(records.message, schema.stored(records.optional_columns))
-    message = serialize_batch(rows, STORED_CODECS[codec_name])
     attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
     return ProducedBatch(records, message, ipc.wire_crc(message), attributes)
 
@@ -161,10 +170,7 @@ def _codec_for(batch: KafkaBatch, size: int, config: TopicConfig) -> str:
     """Returns Kafka's name for the codec in which to store a batch whose uncompressed message has `size` bytes."""
     if config.compression_type != "producer":
         return config.compression_type
-    # A record above `max.message.bytes` is accepted only in a compressed batch.
-    if size <= _SMALL_MESSAGE_BYTES and size <= config.max_message_bytes:
-        return "none"
-    return batch.codec
+    return "none" if size <= _SMALL_MESSAGE_BYTES else batch.codec
 
 
 def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> ArrowBatch:

@@ -46,7 +46,8 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.codec import write_message
-from rayqueue.format.log.batches import decode, unpack_entries
+from rayqueue.format.log.batches import unpack_entries
+from rayqueue.format.log.runs import read_runs
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.metadata.records import RestoreRecord
 from rayqueue.net.connection import ClientConnection
@@ -188,7 +189,8 @@ class ShardLog:
             if not 0 <= start <= messages.size:
                 raise CorruptRecord(f"The index entry at offset {self._position} has an invalid position.")
             records: list[EncodedRecord] = []
-            for batch in decode(messages.slice(start), selected, UNTYPED_SCHEMA, ["key", "value"]):
+            runs = read_runs(messages.slice(start), selected.tobytes(), UNTYPED_SCHEMA, ("key", "value"))
+            for batch in [batch for run in runs for batch in run.batches]:
                 for row in range(0, batch.num_rows, RECORDS_PER_STEP):
                     keys, values = batch.slice(row, RECORDS_PER_STEP).columns
                     records += zip(keys.to_pylist(), values.to_pylist(), strict=True)

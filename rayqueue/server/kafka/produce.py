@@ -30,7 +30,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format import codec
-from rayqueue.format.batch_header import COMPRESSION_MASK, NO_PRODUCER
+from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaBatch
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.metadata.state import Topic
@@ -232,10 +232,7 @@ class ProduceApi:
         charges = request.connection.charges
         size = sum(len(data) for _, _, data in converted)
         charges.hold(size)
-        within_size_limit = set()
-        for position, (append, batch, _) in enumerate(converted):
-            if batch.attributes & COMPRESSION_MASK and _fits_when_compressed(append):
-                within_size_limit.add(position)
+        within_size_limit = {at for at, (append, _, _) in enumerate(converted) if _fits_when_compressed(append)}
         delayed = self._partitions.manager.append(
             request.connection,
             [batch for _, batch, _ in converted],
@@ -300,7 +297,7 @@ def _fits_when_compressed(append: _Append) -> bool:
     A queue limits each item, which must fit into its dead-letter topic. A typed topic limits each row.
     """
     config = append.partition.config
-    if append.source.codec == "none" or config.queue_enable or append.topic.typed:
+    if "none" in (append.source.codec, config.compression_type) or config.queue_enable or append.topic.typed:
         return False
     return records.length_of(append.source) <= config.max_message_bytes
 

@@ -64,8 +64,6 @@ from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
 from rayqueue.format.schema.row_sizes import find_oversized_row
 from rayqueue.protocol.replica import ProduceBatch
 
-# Values of the null type occupy no bytes. A batch may have this many more values than its body has bits.
-_MAX_VALUES_WITHOUT_BYTES = 1 << 16
 # The nulls of new fields may make a batch this many times larger, plus a constant. A batch that would grow by more
 # keeps its version. That costs a segment, but the memory for a request stays proportional to its size.
 _MAX_GROWTH_FACTOR = 8
@@ -261,7 +259,7 @@ class LogValidator:
         nodes = memoryview(message.nodes).cast("q")
         if min(nodes, default=0) < 0:
             raise CorruptRecord("A column of the batch has a negative length or null count.")
-        if max(nodes, default=0) > 8 * size + _MAX_VALUES_WITHOUT_BYTES:
+        if max(nodes, default=0) > 8 * size + ipc.MAX_VALUES_WITHOUT_BYTES:
             raise RecordTooLarge(f"A column has {max(nodes)} values, which is too many for a batch of {size} bytes.")
         return size
 

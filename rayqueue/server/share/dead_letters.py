@@ -8,13 +8,11 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-import pyarrow as pa
-
 from rayqueue.config.group import SOURCES_SETTING
 from rayqueue.errors import InvalidGroup, NotLeaderOrFollower, RecordTooLarge, from_code
-from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH
+from rayqueue.format.batch_header import NO_PRODUCER, entry_at
 from rayqueue.format.codec import write_message
-from rayqueue.format.log.batches import decode, first_layout, unpack_entries
+from rayqueue.format.log.runs import read_all
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.protocol import replica as rpc
@@ -157,12 +155,8 @@ def _read_records(stored: LogSlice, schemas: SchemaHistory) -> list[RecordConten
     Raises:
         RecordTooLarge: The first record is too large to convert to JSON.
     """
-    entries = unpack_entries(stored.entries)
-    layout = first_layout(entries)
-    schema = schemas.version(layout.schema_version)
-    rows = pa.concat_batches(decode(pa.py_buffer(stored.data), entries, schema, check_crc=False))
-    if layout.attributes & SPARSE_BATCH:
-        rows = rows.remove_column(rows.num_columns - 1)
+    schema = schemas.version(entry_at(stored.entries, 0).schema_version)
+    rows, _ = read_all(stored.data, stored.entries, schema)
     if schema.typed:
         rows = schemas.current.conversion(JsonCodec).to_records(rows, schema, MAX_BYTES_PER_WRITE)
     columns = (rows.column(name).to_pylist() for name in ("key", "value", "headers"))

@@ -53,6 +53,7 @@ from rayqueue.format.batch_header import (
     MAX_BATCH_OFFSETS,
     NO_PRODUCER,
     SPARSE_BATCH,
+    SUBSTITUTE_CODEC,
     TRANSACTIONAL,
     BatchHeader,
     BatchLayout,
@@ -62,6 +63,7 @@ from rayqueue.format.log.batches import (
     Entries,
     Offsets,
     check_crc,
+    compress_batch,
     encode_batch,
     gap_batch,
     offsets_of,
@@ -658,5 +660,9 @@ class _Cleaning:
         records = pa.ipc.read_record_batch(message, schema.stored(old_attributes)).filter(boolean_array(keep))
         if not keeps_columns:
             records = layout_converter(schema, old_attributes, schema, layout.attributes).convert(records)
-        remaining = encode_batch(records, _CODECS[header.attributes & COMPRESSION_MASK])
+        compression = header.attributes & COMPRESSION_MASK
+        compressed = compress_batch(records, _CODECS[compression]) if compression else None
+        if compressed is None:
+            header.attributes &= ~(COMPRESSION_MASK | SUBSTITUTE_CODEC)
+        remaining = encode_batch(records) if compressed is None else ipc.split_message(compressed)
         return ipc.to_log_batch(remaining if was_sparse else with_offsets(remaining, offsets[keep]), header)

@@ -98,10 +98,9 @@ from rayqueue.format.log.batches import (
     gap_batch,
     int64_values,
     is_gap,
-    unpack_entries,
 )
 from rayqueue.format.log.checkpoint import ANY_OFFSET, Checkpoint, marker_path
-from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.runs import read_runs
 from rayqueue.format.log.segment import (
     CorruptIndex,
     InvalidMessage,
@@ -930,10 +929,9 @@ class Log:
         found = segment.read(offset, 0, segment.next_offset)
         assert found is not None
         schema = self.schemas.version(segment.layout.schema_version)
-        columns = (schema.names.timestamp,)
-        (batch,) = read_batches(found.data, unpack_entries(found.entries), self.schemas, schema, columns)
-        offsets = int64_values(batch.column(1)) if segment.sparse else found.base_offset + np.arange(batch.num_rows)
-        return offsets, int64_values(batch.column(0))
+        (run,) = read_runs(found.data, found.entries, schema, (schema.names.timestamp,))
+        timestamps = int64_values(run.batches[0].column(0)) if run.batches else np.empty(0, np.int64)
+        return run.offset_array(), timestamps
 
     def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> tuple[int, list[int]]:
         """Counts how many offsets from `start` up to `end` belong to batches that are aborted or have no records.

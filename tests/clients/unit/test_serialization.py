@@ -114,4 +114,4 @@ def test_split_keeps_all_rows_and_bounds_the_size() -> None:
 def test_slice_is_encoded_without_the_other_rows() -> None:
     table = pa.table({"key": [b"k"] * 200_000, "value": [b"v"] * 200_000})
     piece = TableConverter(UNTYPED_SCHEMA, "t").convert(table, 0).slice(150_000, 1000)
-    assert encode_batch(piece, "none")[0].size < 1.1 * piece.nbytes + 1000
+    assert encode_batch(piece).size < 1.1 * piece.nbytes + 1000

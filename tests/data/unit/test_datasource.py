@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 
 import google_crc32c
@@ -20,6 +21,7 @@ from rayqueue.data.datasource import (
     rebatch,
     replica_nodes,
     split_intervals,
+    with_schema,
 )
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
@@ -27,6 +29,8 @@ from rayqueue.format.log.batches import ENTRY
 from rayqueue.format.log.segment import Segment
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
 from tests.storage.unit.harness import open_log, scratch
+from tests.support.generated_values import assert_same_values, generate_table
+from tests.support.seeds import seeded_random
 
 # Splitting
 
@@ -175,43 +179,20 @@ def test_100_gb_log_is_split_evenly(parts: int) -> None:
 # Tables
 
 
-def log_batches(sizes: list[int]) -> list[pa.Table]:
-    """Returns a table for each batch of a log. Every third value is null."""
-    result, offset = [], 0
-    for size in sizes:
-        numbers = range(offset, offset + size)
-        values = pa.array([None if n % 3 == 0 else b"." * (n % 7) for n in numbers], pa.binary())
-        result.append(pa.table({"value": values}))
-        offset += size
-    return result
+@pytest.mark.parametrize("seed", range(5))
+def test_tables_do_not_depend_on_which_batches_were_joined(seed: int) -> None:
+    random = seeded_random(seed)
+    table = generate_table(random, 8, 40)
+    table = table.append_column("rare null", [[None, *range(39)]]).append_column("words", [[["a", "bc"]] * 40])
+    table = table.append_column("nested flag", [[[True]] * 40])
+    rows = random.randint(1, 50)
 
+    def attempt() -> list[pa.Table]:
+        edges = [0, *sorted(random.sample(range(1, 40), random.randrange(10))), 40]
+        fetched = [pa.table(pa.concat_batches(table[start:stop].to_batches())) for start, stop in pairwise(edges)]
+        return [with_schema(one, table.schema) for one in rebatch(fetched, rows)]
 
-def as_read(batches: list[pa.Table], cuts: set[int]) -> list[pa.Table]:
-    """Groups batches into tables as a consumer does, with one chunk in each computed column."""
-    edges = [0, *sorted(cut for cut in cuts if 0 < cut < len(batches)), len(batches)]
-    tables, offset = [], 0
-    for first, last in zip(edges, edges[1:], strict=False):
-        table = pa.concat_tables(batches[first:last])
-        offsets = pa.array(range(offset, offset + table.num_rows), pa.int64())
-        topics = pa.array(["topic"] * table.num_rows, pa.string())
-        tables.append(table.append_column("offset", offsets).append_column("topic", topics))
-        offset += table.num_rows
-    return tables
-
-
-COMPUTED = ("offset", "topic")
-SIZES = st.lists(st.integers(1, 30), min_size=1, max_size=20)
-BOUNDARIES = st.sets(st.integers(1, 19))
-
-
-@given(SIZES, BOUNDARIES, BOUNDARIES, st.integers(1, 80))
-def test_tables_do_not_depend_on_fetch_boundaries(sizes: list[int], once: set[int], again: set[int], rows: int) -> None:
-    batches = log_batches(sizes)
-    first, second = (
-        list(rebatch(as_read(batches, once), rows, COMPUTED)),
-        list(rebatch(as_read(batches, again), rows, COMPUTED)),
-    )
-    assert [table.num_rows for table in first[:-1]] == [rows] * (len(first) - 1) and 0 < first[-1].num_rows <= rows
-    assert pa.concat_tables(first).equals(pa.concat_tables(as_read(batches, set())))
-    assert [table.nbytes for table in first] == [table.nbytes for table in second], "Ray Data forms blocks by size."
-    assert all(a.equals(b) for a, b in zip(first, second, strict=True))
+    first, second = attempt(), attempt()
+    assert [one.num_rows for one in first[:-1]] == [rows] * (len(first) - 1) and 0 < first[-1].num_rows <= rows
+    assert_same_values(pa.concat_tables(first), table)
+    assert [one.nbytes for one in first] == [one.nbytes for one in second], "Ray Data forms blocks by size."

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayqueue.errors import CorruptRecord, SchemaMismatch
+from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
@@ -129,15 +129,6 @@ def test_decode_does_not_copy() -> None:
     values = [value for rows in decoded for value in rows["value"].to_pylist()]
     assert values == [value for _, value in expected(0, 5).values()]
     assert data.address < decoded[1]["value"].buffers()[2].address < data.address + data.size
-
-
-@pytest.mark.parametrize("codec", CODECS)
-def test_decode_returns_the_requested_columns_in_order(codec: str) -> None:
-    data, entries = joined(batch(0, 2, codec=codec))
-    (whole,), (some,) = (decode(data, entries, UNTYPED_SCHEMA, columns) for columns in (None, ["timestamp", "key"]))
-    assert some.equals(whole.select(["timestamp", "key"]))
-    with pytest.raises(SchemaMismatch):
-        decode(data, entries, UNTYPED_SCHEMA, ["missing"])
 
 
 def test_log_append_time_replaces_the_timestamps() -> None:

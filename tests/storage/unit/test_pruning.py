@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry, parse_valid_entries
-from rayqueue.format.log.batches import encode_batch, unpack_entries
-from rayqueue.format.log.projection import read_batches
+from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.log.pruning import column_mask, prune
+from rayqueue.format.log.runs import RunDecoder
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 
@@ -40,7 +40,7 @@ def damaged_copies(batches: LogSlice):
 
 def read_keys(pruned: LogSlice) -> list[bytes]:
     parse_valid_entries(pruned.entries)  # A consumer checks the entries before it looks up their schema version.
-    (batch,) = read_batches(pruned.data, unpack_entries(pruned.entries), SCHEMAS, SCHEMAS.current, ("key",), mask=MASK)
+    (batch,) = RunDecoder(SCHEMAS.current, 0, ("key",), MASK).read(pruned.data, pruned.entries).batches
     return batch["key"].to_pylist()
 
 

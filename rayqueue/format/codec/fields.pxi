@@ -1,6 +1,6 @@
-# The fields of a `JsonLayout` in a form that needs no GIL.
+# The fields of a `RowLayout` in a form that needs no GIL.
 
-# The values are those of `types.JsonKind`.
+# The values are those of `types.FieldKind`.
 cdef enum Kind:
     KIND_NULL
     KIND_BOOLEAN
@@ -15,11 +15,12 @@ cdef enum Kind:
     KIND_TIME
     KIND_TIMESTAMP
     KIND_DURATION
+    KIND_OPAQUE
     KIND_STRUCT
     KIND_LIST
     KIND_MAP
 
-assert types.JsonKind.MAP == KIND_MAP
+assert types.FieldKind.MAP == KIND_MAP
 
 
 # A current or former name in a struct.
@@ -29,7 +30,7 @@ cdef struct Name:
     int number  # The position among the names of all structs.
 
 
-# `types.JsonField` describes most attributes.
+# `types.FieldLayout` describes most attributes.
 cdef struct Field:
     Kind kind
     bint nullable
@@ -42,10 +43,12 @@ cdef struct Field:
     int scale
     int precision
     bint has_zone
+    bint is_tensor
     int64_t list_size
     int64_t null_size
     int64_t per_second  # For a time, the number of its units in a second.
     Span name
+    PyObject* key  # The name as a `str`, which belongs to the `FieldLayout`.
     Span label  # The name as a JSON string, followed by a colon.
     const Field* children
     int child_count
@@ -55,6 +58,47 @@ cdef struct Field:
 
 cdef inline bint has_values(const Field* field) noexcept nogil:
     return KIND_NULL < field.kind < KIND_STRUCT
+
+
+cdef inline int64_t value_bits(const Field* field) noexcept nogil:
+    """Returns the size of a value in the form that `open_column` takes."""
+    if not has_values(field):
+        return NO_VALUES
+    return 1 if field.kind == KIND_BOOLEAN else 8 * <int64_t>field.value_width
+
+
+cdef inline int read_content(Span* content, const Column* column, const Field* field, int64_t row) except -1 nogil:
+    """Reads the bytes of a value that is neither null, nor a boolean, nor nested."""
+    if field.offset_width:
+        return read_bytes(content, column, row)
+    content[0] = Span(column.values.data + row * field.value_width, field.value_width)
+    return 0
+
+
+cdef inline int128 load_integer(const uint8_t* at, const Field* field) noexcept nogil:
+    """Returns a stored integer or decimal."""
+    cdef int128 value = -1 if field.is_signed and at[field.value_width - 1] >= 0x80 else 0
+    if field.value_width == 8:  # A constant size makes the usual copy one instruction.
+        memcpy(&value, at, 8)
+    else:
+        memcpy(&value, at, field.value_width)
+    return value
+
+
+cdef inline int check_range(const Field* field, int128 value) except -1 nogil:
+    """Declines a number that Arrow does not allow for a date, a time of day or a decimal."""
+    cdef int128 limit = 1
+    cdef int digit
+    if field.kind == KIND_DATE and field.value_width == 8 and value % MILLISECONDS_PER_DAY:
+        decline()
+    if field.kind == KIND_TIME and not 0 <= value < SECONDS_PER_DAY * field.per_second:
+        decline()
+    if field.kind == KIND_DECIMAL:
+        for digit in range(field.precision):
+            limit *= 10
+        if not -limit < value < limit:
+            decline()
+    return 0
 
 
 cdef const Name* find_name(const Field* parent, Span text) noexcept nogil:
@@ -86,6 +130,7 @@ cdef class FieldTable:
     cdef int node_count
     cdef int buffer_count
     cdef int64_t max_value_bytes
+    cdef list layouts  # The `FieldLayout` of each field.
     cdef list texts  # The objects to which the spans point.
 
     def __cinit__(self, layout):
@@ -102,6 +147,7 @@ cdef class FieldTable:
         self.node_count = layout.node_count
         self.buffer_count = layout.buffer_count
         self.max_value_bytes = layout.max_value_bytes
+        self.layouts = fields
         self.texts = []
         for index, field in enumerate(fields):
             self._copy_field(&self.fields[index], field)
@@ -113,6 +159,9 @@ cdef class FieldTable:
     def __dealloc__(self):
         free(self.fields)
         free(self.names)
+
+    cdef inline object layout_of(self, const Field* field):
+        return self.layouts[field - self.fields]
 
     cdef Span _keep(self, bytes text):
         self.texts.append(text)
@@ -127,7 +176,10 @@ cdef class FieldTable:
         target.offset_width = field.offset_width
         target.is_signed = field.is_signed
         target.is_widened = field.is_widened
-        target.has_zone = field.has_zone
+        target.has_zone = bool(field.zone)
+        target.is_tensor = field.shape is not None
+        name = field.name
+        target.key = <PyObject*>name
         target.scale = field.scale
         target.precision = field.precision
         target.per_second = 10 ** min(field.scale, 9)
@@ -146,3 +198,19 @@ cdef class FieldTable:
             self.names[self.name_count] = Name(self._keep(text), position, self.name_count)
             self.name_count += 1
         return 0
+
+
+cdef int declare_fields(MessageBuilder builder, FieldTable table) except -1:
+    """Declares the first `table.node_count` columns of a builder. It omits those that the table does not describe."""
+    cdef const Field* field
+    cdef int index
+    for index in range(table.node_count):
+        builder.columns[index].is_omitted = True
+    for index in range(1, table.field_count):
+        field = &table.fields[index]
+        if not 0 <= field.node < table.node_count:
+            raise ValueError("The layout has a field that its messages lack.")
+        builder.columns[field.node].is_omitted = False
+        if field.kind != KIND_NULL:
+            declare_column(&builder.columns[field.node], field.offset_width, has_values(field))
+    return 0
