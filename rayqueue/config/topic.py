@@ -196,7 +196,8 @@ class TopicConfig(Config, kind="topic"):
         "producer",
         one_of("producer", *STORED_CODECS, synonyms={"uncompressed": "none"}),
         "Compression codec of stored batches. `producer` keeps the codec that the producer chose, except that a Kafka "
-        "client's batch of up to 3 KiB is stored uncompressed. `gzip` is stored as `zstd`, and `snappy` as `lz4`.",
+        "client's batch of up to 3 KiB is stored uncompressed. `gzip` is stored as `zstd`, and `snappy` as `lz4`. "
+        "With any codec, a small batch stays uncompressed unless compression saves a tenth of its size.",
     )
     message_timestamp_type: str = setting(
         "CreateTime",

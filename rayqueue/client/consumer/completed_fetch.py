@@ -142,7 +142,7 @@ class CompletedFetch:
 
     @staticmethod
     def join(fetches: Sequence[CompletedFetch]) -> CompletedFetch:
-        """Returns one fetch with the batches of several. At the tail of a log, each batch arrives by itself."""
+        """Returns one fetch with the batches of several. At the tail of a log, each batch arrives separately."""
         first = fetches[0]
         if len(fetches) == 1:
             return first

@@ -98,6 +98,7 @@ from rayqueue.format.log.batches import (
     gap_batch,
     int64_values,
     is_gap,
+    unpack_entries,
 )
 from rayqueue.format.log.checkpoint import ANY_OFFSET, Checkpoint, marker_path
 from rayqueue.format.log.runs import read_runs
