@@ -272,6 +272,7 @@ def _tail_events(reader: TopicReader, topic: str, selection: RecordSelection) ->
                 record_filter = RecordFilter(layout, selection.filter)
                 newest = pa.Table.from_batches([], layout.table_schema)
                 yield "schema", layout.describe()
+            # The table has a chunk for each partition, and the filter has a fixed cost for each chunk.
             matches = pa.Table.from_batches(map(record_filter.apply, table.combine_chunks().to_batches()), table.schema)
             size += table.nbytes
             matched += matches.num_rows

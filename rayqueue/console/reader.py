@@ -177,7 +177,7 @@ class TopicReader(RangeReader):
             super().refresh_metadata(offsets, partition)
 
     def batches(self, offsets: TopicRange, columns: Sequence[str] | None = None) -> Generator[pa.RecordBatch]:
-        """Yields the records of a range in batches of about 8 MB, sorted by partition and offset."""
+        """Yields the records of a range in batches of up to about 8 MB, sorted by partition and offset."""
         with closing(self.read(offsets, columns)) as tables:
             for table in tables:
-                yield from table.combine_chunks().to_batches()
+                yield from table.to_batches()

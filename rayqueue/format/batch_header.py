@@ -48,7 +48,7 @@ DELETE_HORIZON = 1 << 6  # min_timestamp holds the time at which compaction may 
 # A transactional control batch is a marker, which commits unless it has this bit. A marker has no sequence number, so
 # its base_sequence holds the number of its transaction.
 ABORT_MARKER = 1 << 7
-SPARSE_BATCH = 1 << 8  # The batch was compacted, and an additional column holds the offset of each row.
+SPARSE_BATCH = 1 << 8  # Some offsets may lack a record, so an additional column holds the offset of each row.
 # The optional columns of a typed topic that the batch has. `log_schema` describes them.
 HAS_KEYS = 1 << 9
 HAS_HEADERS = 1 << 10

@@ -129,6 +129,7 @@ def test_large_batch_is_not_copied_and_a_joined_batch_is_bounded(codec, monkeypa
         batches = decoder.read(data, entries, copies=copies).batches
         assert list(map(len, batches)) == [2, 3000, 2]
         assert (0 < batches[1]["city"].buffers()[2].address - data.address < data.size) != copies
+    assert len(run_decoder(codec, SCHEMA, 0, ("paid",)).read(data, entries).batches) == 1, "This column is small."
     monkeypatch.setattr(runs, "MAX_RUN_BYTES", 5000)
     assert 5000 <= decoder.read(*store(*map(single, range(20))), max_bytes=1 << 30).size < 6000
 

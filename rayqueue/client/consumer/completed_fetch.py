@@ -238,7 +238,15 @@ class CompletedFetch:
             self._verify()
         # An idle application still holds its last message, which must not keep a deleted segment on the disk.
         copies = self.is_mapped and decoded.deserializers is not None
-        run = decoder.read(self._data, self._entries, row, max_bytes, self._check_crcs, self._verified, copies)
+        run = decoder.read(
+            self._data,
+            self._entries,
+            row,
+            max_bytes,
+            check_crc=self._check_crcs,
+            verified=self._verified,
+            copies=copies,
+        )
         decoded.batches = selected.apply_in_slices(run.batches)
         decoded.offsets = run.offsets
         decoded.next_offset = run.next_offset

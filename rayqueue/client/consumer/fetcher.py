@@ -313,7 +313,8 @@ class Fetcher:
         self._update_scheduled = False
         self._min_bytes_deadline = math.inf
         for state in self._subscriptions.assignment.values():
-            state.session = None
+            state.session = state.mapped_log = state.aborted = None
+            state.mapped_end = -1
             state.charged_bytes = 0
             state.verifying = False
             self._discard(state)

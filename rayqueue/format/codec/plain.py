@@ -458,7 +458,7 @@ def batch_joiner(layout: RowLayout, timestamp_column: str, max_batch_bytes: int)
 
 
 def row_reader(layout: RowLayout) -> RowReader | None:
-    """Returns the reader for a layout. Without the extension there is none, so the caller uses `to_python`."""
+    """Returns the reader for a layout. It is None without the extension, and for nanoseconds or `OPAQUE` values."""
     return None
 
 

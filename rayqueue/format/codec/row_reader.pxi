@@ -69,7 +69,7 @@ cdef class CompiledRowReader:
             return self._items(columns, field, row)
 
         read_content(&content, column, field, row)
-        if content.size < 0 or field.kind == KIND_OPAQUE:
+        if content.size < 0:
             decline()
         if field.kind == KIND_FLOAT and field.value_width == 8:
             memcpy(&wide, content.data, 8)
@@ -121,8 +121,6 @@ cdef class CompiledRowReader:
     cdef object _time(self, const Field* field, int64_t units):
         """Returns a date, a time of day, a timestamp or a duration."""
         cdef Moment moment
-        if field.per_second > MICROSECONDS_PER_SECOND:
-            decline()  # Arrow returns nanoseconds in the classes of pandas.
         if field.kind == KIND_DATE:
             moment = Moment(units if field.value_width == 4 else floor_divide(units, MILLISECONDS_PER_DAY), 0, 0)
         else:
@@ -145,4 +143,9 @@ cdef class CompiledRowReader:
 
 
 def row_reader(layout):
-    return CompiledRowReader(layout)
+    cdef CompiledRowReader reader = CompiledRowReader(layout)
+    for field in reader.table.layouts:
+        # Arrow returns nanoseconds in the classes of pandas.
+        if field.kind == KIND_OPAQUE or (field.kind != KIND_DECIMAL and field.scale == 9):
+            return None
+    return reader

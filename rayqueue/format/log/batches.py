@@ -255,7 +255,7 @@ def decode_batch(
         else:
             batch = pa.ipc.read_record_batch(message, schema)
             batch = batch if indices is None else batch.select(indices)
-    except (pa.ArrowException, OSError, EOFError, StopIteration) as error:  # The last two follow a length of zero.
+    except (pa.ArrowException, OSError, EOFError, StopIteration) as error:  # Zeros look like the end of a stream.
         raise corrupt_batch(entry, f"is not a record batch of the topic's schema ({error})") from error
     if batch.num_rows != entry.record_count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
         raise corrupt_batch(entry, f"has {batch.num_rows} rows instead of {entry.record_count}")

@@ -55,8 +55,8 @@ from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import empty_batch
 
 # A batch is small if copying it costs less than Arrow's calls for it. That cost grows with the number of columns.
-SMALL_BATCH_BYTES = 16 << 10
-SMALL_BYTES_PER_FIELD = 2 << 10
+_SMALL_BYTES = 16 << 10
+_SMALL_BYTES_PER_FIELD = 2 << 10
 # A run ends with the batch that reaches this decompressed size, which also bounds the size of a joined batch.
 MAX_RUN_BYTES = 8 << 20
 # Metadata is most of a small batch. A run has room for the metadata of this many, or else a wide topic would have so
@@ -122,7 +122,7 @@ class RunDecoder:
 
         layout = describe_row(map(describe_field, stored))
         row = replace(layout.row, children=tuple(layout.row.children[index] for index in indices))
-        self._small_bytes = SMALL_BATCH_BYTES + SMALL_BYTES_PER_FIELD * layout.node_count
+        self._small_bytes = _SMALL_BYTES + _SMALL_BYTES_PER_FIELD * layout.node_count
         self._joiner = codec.batch_joiner(replace(layout, row=row), self._timestamp_column, self._small_bytes)
 
     def read(
@@ -131,6 +131,7 @@ class RunDecoder:
         entries: bytes,
         start: int = 0,
         max_bytes: int = MAX_RUN_BYTES,
+        *,
         check_crc: bool = True,
         verified: Container[int] = (),
         copies: bool = False,
@@ -143,7 +144,8 @@ class RunDecoder:
             data: Consecutive messages.
             entries: Their index entries, whose own CRCs are valid. An aborted batch has the bit `CONTROL_BATCH`.
             start: The position of the run's first index entry, which must have this decoder's layout.
-            max_bytes: The approximate limit for the decompressed size of the batches.
+            max_bytes: The approximate limit for the decompressed size of the batches. Small batches with many columns
+                can exceed it, up to `MAX_RUN_BYTES`.
             check_crc: Whether to check the CRC of each message.
             verified: The positions of the entries whose messages are already known to match their CRCs.
             copies: Whether large batches are also copied, so that the result does not refer to `data`.
@@ -176,27 +178,24 @@ class RunDecoder:
                 continue
             if not entry.attributes & CONTROL_BATCH:
                 position = entry.position - origin
-                batch_size = message_size(data, position, entry)
-                is_small = batch_size <= self._small_bytes
                 try:
-                    batch = self._decode(buffer, position, entry, check_crc and stop not in verified, is_small, copies)
+                    pieces.append(self._decode(buffer, position, entry, check_crc and stop not in verified, copies))
                 except CorruptRecord:
                     if stop == start:
                         raise
                     break
-                pieces.append((is_small, batch))
-                size += batch_size
+                size += message_size(data, position, entry)
             stop += 1
         return self._finish(_join_small(pieces), entries, start, stop, size)
 
     def _decode(
-        self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, is_small: bool, copies: bool
-    ) -> pa.RecordBatch:
-        """Decodes one batch with Arrow."""
+        self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, copies: bool
+    ) -> tuple[bool, pa.RecordBatch]:
+        """Decodes one batch with Arrow. Also returns whether its selected columns are small."""
         if copies and position >= 0:
             data, position = _copy(memoryview(data)[position : position + entry.length]), 0
         batch = decode_batch(data, position, entry, self._stored, self._timestamp_column, self._indices, check_crc)
-        if is_small:
+        if is_small := batch.get_total_buffer_size() <= self._small_bytes:
             try:
                 batch.validate(full=True)  # Arrow trusts the offsets when it concatenates.
             except pa.ArrowException as error:
@@ -207,7 +206,7 @@ class RunDecoder:
             is_in_range = entry.base_offset <= offsets[0] and offsets[-1] <= entry.last_offset
             if not is_in_range or (offsets[1:] <= offsets[:-1]).any():
                 raise corrupt_batch(entry, "has records with invalid offsets")
-        return batch
+        return is_small, batch
 
     def _finish(self, batches: list[pa.RecordBatch], entries: bytes, start: int, stop: int, size: int) -> Run:
         """Finds the offsets of the decoded rows."""

@@ -365,7 +365,8 @@ class Segment:
             sizes = np.cumsum(entries["length"], dtype=np.int64)
             if len(entries) < wanted or sizes[-1] > max_bytes:
                 break
-            wanted = max(2 * wanted, min(_BLOCK_ENTRIES, wanted * max_bytes // int(sizes[-1]) * 9 // 8))
+            estimate = wanted * max_bytes // int(sizes[-1])
+            wanted = max(2 * wanted, min(_BLOCK_ENTRIES, estimate + estimate // 8))  # The margin saves a third read.
         base_offsets = entries["base_offset"]
         last_offsets = entries["last_offset"]
         if not len(entries) or not base_offsets[0] <= offset <= last_offsets[0]:
@@ -373,7 +374,8 @@ class Segment:
         (breaks,) = (base_offsets[1:] != last_offsets[:-1] + 1).nonzero()
         consecutive = int(breaks[0]) + 1 if len(breaks) else len(entries)
         fitting = max(1, bisect_right(sizes, max_bytes))
-        return entries[: min(fitting, bisect_left(last_offsets, limit, hi=consecutive))]
+        below_limit = bisect_left(last_offsets, limit, hi=consecutive)
+        return entries[: min(fitting, below_limit)]
 
     def load_timestamps(self) -> Timestamps:
         """Updates `timestamps` from the index entries that it does not cover yet, and returns it."""
