@@ -138,12 +138,13 @@ class BaseProducer(ABC, Generic[DriverT]):
         future_type = self._future_type
         # Most records need only this step. `client.producer.accumulator` explains why it needs no lock.
         if (
-            state.accepts_bytes
+            state.accepts_arguments
             and (batch := state.open_batch) is not None
             and (records := batch.records) is not None
             and (on_delivery is None or batch.context.callbacks.started)
         ):
-            row = records.append(value, key, partition, headers, timestamp, on_delivery, state.max_record_size)
+            stored = value if (writer := state.row_writer) is None else writer.encode(value)
+            row = records.append(stored, key, partition, headers, timestamp, on_delivery, state.max_record_size)
             if row >= 0:
                 return future_type(batch, row)
 

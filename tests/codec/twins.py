@@ -12,23 +12,24 @@ from typing import Any
 from unittest import mock
 
 import pyarrow as pa
-from msgspec.structs import replace
 
 from rayqueue.client.conversion.decoding import resolve, to_python, to_storage
+from rayqueue.client.conversion.rows import RowValidator, to_columns
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge, UnsupportedVersion
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
 from rayqueue.format.codec import plain
-from rayqueue.format.codec.layouts import describe_field, describe_row, describe_values
+from rayqueue.format.codec.layouts import describe_message
 from rayqueue.format.codec.types import RECORD_OVERHEAD, JsonConverter, KafkaRun
 from rayqueue.format.json.json_layout import json_layout
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.log.runs import Run, RunDecoder
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.log_schema import LogSchema
+from rayqueue.format.schema.column_types import ColumnType, is_text_or_bytes
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, key_bytes
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, timestamp_array
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES, MAX_VALUE_BYTES, JsonCodec
+from rayqueue.server.replication.log_validator import create_checker
 from tests.support.schemas import typed_schema
 
 _EXTENSION = "rayqueue.format.codec._compiled"
@@ -126,17 +127,15 @@ def check_runs(
 
 
 @functools.lru_cache(maxsize=256)
-def _resolved_types(schema: LogSchema) -> dict[str, ColumnType]:
+def resolved_types(schema: LogSchema) -> dict[str, ColumnType]:
     return {name: resolve(one, pickled_values=False, pickled_metadata=False) for name, one in schema.declared.items()}
 
 
 @functools.lru_cache(maxsize=4096)
 def _row_reader(schema: LogSchema, attributes: int) -> Any:
-    fields = list(map(describe_values, _resolved_types(schema).values()))
-    if compiled is None or None in fields:
-        return None
-    layout = describe_row([*fields, *map(describe_field, list(schema.stored(attributes))[len(fields) :])])
-    return compiled.row_reader(replace(layout, row=replace(layout.row, children=layout.row.children[: len(fields)])))
+    timestamp, *others = list(schema.stored(attributes))[len(schema.declared) :]
+    layout = describe_message(resolved_types(schema).values(), [timestamp.with_type(pa.int64()), *others])
+    return compiled and layout and compiled.row_reader(layout)
 
 
 def check_row_reader(schema: LogSchema, attributes: int, message: bytes) -> bool:
@@ -147,7 +146,7 @@ def check_row_reader(schema: LogSchema, attributes: int, message: bytes) -> bool
         return False
     batch = pa.ipc.read_record_batch(pa.py_buffer(message), schema.stored(attributes)).select(list(schema.declared))
     batch.validate(full=True)
-    for name, column in _resolved_types(schema).items():
+    for name, column in resolved_types(schema).items():
         assert repr([row[name] for row in rows]) == repr(to_python(batch[name], column)), column
     return True
 
@@ -164,10 +163,49 @@ def check_kafka_records(data: bytes, count: int, base_timestamp: int, uses_appen
     return True
 
 
+def check_message(message: bytes) -> tuple[int, int, int, int] | None:
+    """Returns the result of the leader's `BatchChecker` for an untyped topic, or None if this process has none."""
+    checker = UNTYPED_SCHEMA.conversion(create_checker, 0)
+    return checker and checker.check(message)
+
+
+def check_row_writer(schema: LogSchema, rows: Sequence[Any]) -> int:
+    """Compares the rows that the extension encodes with those of the Python code. Returns their number."""
+    validator = schema.conversion(RowValidator, "t")
+    if validator.writer is None:
+        return 0
+    buffer, copies = compiled.RecordBuffer(NO_LIMIT, True), []
+    for row in rows:
+        if (encoded := validator.writer.encode(row)) is not None:
+            copy, size = validator.validate(row)
+            assert encoded.size == size, row
+            assert buffer.append(encoded, None, None, None, None, None, NO_LIMIT) == len(copies)
+            copies.append(copy)
+    if not copies:
+        return 0
+    buffer.seal()
+    message = compiled.write_buffers([buffer])[0]
+    actual = pa.ipc.read_record_batch(message, schema.stored())
+    actual.validate(full=True)
+    for position, expected in enumerate(to_columns(schema, copies)):
+        # NaN does not equal itself.
+        assert actual[position].equals(expected) or actual[position].to_string(window=99) == expected.to_string(
+            window=99
+        )
+        if pa.types.is_integer(expected.type) or is_text_or_bytes(expected.type):
+            assert buffer.keys(position) == key_bytes(expected).to_pylist()
+    checker = schema.conversion(create_checker, 0)
+    assert checker is None or checker.check(message)
+    check_row_reader(schema, 0, message)
+    return len(copies)
+
+
 def check_record_message(message: bytes) -> bool:
-    """Checks the readers of one message. Returns whether the leader would accept it without Arrow's validation."""
+    """Checks the readers of one message. Returns whether the leader would accept it."""
     records = check_twins("read_message", message)
-    if check_twins("check_message", message) is None:
+    if UNTYPED_SCHEMA.conversion(create_checker, 0) is None:
+        return not isinstance(records, type)
+    if check_message(message) is None:
         return False
     rows = pa.ipc.read_record_batch(message, DEFAULT_SCHEMA)
     rows.validate(full=True)
@@ -221,7 +259,7 @@ def check_record_buffer(records: Sequence[tuple[Any, ...]], room: int) -> list[t
         if not accepted:
             continue
         message, crc = plain.write_message(keys, values, headers, times)
-        assert codec.write_buffers([buffer]) == (message, crc, min(times), max(times))
+        assert codec.write_buffers([buffer]) == (message, crc, min(times), max(times), 0)
         table = buffer.to_table()
         table.validate(full=True)
         assert table.equals(pa.ipc.read_record_batch(message, DEFAULT_SCHEMA))

@@ -12,11 +12,13 @@ import functools
 import struct
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
+from unittest import mock
 
 import google_crc32c
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.decoding import to_python_or_scalars
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
@@ -55,6 +57,7 @@ _MAX_FRAMES = 8
 _BROKER = BrokerConfig.parse({})
 _STRICT = TopicConfig.parse({})
 _COMPACTED = TopicConfig.parse({"cleanup.policy": "compact"})
+_COMPACTED_AT_ANY_TIME = TopicConfig.parse({"cleanup.policy": "compact", "message.timestamp.type": "LogAppendTime"})
 _PERMISSIVE = TopicConfig.parse({"schema.validation": "lenient", "message.timestamp.type": "LogAppendTime"})
 _RECORDS = (
     [b"k", None, b"key"],
@@ -405,11 +408,19 @@ def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, 
         crc=ipc.wire_crc(pa.py_buffer(data)),
         schema_version=schema.version,
     )
-    try:
-        LogValidator(history, _BROKER).validate(request, _exact(data), _PERMISSIVE, NOW_MS)
-    except RayQueueError:
-        return False
-    return True
+
+    def rejection(config: TopicConfig) -> type[Exception] | None:
+        try:
+            LogValidator(history, _BROKER).validate(request, _exact(data), config, NOW_MS)
+        except RayQueueError as error:
+            return type(error)
+        return None
+
+    for config in (_COMPACTED_AT_ANY_TIME, _PERMISSIVE):
+        with mock.patch("rayqueue.format.codec.SMALL_BATCH_BYTES", -1):
+            by_arrow = rejection(config)
+        assert rejection(config) == by_arrow
+    return by_arrow is None
 
 
 def _produced_message_seeds() -> Iterator[bytes]:
@@ -428,6 +439,20 @@ def _produced_message_seeds() -> Iterator[bytes]:
             attributes, message = topic.first.attributes_of(batch), encode_batch(batch)
             yield seed(number, attributes, message)
     yield seed(number, attributes | SPARSE_BATCH, with_offsets(message, np.arange(message.length)))
+
+
+def fuzz_typed_rows(data: bytes) -> None:
+    """Writes the Python values of any valid columns again as rows, for their own topic and for another one."""
+    history, stored, attributes, other, _, message = _parse_message(data)
+    if not stored.typed or not _leader_accepts(history, stored, attributes, message):
+        return
+    serialized, _ = twins.store((message, _header_for(message, 0, attributes, stored)))
+    twins.check_row_reader(stored, attributes, _exact(serialized))
+    batch = pa.ipc.read_record_batch(serialized, stored.stored(attributes))
+    columns = [to_python_or_scalars(batch[name], kind) for name, kind in twins.resolved_types(stored).items()]
+    rows = [dict(zip(stored.declared, values, strict=True)) for values in zip(*columns, strict=True)]
+    for schema in (stored, TOPICS[other % len(TOPICS)].first):
+        twins.check_row_writer(schema, rows)
 
 
 # A producer's records
@@ -483,6 +508,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_produce_requests: _produce_request_seeds,
     fuzz_record_buffer: _record_buffer_seeds,
     fuzz_joined_batches: _produced_message_seeds,
+    fuzz_typed_rows: _produced_message_seeds,
 }
 
 

@@ -54,7 +54,7 @@ from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 # `verify_ahead` leaves smaller batches to the decoder, because their checksums do not release the GIL.
 _MIN_VERIFIED_AHEAD_BYTES = 64 << 10
-# For the messages of up to this many untyped batches, copying out their records is faster than one call of Arrow.
+# For the messages of up to this many batches, copying out their records is faster than one call of Arrow.
 _MAX_BATCHES_WITHOUT_ARROW = 4
 # Consecutive fetches up to this size are copied into one, so that the decoder can join their batches.
 _SMALL_FETCH_BYTES = 64 << 10
@@ -216,8 +216,9 @@ class CompletedFetch:
         entry = entry_at(self._entries, row)
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
         records = None
-        if deserializers and not layout.typed and len(self._entries) <= _MAX_BATCHES_WITHOUT_ARROW * ENTRY_SIZE:
-            records = read_records(self._data, entry.position - self._first.position, entry, self._check_crcs)
+        wants_few_messages = deserializers and len(self._entries) <= _MAX_BATCHES_WITHOUT_ARROW * ENTRY_SIZE
+        if wants_few_messages and (read := layout.message_reader(entry)):
+            records = read_records(self._data, entry.position - self._first.position, entry, read, self._check_crcs)
         if records is None:
             self._read_run(decoded, row, entry, max_bytes)
         else:
@@ -225,6 +226,10 @@ class CompletedFetch:
             decoded.offsets = range(decoded.base_offset, decoded.next_offset)
             decoded.raw_keys, decoded.raw_values, headers, decoded.timestamps = records
             decoded.raw_headers = headers or [None] * len(decoded.offsets)
+            if layout.typed:
+                decoded.values = records.values
+            if layout.key_column:
+                decoded.keys = records.keys
         self._decoded = decoded
         return decoded
 
@@ -262,8 +267,8 @@ class DecodedBatches:
         base_offset: The first offset of the first batch.
         next_offset: The offset after the last batch.
         offsets: The offset of each row. It is a range, or an array if some offsets have no record.
-        batches: The record batches. Large ones share memory with the fetch. A single small batch of an untyped topic
-            can fill the `raw_*` lists instead.
+        batches: The record batches. Large ones share memory with the fetch. A single small batch can fill the lists
+            of Python values instead.
         size: The decompressed size of the stored batches, in bytes.
         has_dead_letters: Whether a broker has written the records as dead letters, which no client can imitate.
         delivery_count: The number of this delivery to a share group, or None.

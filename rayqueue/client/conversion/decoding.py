@@ -11,8 +11,7 @@ import logging
 import pickle
 import pickletools
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice, repeat
 from typing import Any
 
@@ -20,8 +19,9 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.format import codec, ipc
-from rayqueue.format.codec.layouts import describe_row, describe_values
+from rayqueue.format import codec
+from rayqueue.format.codec.layouts import describe_message
+from rayqueue.format.codec.types import RowReader
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.column_types import (
     ColumnType,
@@ -232,6 +232,17 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
     return [next(present) if is_valid else None for is_valid in validity(stored)]
 
 
+def create_row_reader(types: dict[str, ColumnType], system_fields: Sequence[pa.Field] = ()) -> RowReader | None:
+    """Returns the extension's reader for messages with some results of `resolve`, or None if they need `to_python`."""
+    layout = describe_message(types.values(), system_fields)
+    if layout is None or any(node.is_opaque for column in types.values() for node in column.walk()):
+        return None
+    try:
+        return codec.row_reader(layout)
+    except (pa.ArrowException, KeyError, ValueError):  # `to_python` reports an unknown time zone.
+        return None
+
+
 class DictConverter:
     """Converts some columns of stored batches to one dict for each row, with the values of `to_python`.
 
@@ -243,22 +254,15 @@ class DictConverter:
     def __init__(self, types: dict[str, ColumnType]) -> None:
         self.types = types
         self.has_pickles = any(column.has_pickles for column in types.values())
-        self._reader = None
-        fields = [field for field in map(describe_values, types.values()) if field is not None]
-        is_resolved = not any(node.is_opaque for column in types.values() for node in column.walk())
-        if is_resolved and len(fields) == len(types):
-            with suppress(pa.ArrowException, KeyError, ValueError):  # `to_python` reports an unknown time zone.
-                self._reader = codec.row_reader(describe_row(fields))
+        self._reader = create_row_reader(types)
 
     def convert(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
         """Returns the rows of a batch that has the columns. It raises the errors of `to_python`."""
         names = list(self.types)
         batch = batch.select(names)
-        if self._reader and batch.get_total_buffer_size() <= _MAX_COPIED_BYTES_PER_VALUE * len(names) * len(batch):
-            message = encode_batch(batch)
-            before, after = ipc.metadata_template(message)
-            if (rows := self._reader.read(b"".join((before, ipc.EMPTY_HEADER, after, message.body)))) is not None:
-                return rows
+        has_small_values = batch.get_total_buffer_size() <= _MAX_COPIED_BYTES_PER_VALUE * len(names) * len(batch)
+        if self._reader and has_small_values and (rows := self._reader.read(encode_batch(batch))):
+            return rows
         columns = map(to_python, batch.columns, self.types.values())
         return list(map(dict, map(zip, repeat(names), zip(*columns, strict=True))))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, MappingView, Sequence
 from copy import deepcopy
 from dataclasses import is_dataclass
@@ -12,6 +13,7 @@ from typing import Any
 import msgspec
 import numpy as np
 import pyarrow as pa
+from msgspec.structs import replace
 
 from rayqueue.client.conversion.casts import check_values
 from rayqueue.client.conversion.fast_checks import fast_check
@@ -22,11 +24,17 @@ from rayqueue.client.conversion.rejections import (
     explaining_rejections,
 )
 from rayqueue.errors import SchemaMismatch
+from rayqueue.format import codec
+from rayqueue.format.codec.layouts import describe_message
+from rayqueue.format.codec.types import EncodedRow, FieldLayout, RowWriter
 from rayqueue.format.schema.column_types import (
     ColumnType,
 )
 from rayqueue.format.schema.log_schema import LogSchema, parse_key
+from rayqueue.format.schema.row_sizes import null_size
 
+# The extension copies text and bytes, whereas a `TypedValue` refers to them. That is faster for a larger row.
+_MAX_ENCODED_BYTES = 64 << 10
 _SCALAR_TYPES = frozenset({int, float, str, bytes, bool, type(None)})
 _IMMUTABLE_TYPES = (date, time, timedelta, str, bytes, pa.Scalar, pa.Array, pa.ChunkedArray, Number)
 
@@ -35,11 +43,11 @@ class TypedValue(msgspec.Struct, gc=False):
     """The validated value of one record of a typed topic.
 
     Attributes:
-        validator: The validator of the schema version whose names `row` uses.
+        schema: The schema version whose names `row` uses.
         row: The columns. A tombstone has at most the key column.
     """
 
-    validator: RowValidator
+    schema: LogSchema
     row: dict[str, Any]
     is_tombstone: bool = False
 
@@ -50,10 +58,15 @@ class RowValidator:
     Args:
         schema: The version of the topic's schema.
         topic: The topic's name, for error messages.
+        keeps_dicts: Whether `validate_record` must return a `TypedValue`, because the caller reads its columns.
+
+    Attributes:
+        writer: The extension's writer, which validates the usual rows, or None.
     """
 
-    def __init__(self, schema: LogSchema, topic: str) -> None:
+    def __init__(self, schema: LogSchema, topic: str, keeps_dicts: bool = False) -> None:
         self.schema = schema
+        self.writer = None if keeps_dicts else _create_writer(schema)
         self._topic = topic
         self._types = schema.declared
         self._names = frozenset(self._types)
@@ -102,7 +115,7 @@ class RowValidator:
                 )
         return copy, size
 
-    def validate_record(self, row: Any, key: Any) -> tuple[TypedValue, int]:
+    def validate_record(self, row: Any, key: Any) -> tuple[TypedValue | EncodedRow, int]:
         """Returns the value of a record and its approximate size in bytes.
 
         Args:
@@ -115,13 +128,16 @@ class RowValidator:
         name = self.schema.key_column
         if row is None:
             copy, size = self.validate({} if key is None else {name: self._key_value(key)}, is_partial=True)
-            return TypedValue(self, copy, True), size
+            return TypedValue(self.schema, copy, True), size
+        encoded = None if self.writer is None else self.writer.encode(row)
+        if encoded is not None and (key is None or _is_same_key(key, row.get(name))):
+            return encoded, encoded.size
         copy, size = self.validate(row)
         if key is not None and self.validate({name: self._key_value(key)}, is_partial=True)[0][name] != copy.get(name):
             raise SchemaMismatch(
                 f"The key {key!r:.60} differs from the key column {name!r} of topic {self._topic!r}. Omit the key."
             )
-        return TypedValue(self, copy), size
+        return TypedValue(self.schema, copy), size
 
     def _key_value(self, key: Any) -> Any:
         """Returns the value of the key column for a key, which can also be the bytes that Kafka clients use."""
@@ -131,9 +147,28 @@ class RowValidator:
         except ValueError as error:
             raise SchemaMismatch(f"The key does not fit column {name!r} of topic {self._topic!r}: {error}.") from error
 
-    def to_columns(self, rows: Sequence[Mapping[str, Any]]) -> list[pa.Array]:
-        """Converts validated rows to the topic's columns, without `timestamp`."""
-        return [build_array([row.get(name) for row in rows], column.storage) for name, column in self._types.items()]
+
+def to_columns(schema: LogSchema, rows: Sequence[Mapping[str, Any]]) -> list[pa.Array]:
+    """Converts results of `RowValidator.validate` to the topic's columns, without `timestamp`."""
+    return [build_array([row.get(name) for row in rows], column.storage) for name, column in schema.declared.items()]
+
+
+def _create_writer(schema: LogSchema) -> RowWriter | None:
+    def with_checks(field: FieldLayout, column: ColumnType) -> FieldLayout:
+        children = tuple(map(with_checks, field.children, column.children))
+        size = math.ceil(null_size(column.storage))
+        return replace(field, check=fast_check(column), null_size=size, children=children)
+
+    columns = schema.declared
+    if not schema.typed or (layout := describe_message(columns.values())) is None:
+        return None
+    row = replace(layout.row, children=tuple(map(with_checks, layout.row.children, columns.values())))
+    key_column = list(columns).index(schema.key_column) if schema.key_column else -1
+    return codec.row_writer(replace(layout, row=row, key_column=key_column, max_value_bytes=_MAX_ENCODED_BYTES), schema)
+
+
+def _is_same_key(key: Any, value: Any) -> bool:
+    return type(key) is type(value) and type(key) in (str, int, bytes) and key == value
 
 
 def _prepare(value: Any, column: ColumnType) -> tuple[Any, int]:

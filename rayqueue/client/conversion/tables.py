@@ -11,9 +11,18 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.decoding import DictConverter, resolve, to_declared
+from rayqueue.client.conversion.decoding import DictConverter, create_row_reader, resolve, to_declared
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.batch_header import HAS_RESCUED, OPTIONAL_COLUMNS
+from rayqueue.format import codec
+from rayqueue.format.batch_header import (
+    HAS_HEADERS,
+    HAS_KEYS,
+    HAS_RESCUED,
+    LAYOUT_ATTRIBUTES,
+    OPTIONAL_COLUMNS,
+    IndexEntry,
+)
+from rayqueue.format.codec.types import Records, RowReader
 from rayqueue.format.log.batches import Offsets
 from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, category_class
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
@@ -124,6 +133,7 @@ class TopicLayout:
         self.stored_schema = self._build_stored_schema()
         self.stored_columns = tuple(self.stored_schema.names)
         self._selections: dict[tuple[str, ...] | None, ColumnSelection] = {}
+        self._row_readers: dict[int, RowReader | None] = {}
         self._allow_pickle = allow_pickle
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
         self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
@@ -168,6 +178,32 @@ class TopicLayout:
             name: resolve(declared[name], pickled_values=trusted, pickled_metadata=trusted)
             for name in self.value_columns
         }
+
+    def message_reader(self, entry: IndexEntry) -> Callable[[bytes], Records | None] | None:
+        """Returns the function that reads a small batch without Arrow, or None if the batch needs a conversion."""
+        if not self.typed:
+            return codec.read_message
+        attributes = entry.attributes & LAYOUT_ATTRIBUTES
+        if entry.schema_version != self.schema.version or attributes & ~(HAS_KEYS | HAS_HEADERS):
+            return None
+        if attributes not in self._row_readers:
+            timestamp, *optional = list(self.schema.stored(attributes))[len(self.types) :]
+            self._row_readers[attributes] = create_row_reader(self.types, [timestamp.with_type(pa.int64()), *optional])
+        reader = self._row_readers[attributes]
+        return None if reader is None else functools.partial(self._read_typed_message, reader)
+
+    def _read_typed_message(self, reader: RowReader, message: bytes) -> Records | None:
+        rows: Any = reader.read(message)
+        if rows is None:
+            return None
+        names = self.metadata_columns
+        records: Any = Records([], rows, [], [])
+        for row in rows:
+            key = row.pop(names.key, None)
+            records.keys.append(row[self.key_column] if self.key_column else key)
+            records.headers.append(row.pop(names.headers, None))
+            records.times.append(row.pop(names.timestamp))
+        return records
 
     @functools.cached_property
     def value_converter(self) -> DictConverter:

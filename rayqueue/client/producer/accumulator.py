@@ -8,15 +8,12 @@ Records pass through three forms::
 
 Unlike Kafka's accumulator, this one collects records by topic and partitions them later, because partitioning a whole
 batch with NumPy is much cheaper than partitioning each record in Python. Encoding comes last, so that slices which have
-waited are joined into one large batch.
-
-A batch costs the producer, each replica and every reader about the same time, however few records it has. Two rules
-keep this cost low with many partitions. New records wait for the previous `Round` of their topic. Tables that have
-waited together are then partitioned together, so that each partition's rows are copied in one step.
+waited are joined into one large batch. Tables that have waited together are also partitioned together, so that each
+partition's rows are copied in one step. `SendPolicy` decides how long the records wait.
 
 This module does no I/O. Callers hold the client's lock unless a docstring states otherwise. A signal handler or a
 finalizer can add records while the same thread is elsewhere in this module. Adding records therefore changes only
-`incomplete`, `active_topics`, `available_memory`, the end of a topic's `pending` batches and the time that they wait.
+`incomplete`, `active_topics`, `available_memory`, and a topic's `accepted_bytes` and the end of its `pending`.
 All other code iterates over copies of these.
 
 `produce` appends to the `RecordBuffer` of an open batch without the lock, which would cost much of its throughput. The
@@ -42,9 +39,10 @@ new batch under the lock.
 from __future__ import annotations
 
 import time
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import compress, groupby, repeat
+from itertools import compress, repeat
 from operator import attrgetter, is_not
 from random import Random
 from typing import Any, Protocol
@@ -53,7 +51,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import (
     check_row_sizes,
     encode_batch,
@@ -72,7 +70,7 @@ from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartiti
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
 from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, write_buffers
 from rayqueue.format.ipc import declared_decompressed_size, wire_crc
-from rayqueue.format.log.batches import compress_batch
+from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
@@ -95,27 +93,12 @@ MIN_RESERVATION_BYTES = 16 * 1024
 MAX_JOINED_TABLE_BYTES = 8 << 20
 # Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
 MIN_TAKE_BYTES = 128 * 1024
+# The objects around the values of a small table take more memory than the values. These sizes count in `buffer.memory`.
+SLICE_OVERHEAD = 384
+TABLE_OVERHEAD = 1024
+FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested field.
 
-# Later records wait only for a round with at least this many partitions and bytes. A light load stays below them.
-MIN_ROUND_PARTITIONS = 8
-MIN_ROUND_BYTES = 64 * 1024
-# The longest wait for each partition of a round. It is a few times as long as the work for one batch.
-ROUND_WAIT_PER_PARTITION_S = 0.001
-MAX_ROUND_WAIT_S = 1.0
-# Records stop waiting at this size, which bounds the time to partition them.
-MAX_ROUND_BYTES = 32 << 20
-# Tables are joined beyond `batch.size`. With few partitions, a full round of tables still has this multiple of it.
-MIN_TABLE_ROUND_BATCHES = 48
-# Tables form a burst while they exceed both rates. Sending each of them separately would keep the producer busy.
-BURST_SLICES_PER_S = 1000
-BURST_BYTES_PER_S = 4 << 20
-# A burst ends at most this long after its last table.
-MAX_BURST_PAUSE_S = 0.025
-# The longest time that a table waits for the following tables of a burst.
-MAX_BURST_WAIT_S = 0.25
-
-_validator_of = attrgetter("validator")
-_partition_of = attrgetter("partition")
+_records_of = attrgetter("records")
 _is_tombstone = attrgetter("is_tombstone")
 
 
@@ -138,35 +121,6 @@ class CallbackExecutor(Protocol):
         """Works like `submit` for many callbacks. The executor advances the iterator while it runs them."""
 
 
-class Round(msgspec.Struct):
-    """Records of one topic that went to many partitions at the same time.
-
-    Later records of the topic wait until these have been acknowledged, or until they fill a batch for each partition.
-    This is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
-
-    That alone does not make batches large. Sending takes the lock and the processor from the caller, which may then add
-    only one table in each round. Tables that wait therefore continue to wait until their burst ends.
-
-    Attributes:
-        last_batch: The last topic batch of the round.
-        deadline: The time at which later records stop waiting for the acknowledgement.
-        missing_bytes: The size of the further records that would fill the next round.
-        burst_end: The time at which the burst of the waiting tables ends, unless another table arrives.
-    """
-
-    last_batch: TopicBatch
-    deadline: float
-    missing_bytes: int
-    burst_end: float = 0.0
-
-    def extend_burst(self, batch: TopicBatch) -> None:
-        """Records that a new batch waits. Only the small slices of a table gain from waiting longer."""
-        if len(batch.topic.pending) == 1 and self.last_batch.is_done(ALL_ROWS):
-            return  # The batch follows a pause, and waits only for `linger.ms`.
-        duration_s = min(len(batch.uncopied) / BURST_SLICES_PER_S, batch.size / BURST_BYTES_PER_S)
-        self.burst_end = min(max(self.burst_end, batch.created) + duration_s, batch.created + MAX_BURST_PAUSE_S)
-
-
 class ProducerTopic:
     """A topic's schema, settings and buffered records.
 
@@ -182,16 +136,17 @@ class ProducerTopic:
             key determines it.
         partition_field_id: The field id of `partition_column`, or None.
         partition_function: The producer's own partitioner, or None.
-        accepts_bytes: Whether keys and values of type `bytes` need neither a conversion nor a partitioner function.
+        partition_position: The position of `partition_column` in the current version, or None.
+        row_writer: The `writer` of `row_validator`.
+        accepts_arguments: Whether the usual arguments of `produce` need no Python code, such as a serializer.
+        table_overhead: The memory of an Arrow batch of the topic without its values, in bytes.
         max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
         max_batch_size: The size at which a topic batch is full, in bytes.
         age_limit_ms: The age at which a record's timestamp makes it expire, or -1.
         queues: The queue of each partition.
         pending: The topic batches that have not been partitioned, in order.
         open_batch: The last of `pending` if it still accepts records, or None.
-        round: The round for which `pending` may have to wait, or None.
-        lingering_bytes: The size of the pending tables in each partition. It is empty without `linger.ms`.
-        is_urgent: Whether the pending tables must not wait for further ones, because a batch is full or a caller waits.
+        accepted_bytes: The total size of all topic batches so far, including the room of the open ones.
         last_seen: The latest time at which the topic is known to have existed under its current id.
         error: The reason why the topic accepts no more records, or None.
     """
@@ -202,16 +157,10 @@ class ProducerTopic:
         self.typed = info.typed
         self.partitioner = Partitioner(random.getrandbits(31) if random else 0)
         self.partition_function = config.partitioner if callable(config.partitioner) else None
-        converts = self.typed or self.partition_function or config.key_serializer or config.value_serializer
-        self.accepts_bytes = not converts
         self.queues: list[PartitionQueue] = []
         self.pending: deque[TopicBatch] = deque()
         self.open_batch: TopicBatch | None = None
-        self.round: Round | None = None
-        self.lingering_bytes: defaultdict[int, int] = defaultdict(int)
-        self.is_urgent = False
-        # The buffer must have room for one round in flight and for the next one.
-        self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
+        self.accepted_bytes = 0
         self.last_seen = -1.0
         self.error: RayQueueError | None = None
         self.config = config
@@ -221,7 +170,11 @@ class ProducerTopic:
     def _adopt_schema(self) -> None:
         schema = self.schemas.current
         config = self.config
-        self.row_validator = RowValidator(schema, self.name)
+        self.row_validator = RowValidator(schema, self.name, keeps_dicts=self.partition_function is not None)
+        self.row_writer = self.row_validator.writer
+        converts_values = self.row_writer is None if self.typed else config.value_serializer
+        self.accepts_arguments = not (converts_values or self.partition_function or config.key_serializer)
+        self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * schema.count_nodes_and_buffers(0)[0]
         self._converter = TableConverter(
             schema,
             self.name,
@@ -254,8 +207,9 @@ class ProducerTopic:
         self.partitioner.configure(strategy, self.partition_count, with_leader)
         partition_by = settings.get("partition.by") if config.partitioner is None else None
         self.partition_column = partition_by or info.key_column or None
-        self.partition_field_id = next(
-            (one.id for one in self.schema.root.children if one.name == self.partition_column), None
+        columns = enumerate(self.schema.root.children)
+        self.partition_position, self.partition_field_id = next(
+            ((position, one.id) for position, one in columns if one.name == self.partition_column), (None, None)
         )
         is_compacted = "compact" in settings.get("cleanup.policy", "")
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
@@ -310,48 +264,35 @@ class ProducerTopic:
         schema = self.schemas.version_of(table)
         return BatchLayout(schema.version, schema.attributes_of(table))
 
+    def codec_can_write(self, records: RecordBuffer) -> bool:
+        """Returns whether `write_buffers` writes a sealed buffer in the current version of the schema."""
+        return not self.typed or (self.row_writer is not None and records.row_writer is self.row_writer)
+
     def build_table(self, records: RecordBuffer) -> pa.RecordBatch:
         """Returns single records as one batch. If the schema has changed between them, it has the latest version."""
-        table = records.to_table()
         if not self.typed:
-            return table
+            return records.to_table()
+        if self.codec_can_write(records):
+            return _read_encoded(records, self.schema)
+        # The extension has declined some rows, or the schema has changed. Each group of rows is converted at once.
         values = records.rows()
-        keys, _, headers, timestamps = table.columns
-        runs = [(validator, [value.row for value in run]) for validator, run in groupby(values, _validator_of)]
-        schema = max((validator.schema for validator, _ in runs), key=lambda schema: schema.version)
+        groups: defaultdict[tuple[LogSchema, type], list[int]] = defaultdict(list)
+        for row, value in enumerate(values):
+            groups[value.schema, type(value)].append(row)
+        schema = max((source for source, _ in groups), key=attrgetter("version"))
         parts = []
-        for validator, rows in runs:
-            columns = validator.to_columns(rows)
-            if validator.schema is not schema:
-                old = pa.RecordBatch.from_arrays(columns, list(validator.schema.declared))
-                columns = projection(validator.schema, 0, schema, tuple(schema.declared)).apply(old).columns
-            parts.append(columns)
-        columns = parts[0] if len(parts) == 1 else [pa.concat_arrays(arrays) for arrays in zip(*parts, strict=True)]
+        for (source, form), rows in groups.items():
+            if form is TypedValue:
+                part = pa.record_batch(to_columns(source, [values[row].row for row in rows]), list(source.declared))
+            else:
+                part = _read_encoded(records.select(rows), source)
+            parts.append(projection(source, 0, schema, tuple(schema.declared)).apply(part))
+        table = _concatenate(parts)
+        if len(parts) > 1:
+            table = _take(table, np.argsort(np.concatenate(list(groups.values()))))
+        keys, _, headers, timestamps = records.to_table().columns
         tombstones = boolean_array(np.fromiter(map(_is_tombstone, values), np.bool_, len(values)))
-        return schema.build_batch(columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
-
-    def add_lingering(self, slices: list[BatchSlice]) -> None:
-        """Counts the slices of a new table, and ends the wait for `linger.ms` if a partition's batch is full."""
-        sizes = self.lingering_bytes
-        for piece in slices:
-            sizes[piece.partition] += piece.size
-        if max(sizes.values(), default=0) >= self.config.batch_size or sum(sizes.values()) >= self._max_round_bytes:
-            self.is_urgent = True
-
-    def start_round(self, batches: list[TopicBatch], now: float) -> None:
-        """Records the batches that have just been sent, as far as the connections accept them."""
-        partitions: set[int] = set()
-        size = 0
-        for batch in batches:
-            size += batch.size
-            partitions.update(map(_partition_of, batch.slices or ()))
-        if len(partitions) < MIN_ROUND_PARTITIONS or size < MIN_ROUND_BYTES:
-            self.round = None
-            return
-        has_tables = isinstance(batches[-1].source, pa.RecordBatch)
-        batch_count = max(len(partitions), MIN_TABLE_ROUND_BATCHES if has_tables else 0)
-        full_size = min(batch_count * self.config.batch_size, self._max_round_bytes)
-        self.round = Round(batches[-1], now + len(partitions) * ROUND_WAIT_PER_PARTITION_S, full_size)
+        return schema.build_batch(table.columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
 
     def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
         """Returns the error for a partition that the topic does not have."""
@@ -364,32 +305,46 @@ class ProducerTopic:
 class BatchSlice(msgspec.Struct, eq=False):
     """The records of a topic batch that go to one partition together, and their outcome.
 
+    While the slice is in a partition queue, exactly one of `records`, `table` and `encoded` has its records.
+
     Attributes:
-        batch: The topic batch, or None once the slice has its outcome.
+        owner: Refers to the topic batch. A strong reference would form a cycle with `TopicBatch.slices`.
         rows: The row numbers in the topic batch.
-        data: The records as a `RecordBuffer`, as an Arrow batch, or already encoded. It is None after the outcome,
-            and until `_copy_small_slices` has copied the rows of a small slice.
         size: The share of `buffer.memory`, in bytes.
         max_joined_size: The size up to which later slices may join this one, in bytes.
-        layout: The layout of the records. Only slices with the same layout are joined.
-        first_row: The position of the records in an Arrow batch, which slices of several tables can share.
+        layout: Only slices with the same layout are joined. The codec adds the optional columns of `records` later.
+        records: A few records of `produce`, which the codec encodes.
+        table: An Arrow batch with the records, which the slices of several tables can share.
+        first_row: The position of the records in `table`.
+        encoded: The finished batch of a large slice, which no other slice joins.
+        is_done: Whether the records have their outcome.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
         is_counted_as_failure: Whether `UnnoticedFailures` has counted the slice.
     """
 
-    batch: TopicBatch | None
+    owner: weakref.ref[TopicBatch]
     partition: int
     rows: Rows
-    data: Any
     size: int
     max_joined_size: int = 0
     layout: BatchLayout = BatchLayout()
+    records: RecordBuffer | None = None
+    table: pa.RecordBatch | None = None
     first_row: int = 0
+    encoded: ProducerBatch | None = None
+    is_done: bool = False
     base_offset: int = -1
     append_time: int = -1
     error: RayQueueError | None = None
     is_counted_as_failure: bool = False
+
+    @property
+    def batch(self) -> TopicBatch:
+        """The topic batch, which the accumulator keeps while the slice is not done."""
+        batch = self.owner()
+        assert batch is not None
+        return batch
 
 
 class TopicBatch:
@@ -405,10 +360,12 @@ class TopicBatch:
         destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
 
     Attributes:
+        is_table: Whether the records are the rows of a table, and not those of `produce`.
         records: The buffer to which `produce` appends, or None once the batch has been sealed.
         source: The records of a sealed batch. They are kept until the first outcome, to be partitioned again if needed.
         count: The number of records. It is final once the batch has been sealed.
         size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
+        overhead: The further share for the objects that hold the records, which is returned with the last outcome.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         shares_memory: Whether the table may share memory that the caller can modify. `partition` then copies it.
         created: The time at which the accumulator accepted the batch.
@@ -424,19 +381,21 @@ class TopicBatch:
     """
 
     __slots__ = (
-        "_locations", "any_partition", "callbacks", "completed", "context", "count", "created", "destination",
-        "noticed_rows", "queued", "records", "shares_memory", "size", "slices", "source", "timestamps", "topic",
-        "topic_id", "uncopied", "waiters",
+        "__weakref__", "_locations", "any_partition", "callbacks", "completed", "context", "count", "created",
+        "destination", "is_table", "noticed_rows", "overhead", "queued", "records", "shares_memory", "size", "slices",
+        "source", "timestamps", "topic", "topic_id", "uncopied", "waiters",
     )  # fmt: skip
 
     def __init__(
         self, topic: ProducerTopic, source: Any, size: int, context: Any, destination: int | Int64Array | None = None
     ) -> None:
         self.topic = topic
-        self.records = source if type(source) is RecordBuffer else None
+        self.is_table = type(source) is not RecordBuffer
+        self.records = None if self.is_table else source
         self.source = source
-        self.count: int = source.num_rows if self.records is None else 1
+        self.count: int = source.num_rows if self.is_table else 1
         self.size = size
+        self.overhead = 0
         self.context = context
         self.destination = destination
         self.any_partition = self.shares_memory = self.queued = False
@@ -477,17 +436,15 @@ class TopicBatch:
         topic_id = topic.info.topic_id
         partition_count = topic.partition_count
         batch_size = min(config.batch_size, config.max_request_size)  # A request has at least one whole batch.
-        # The codec encodes a few records of the default schema much faster than Arrow does.
-        small_size = min(batch_size, SMALL_BATCH_BYTES) if not topic.typed and topic.codec == "none" else 0
-        if type(source) is not RecordBuffer:
+        # The codec encodes a few records much faster than Arrow does.
+        small_size = min(batch_size, SMALL_BATCH_BYTES)
+        is_small = self.size <= small_size and self.count <= SMALL_BATCH_RECORDS
+        if self.is_table:
             slices = self._slice_table(source, self.destination, config.max_request_size)
-            self.uncopied = [piece for piece in slices if piece.data is None]
-        elif self.size > small_size or self.count > SMALL_BATCH_RECORDS:
-            slices = self._slice_table(*self._records_to_table(), batch_size)
-        elif partition_count == 1 and source.partitions() is None:
-            slices = [BatchSlice(self, 0, range(self.count), source, self.size, small_size)]
-        else:
+        elif is_small and topic.codec_can_write(source):
             slices = self._slice_records(small_size)
+        else:
+            slices = self._slice_table(*self._records_to_table(), batch_size)
         for piece in slices:
             if piece.partition >= partition_count:
                 raise topic.unknown_partition(piece.partition)
@@ -495,14 +452,21 @@ class TopicBatch:
         self.topic_id = topic_id
 
     def _slice_records(self, max_joined_size: int) -> list[BatchSlice]:
+        topic = self.topic
         records = self.source
+        owner = weakref.ref(self)
+        layout = BatchLayout(topic.schemas.latest)
+        chosen = records.partitions()
+        if topic.partition_count == 1 and chosen is None:
+            return [BatchSlice(owner, 0, range(self.count), self.size, max_joined_size, layout, records)]
         slices = []
-        chosen = records.partitions() or [None] * self.count
+        keys = records.keys(topic.partition_position)
         record_size, remainder = divmod(self.size, self.count)
-        for partition, rows in self.topic.partitioner.assign_few(records.keys(), chosen):
+        for partition, rows in topic.partitioner.assign_few(keys, chosen or [None] * self.count):
             # A copy lets the other records free their memory while this partition is stalled.
             selected = records if len(rows) == self.count else records.select(rows)
-            slices.append(BatchSlice(self, partition, rows, selected, record_size * len(rows), max_joined_size))
+            size = record_size * len(rows)
+            slices.append(BatchSlice(owner, partition, rows, size, max_joined_size, layout, selected))
         slices[-1].size += remainder
         return slices
 
@@ -527,16 +491,22 @@ class TopicBatch:
         # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
         layout = topic.layout_of(table)
+        owner = weakref.ref(self)
         slices = []
+        self.uncopied = uncopied = []
         rows_done = 0
         size_done = 0
         for partition, rows, data in self._divide(table, assigned, limit):
             rows_done += len(rows)
             size = self.size * rows_done // count - size_done
             size_done += size
-            piece = BatchSlice(self, partition, rows, data, size, max_joined_size, layout)
-            if data is not None and topic.codec != "none" and 2 * size > max_joined_size:
-                piece.data = _encode_table([], data, layout, topic.codec)
+            piece = BatchSlice(owner, partition, rows, size, max_joined_size, layout)
+            if data is None:
+                uncopied.append(piece)
+            elif topic.codec != "none" and 2 * size > max_joined_size:
+                piece.encoded = _encode_table([], data, layout, topic.codec)
+            else:
+                piece.table = data
             slices.append(piece)
         return slices
 
@@ -582,11 +552,11 @@ class TopicBatch:
                 positions[rows] = np.arange(len(rows))
             self._locations = numbers, positions
         piece = slices[self._locations[0][row]]
-        return (piece, int(self._locations[1][row])) if piece.batch is None else None
+        return (piece, int(self._locations[1][row])) if piece.is_done else None
 
     def reject(self, error: RayQueueError) -> BatchSlice:
         """Fails all records of a batch that the accumulator has not accepted, and returns their slice."""
-        piece = BatchSlice(None, -1, range(self.count), None, 0, error=error)
+        piece = BatchSlice(weakref.ref(self), -1, range(self.count), 0, is_done=True, error=error)
         self.slices = [piece]
         self.completed = self.count
         return piece
@@ -616,6 +586,12 @@ class TopicBatch:
         arguments = zip(repeat(piece.error), map(tuple.__new__, repeat(RecordMetadata), fields))
         functions: list[Any] = list(map(callbacks.__getitem__, rows))
         return compress(zip(functions, arguments, strict=False), map(is_not, functions, repeat(None)))
+
+
+def _read_encoded(records: RecordBuffer, schema: LogSchema) -> pa.RecordBatch:
+    """Returns the rows that the `RowWriter` of a schema has encoded."""
+    message, *_, optional_columns = write_buffers([records])
+    return pa.ipc.read_record_batch(message, schema.stored(optional_columns))
 
 
 def _as_array(rows: Rows) -> Int64Array:
@@ -650,10 +626,10 @@ def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -
     return copies
 
 
-def _copy_small_slices(pending: deque[TopicBatch]) -> None:
+def _copy_small_slices(pending: deque[TopicBatch]) -> int:
     """Copies the small slices of the first pending tables into one Arrow batch for each partition.
 
-    The function can be repeated after an interrupt.
+    It returns the number of these batches. It can be repeated after an interrupt.
     """
     batches = _joinable_tables(pending)
     slices_by_partition: defaultdict[int, list[BatchSlice]] = defaultdict(list)
@@ -670,17 +646,18 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> None:
         rows = slices[0].rows
         if len(batches) > 1:
             rows = np.concatenate([piece.rows for piece in slices])
-            rows += np.array([starts[piece.batch] for piece in slices]).repeat([len(piece.rows) for piece in slices])
+            rows += np.array([starts[piece.owner()] for piece in slices]).repeat([len(piece.rows) for piece in slices])
         selections.append(rows)
     copies = _copy_selections(table, sum(batch.size for batch in batches), selections)
     for slices, data in zip(slices_by_partition.values(), copies, strict=True):
         first_row = 0
         for piece in slices:
-            piece.data = data
+            piece.table = data
             piece.first_row = first_row
             first_row += len(piece.rows)
     for batch in batches:
         batch.uncopied = ()
+    return len(copies)
 
 
 def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
@@ -698,16 +675,16 @@ def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
 
 
 def _join_slices(slices: list[BatchSlice]) -> pa.RecordBatch:
-    """Returns the rows of slices whose data is an Arrow batch. Adjacent rows of a shared batch are taken as a whole."""
+    """Returns the rows of slices that have a `table`. Adjacent rows of a shared batch are taken as a whole."""
     parts = []
     first = slices[0]
     end = first.first_row
     for piece in slices:
-        if piece.data is not first.data or piece.first_row != end:
-            parts.append(_row_range(first.data, first.first_row, end))
+        if piece.table is not first.table or piece.first_row != end:
+            parts.append(_row_range(first.table, first.first_row, end))
             first = piece
         end = piece.first_row + len(piece.rows)
-    parts.append(_row_range(first.data, first.first_row, end))
+    parts.append(_row_range(first.table, first.first_row, end))
     return _concatenate(parts)
 
 
@@ -767,20 +744,17 @@ class PartitionQueue:
         if not queue:
             return None
         first = queue[0]
-        kind = type(first.data)
         slices: list[BatchSlice] = []
         size = count = record_count = 0
         for piece in queue:
             size += piece.size
             count += len(piece.rows)
-            if slices and (
-                type(piece.data) is not kind
-                or kind is ProducerBatch
-                or piece.layout != first.layout
-                or size > first.max_joined_size
-                or (kind is RecordBuffer and count > SMALL_BATCH_RECORDS)
-            ):
-                break
+            if slices:
+                are_tables = first.table is not None and piece.table is not None
+                are_few_records = first.records and piece.records and count <= SMALL_BATCH_RECORDS
+                has_same_form = (are_tables or are_few_records) and piece.layout == first.layout
+                if not has_same_form or size > first.max_joined_size:
+                    break
             slices.append(piece)
             record_count = count
         batch = self._encode(slices, record_count, memory)
@@ -797,13 +771,19 @@ class PartitionQueue:
         self.sequence.split(batch, halves)
 
     def _encode(self, slices: list[BatchSlice], record_count: int, memory: ClientMemory | None) -> ProducerBatch:
-        data = slices[0].data
-        if type(data) is ProducerBatch:
-            return msgspec.structs.replace(data, slices=slices)
-        if type(data) is RecordBuffer:
-            buffers = [data] if len(slices) == 1 else [piece.data for piece in slices]
-            return ProducerBatch(slices, record_count, *write_buffers(buffers))
-        return _encode_table(slices, _join_slices(slices), slices[0].layout, self.topic.codec, memory)
+        topic = self.topic
+        first = slices[0]
+        if first.encoded is not None:
+            return msgspec.structs.replace(first.encoded, slices=slices)
+        if first.table is not None:
+            return _encode_table(slices, _join_slices(slices), first.layout, topic.codec, memory)
+        batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
+        batch.schema_version = first.layout.schema_version
+        if topic.codec == "none" or sum(piece.size for piece in slices) <= MIN_COMPRESSED_BYTES:
+            return batch
+        layout = BatchLayout(batch.schema_version, batch.attributes)
+        table = pa.ipc.read_record_batch(batch.message, topic.schemas.stored(layout))
+        return _encode_table(slices, table, layout, topic.codec)
 
 
 class RecordAccumulator:
@@ -818,7 +798,7 @@ class RecordAccumulator:
         incomplete: The topic batches with records that have no outcome, from oldest to newest.
         active_topics: The topics that have pending batches.
         ready: The partitions that may have something to send, in the order in which the sender serves them.
-        available_memory: The unused part of `buffer.memory`, in bytes.
+        available_memory: The unused part of `buffer.memory`, in bytes. The overhead of tables can make it negative.
         memory_waiters: The futures of callers that wait for memory, each with the bytes that it needs.
         failed_records: The number of records that have failed.
     """
@@ -842,22 +822,26 @@ class RecordAccumulator:
         open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
-        if records is not None and topic.pending and (open_batch is None or topic.open_batch is not None):
-            topic.is_urgent = True  # A full batch of records must not wait behind a table that lingers.
+        if batch.is_table:
+            slice_count = len(batch.slices or ())
+            table_count = max(1, slice_count - len(batch.uncopied))
+            batch.overhead = slice_count * SLICE_OVERHEAD + table_count * topic.table_overhead
         # These statements contain no call, so a signal handler cannot run between them.
         batch.created = now
         if records is not None:
             records.room = room
         batch.size += room
-        self.available_memory -= batch.size
+        self.available_memory -= batch.size + batch.overhead
         self.incomplete[batch] = None
         self.active_topics[topic] = None
         topic.open_batch = open_batch
         topic.pending += (batch,)
-        if topic.round is not None:
-            topic.round.missing_bytes -= batch.size
-        if batch.slices and topic.config.linger_ms:
-            topic.add_lingering(batch.slices)
+        topic.accepted_bytes += batch.size
+
+    def _charge(self, batch: TopicBatch, overhead: int) -> None:
+        """Counts memory that a batch already uses. If that overdraws the buffer, the next batch waits."""
+        batch.overhead += overhead
+        self.available_memory -= overhead
 
     def reserve(self, batch: TopicBatch, size: int) -> bool:
         """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
@@ -868,8 +852,7 @@ class RecordAccumulator:
         batch.size += extra
         records.room += extra
         self.available_memory -= extra
-        if batch.topic.round is not None:
-            batch.topic.round.missing_bytes -= extra
+        batch.topic.accepted_bytes += extra
         return True
 
     def _seal(self, batch: TopicBatch, records: RecordBuffer) -> None:
@@ -885,14 +868,6 @@ class RecordAccumulator:
         batch.size -= unused
         self.available_memory += unused
 
-    def close_open_batches(self) -> None:
-        """Makes all records ready to send without waiting for `linger.ms` or for a round."""
-        for topic in list(self.active_topics):
-            topic.open_batch = None
-            topic.is_urgent = True
-            if (last_round := topic.round) is not None:  # The caller may not hold the lock.
-                last_round.missing_bytes = 0
-
     def enqueue(self, topic: ProducerTopic) -> None:
         """Moves the first pending batch of a topic to the partition queues.
 
@@ -905,7 +880,7 @@ class RecordAccumulator:
         if batch.topic_id != topic.info.topic_id:
             batch.partition()
         if batch.uncopied:
-            _copy_small_slices(topic.pending)
+            self._charge(batch, _copy_small_slices(topic.pending) * topic.table_overhead)
         batch.queued = True
         del topic.pending[0]
         for piece in batch.slices or ():
@@ -924,13 +899,14 @@ class RecordAccumulator:
     ) -> None:
         """Gives consecutive slices their outcome, frees their memory and notifies their waiters."""
         for piece in slices:
-            batch = piece.batch
             count = len(piece.rows)
-            if batch is not None:
+            if not piece.is_done:
+                batch = piece.batch
                 piece.base_offset = base_offset
                 piece.append_time = append_time
                 piece.error = error
-                piece.batch = piece.data = batch.source = None
+                piece.is_done = True
+                piece.records = piece.table = piece.encoded = batch.source = None
                 batch.completed += count
                 self.available_memory += piece.size
                 if error is not None:
@@ -940,6 +916,7 @@ class RecordAccumulator:
                     self._callbacks.submit_calls(batch.delivery_calls(piece, batch.callbacks))
                 if batch.completed == batch.count:
                     del self.incomplete[batch]
+                    self.available_memory += batch.overhead
                     batch.callbacks = None
                 for wake, row in batch.waiters.copy().items():
                     # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
@@ -970,11 +947,11 @@ class RecordAccumulator:
                 self._seal(batch, batch.records)
             topic.pending.remove(batch)
             batch.uncopied = ()
-            batch.slices = [BatchSlice(batch, -1, range(batch.count), None, batch.size)]
+            batch.slices = [BatchSlice(weakref.ref(batch), -1, range(batch.count), batch.size)]
             self.complete(batch.slices, -1, -1, error)
             return
         for piece in batch.slices or ():
-            if piece.batch is None:
+            if piece.is_done:
                 continue
             queue = topic.queues[piece.partition]
             encoded = next((other for other in queue.sequence.batches if piece in other.slices), None)
@@ -997,7 +974,6 @@ class RecordAccumulator:
             if batch.topic is topic and batch.queued:
                 batch.queued = False
                 topic.pending.appendleft(batch)
-                topic.is_urgent = True  # A flush may be waiting for the batch.
                 self.active_topics[topic] = None
 
     def recover(self, topics: list[ProducerTopic]) -> None:
@@ -1014,7 +990,8 @@ class RecordAccumulator:
         for batch in list(self.incomplete):
             if batch.completed == batch.count:
                 del self.incomplete[batch]
+                self.available_memory += batch.overhead
             elif batch.queued:
                 for piece in batch.slices or ():
-                    if piece.batch is not None and piece not in encoded:
+                    if not piece.is_done and piece not in encoded:
                         batch.topic.queues[piece.partition].slices.append(piece)

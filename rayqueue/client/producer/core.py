@@ -462,7 +462,7 @@ class ProducerCore:
     async def flush(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
         """Sends all records immediately, waits for their outcomes, and returns how many have none after the timeout."""
         deadline = math.inf if timeout is None else self._scheduler.now() + timeout
-        self.accumulator.close_open_batches()
+        self.sender.policy.flush()
         batches = list(self.accumulator.incomplete)
         self.sender.run()
         for batch in batches:

@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice
+from operator import attrgetter
 
 import msgspec
 
@@ -26,10 +26,6 @@ from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask, Timer
 from rayqueue.client.producer.accumulator import (
-    ALL_ROWS,
-    MAX_BURST_WAIT_S,
-    MAX_ROUND_WAIT_S,
-    MIN_ROUND_PARTITIONS,
     PartitionQueue,
     ProducerTopic,
     RecordAccumulator,
@@ -37,6 +33,7 @@ from rayqueue.client.producer.accumulator import (
 )
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
+from rayqueue.client.producer.policy import MAX_GATHER_S, SendPolicy
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -73,15 +70,6 @@ from rayqueue.protocol.replica import (
 
 log = logging.getLogger("rayqueue.producer")
 
-# With this many recent requests in flight, new records wait for a response and are then sent together. Otherwise a
-# fast caller would fill every connection with requests of one record each.
-MAX_EAGER_REQUESTS = 2
-# They also wait while the latest request in flight is younger than this, because its response is then imminent.
-MIN_REQUEST_INTERVAL_S = 0.0005
-# New records also wait above this number of topic batches, which limits the overhead while a partition is stalled.
-MAX_EAGER_BATCHES = 1000
-# The longest time that records wait in this way. While records are in flight, the sender also runs at this interval.
-MAX_GATHER_S = 0.025
 # The caller's thread sends a batch only up to this size, because signal handlers cannot flush the producer meanwhile.
 MAX_CALLER_BYTES = 64 * 1024
 # A leader may be frozen or unreachable while its connection is still open. Records that have waited this long make the
@@ -94,6 +82,8 @@ WRITE_CHECK_S = 0.001
 _STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition)
 # A single record can make the leader reject its whole batch with one of these errors.
 _RECORD_ERRORS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
+
+_size_of = attrgetter("size")
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
@@ -124,6 +114,7 @@ class Sender:
 
     Attributes:
         topics: The topics that the producer has used, by name.
+        policy: Decides when pending records are sent.
         error: The reason why the producer accepts no more records, or None.
         pause_error: The reason why the producer accepts no records at the moment, or None.
     """
@@ -149,11 +140,10 @@ class Sender:
         self._accumulator = accumulator
         self._expiry_warnings = expiry_warnings
         self._identity = identity
-        self._linger = config.linger_ms / 1000
-        self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.delivery_timeout_ms / 1000 / 4)
         self._producer_id, self._producer_epoch = NO_PRODUCER, 0
         self._producer_id_task: ScheduledTask[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
+        self.policy = SendPolicy(config, accumulator, self._in_flight)
         self._windows: dict[NodeConnection, int] = {}  # The number of further requests that each connection accepts.
         self._shared_memory: dict[NodeConnection, ClientMemory] = {}
         self._timer: Timer | None = None
@@ -263,6 +253,7 @@ class Sender:
             if batch.topic is topic and batch.completed:  # Some of its records were joined with failed ones.
                 self._fail(batch, error)
         self._accumulator.reset_topic(topic)
+        self.policy.on_topic_replaced(topic)
         if compatible and info is not None:
             self._update_topic(topic, info)
 
@@ -271,72 +262,37 @@ class Sender:
     def on_append(self, batch: TopicBatch) -> None:
         """Arranges for a new topic batch to be sent. This method runs on the caller's thread, under the lock."""
         scheduler = self._scheduler
-        topic = batch.topic
-        if scheduler.busy:
+        if scheduler.busy:  # The caller is a signal handler or a finalizer that has interrupted the sender.
+            self.policy.on_append(batch)
             self.request_run()
             return
         scheduler.busy = True
+        self.policy.on_append(batch)
         now = batch.created
-        if not topic.pending:
-            due = False  # A signal handler has produced another record, and has sent both.
-        elif now < self._held_until(topic):
-            due = False
-            if topic.round is not None:
-                topic.round.extend_burst(batch)
-        elif topic.pending[0] is not topic.open_batch:
-            due = len(self._in_flight) < self._config.max_in_flight or self._is_eager(now)
-        else:
-            due = (not self._linger or bool(self._accumulator.memory_waiters)) and (
-                not self._accumulator.ready and not self._in_flight or self._is_eager(now)
-            )
-        # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
-        sends_in_caller = due and self._config.enable_idempotence and topic.pending[0].size <= MAX_CALLER_BYTES
-        if (topic.round is not None or topic.lingering_bytes) and len(topic.pending) > 1:
-            sends_in_caller = False  # The batches that have waited can be large together.
-        if sends_in_caller:
-            self._send_ready(now, in_caller=True)
-        elif due:
-            self.request_run()
-        self._run_by(now + (self._linger if 0 < self._linger < MAX_GATHER_S else MAX_GATHER_S))
+        pending = batch.topic.pending
+        next_run = now + MAX_GATHER_S
+        # Nothing is pending if a signal handler has produced another record, and has sent both.
+        send_time = self.policy.send_time(batch.topic, now) if pending else next_run
+        if now < send_time:
+            next_run = min(next_run, send_time)
+        elif len(self._in_flight) < self._config.max_in_flight or not self.policy.is_busy(now):
+            is_small = sum(map(_size_of, pending)) <= MAX_CALLER_BYTES
+            # Only an idempotent producer can repeat an interrupted request without the risk of a duplicate.
+            if is_small and self._config.enable_idempotence:
+                self._send_ready(now, in_caller=True)
+            else:
+                self.request_run()
+        # Otherwise the connections are full, and the next response sends the batch.
+        self._run_by(next_run)
         scheduler.busy = False
 
     def on_wait(self, batch: TopicBatch) -> None:
-        """Stops collecting tables for a batch that a caller waits for. This method does not need the lock."""
+        """Stops collecting records for a batch that a caller waits for. This method does not need the lock."""
         self._scheduler.call_soon(partial(self._expedite, batch))
 
     def _expedite(self, batch: TopicBatch) -> None:
-        if not batch.queued and not batch.completed and not batch.topic.is_urgent:
-            batch.topic.is_urgent = True
+        if not batch.queued and not batch.completed and self.policy.on_wait(batch.topic):
             self.run()
-
-    def _held_until(self, topic: ProducerTopic) -> float:
-        """Returns the time until which all pending batches of a topic wait for further records. It may have passed."""
-        if not topic.pending:
-            return -math.inf
-        accumulator = self._accumulator
-        created = topic.pending[0].created
-        until = -math.inf
-        if (last_round := topic.round) is not None and last_round.missing_bytes > 0:
-            if not topic.is_urgent:
-                until = min(last_round.burst_end, created + MAX_BURST_WAIT_S)
-            # Without a request in flight, no acknowledgement is coming.
-            if self._in_flight and not last_round.last_batch.is_done(ALL_ROWS):
-                # A caller that is faster than the brokers pauses for memory. Smaller batches would slow them further.
-                is_backlogged = not topic.is_urgent and accumulator.available_memory < self._config.buffer_memory // 2
-                until = math.inf if is_backlogged else max(until, last_round.deadline)
-            until = min(until, created + self._max_round_wait_s)
-        if topic.lingering_bytes and not topic.is_urgent and not accumulator.memory_waiters:
-            until = max(until, created + self._linger)
-        return until
-
-    def _is_eager(self, now: float) -> bool:
-        """Returns whether a batch that is not full should be sent without waiting for more records."""
-        if len(self._accumulator.incomplete) > MAX_EAGER_BATCHES:
-            return False
-        if self._in_flight and now - self._last_sent_at < MIN_REQUEST_INTERVAL_S:
-            return False
-        request = next(islice(reversed(self._in_flight), MAX_EAGER_REQUESTS - 1, None), None)
-        return request is None or now - request.sent_at > MAX_GATHER_S
 
     def request_run(self) -> None:
         """Makes the scheduler call `run` soon."""
@@ -370,10 +326,6 @@ class Sender:
                 self._prepare(queue, now)
             if queue.retry_at > now:
                 deadline = min(deadline, queue.retry_at)
-        for topic in list(accumulator.active_topics):
-            if topic.pending and now >= self._held_until(topic):
-                due = topic.pending[0].created + self._linger
-                deadline = min(deadline, due if due > now else due + MAX_GATHER_S)
         # The timer continues briefly after the last request, so that a steady caller never has to wake this thread.
         if self._in_flight or accumulator.ready or now - self._last_sent_at < MAX_GATHER_S:
             deadline = min(deadline, now + MAX_GATHER_S)
@@ -486,41 +438,26 @@ class Sender:
         fails records because of an exception.
         """
         accumulator = self._accumulator
-        ready = accumulator.ready
-        rounds: dict[ProducerTopic, list[TopicBatch]] = {}
+        sent: dict[ProducerTopic, list[TopicBatch]] = {}
         for topic in list(accumulator.active_topics):
-            if now < (held_until := self._held_until(topic)):
-                self._run_by(held_until)
-                continue
-            topic.lingering_bytes.clear()
-            topic.is_urgent = False
-            pending = topic.pending
-            enqueued: list[TopicBatch] = []
-            while pending:
-                batch = pending[0]
-                if batch is topic.open_batch and not accumulator.memory_waiters:
-                    overdue = now - batch.created - self._linger
-                    if overdue < 0 or (
-                        overdue < MAX_GATHER_S and (self._in_flight or ready) and not self._is_eager(now)
-                    ):
-                        break
+            if due := self.policy.take_due(topic, now):
+                sent[topic] = due
+            for batch in due:
                 try:
-                    accumulator.enqueue(topic)
-                    enqueued.append(batch)
+                    if not batch.completed:  # The failure of an earlier batch has failed a whole transaction.
+                        accumulator.enqueue(topic)
                 except Exception as error:
                     if in_caller:
                         raise
                     self._fail(batch, _encoding_error(topic, error))
-            else:
-                del accumulator.active_topics[topic]
-                if pending:  # A signal handler has just produced a record.
-                    accumulator.active_topics[topic] = None
-            if enqueued and topic.partition_count >= MIN_ROUND_PARTITIONS:
-                rounds[topic] = enqueued
+            # The topic is removed before the test, because a signal handler can add a batch at any time.
+            del accumulator.active_topics[topic]
+            if topic.pending:
+                accumulator.active_topics[topic] = None
+                self._run_by(self.policy.send_time(topic, now))
         self._send_requests(now, in_caller)
-        # The caller could add no records while the sender held the lock, so that time does not count as waiting.
-        for topic, enqueued in rounds.items():
-            topic.start_round(enqueued, self._scheduler.now())
+        if sent:
+            self.policy.on_sent(sent, now, self._scheduler.now())
 
     def _send_requests(self, now: float, in_caller: bool) -> None:
         windows = self._windows
@@ -545,7 +482,7 @@ class Sender:
                 try:
                     encoded = state.next_batch(partial(queue.build_batch, self._shared_memory.get(connection)))
                 except Exception as error:
-                    if in_caller or queue.slices[0].batch is None:
+                    if in_caller or queue.slices[0].is_done:
                         raise
                     self._fail(queue.slices[0].batch, _encoding_error(queue.topic, error))
                     continue
@@ -740,7 +677,7 @@ class Sender:
             **latency_metrics("request-latency", counters.latency_sum_s, counters.latency_max_s, counters.responses),
             "requests-in-flight": len(self._in_flight),
             "buffer-total-bytes": self._config.buffer_memory,
-            "buffer-available-bytes": accumulator.available_memory,
+            "buffer-available-bytes": max(0, accumulator.available_memory),
             "waiting-threads": len(accumulator.memory_waiters),
             "connection-count": len(self._network.connections),
         }
@@ -760,12 +697,12 @@ class Sender:
     def reject_new_records(self, error: RayQueueError) -> None:
         """Makes further `produce` calls raise `error`. This method does not need the lock."""
         self.error = self.error or error
-        self._accumulator.close_open_batches()
+        self.policy.flush()
 
     def pause(self, error: RayQueueError | None) -> None:
         """Makes `produce` calls raise `error`, until this method is called with None."""
         self.pause_error = error
-        self._accumulator.close_open_batches()
+        self.policy.flush()
 
     def abort(self, error: RayQueueError) -> None:
         """Fails all records that have no outcome, and rejects new ones."""
@@ -800,7 +737,7 @@ def explain_delay(batch: TopicBatch) -> str:
     """Returns a sentence with the last error of a partition that the batch waits for, or an empty string."""
     queues = batch.topic.queues
     for piece in batch.slices or ():
-        if piece.batch is not None and piece.partition < len(queues) and (error := queues[piece.partition].last_error):
+        if not piece.is_done and piece.partition < len(queues) and (error := queues[piece.partition].last_error):
             return f" The last error for partition {piece.partition} was {type(error).__name__}: {error}"
     return ""
 

@@ -4,8 +4,9 @@ Each function, and the `RecordBuffer` that collects a producer's records, exists
 `_compiled` is fast and releases the GIL for large inputs. Its twin in `plain` is simple, needs no C compiler, and
 documents the function. Both return the same bytes and raise the same errors, so processes with and without the
 extension work together. Some classes handle only the usual input, and their twin is the general code that defines the
-result: `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`, and the
-server's general path for `ProduceRequest`.
+result: `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`,
+`RowValidator` for `RowWriter`, Arrow's validation for `BatchChecker`, and the server's general path for
+`ProduceRequest`.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
@@ -60,7 +61,8 @@ else:
 write_message = _selected(plain.write_message)
 write_buffers = _selected(plain.write_buffers)
 read_message = _selected(plain.read_message)
-check_message = _selected(plain.check_message)
+batch_checker = _selected(plain.batch_checker)
+row_writer = _selected(plain.row_writer)
 count_intact_batches = _selected(plain.count_intact_batches)
 batch_joiner = _selected(plain.batch_joiner)
 row_reader = _selected(plain.row_reader)

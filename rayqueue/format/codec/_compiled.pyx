@@ -10,8 +10,31 @@ A `nogil` function reports an error by calling one of the `fail` functions, whic
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.datetime cimport date_new, datetime_new, import_datetime, time_new, timedelta_new
-from cpython.object cimport PyObject
+from cpython.datetime cimport (
+    PyDateTime_Check,
+    PyDateTime_CheckExact,
+    PyDate_CheckExact,
+    PyDelta_CheckExact,
+    PyTime_CheckExact,
+    date_day,
+    date_month,
+    date_new,
+    date_year,
+    datetime_hour,
+    datetime_microsecond,
+    datetime_minute,
+    datetime_new,
+    datetime_second,
+    import_datetime,
+    time_new,
+    timedelta_days,
+    timedelta_microseconds,
+    timedelta_new,
+    timedelta_seconds,
+)
+from cpython.dict cimport PyDict_GetItemWithError, PyDict_Next
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from cpython.object cimport PyCallable_Check, PyObject
 from cpython.sequence cimport PySequence_GetItem
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.math cimport INFINITY, NAN, isinf, isnan
@@ -52,12 +75,13 @@ include "murmur2.pxi"
 include "arrow_writer.pxi"
 include "arrow_reader.pxi"
 include "record_messages.pxi"
-include "record_buffer.pxi"
 include "calendar.pxi"
 include "fields.pxi"
 include "arrow_checker.pxi"
 include "batch_joiner.pxi"
 include "row_reader.pxi"
+include "row_writer.pxi"
+include "record_buffer.pxi"
 include "json_syntax.pxi"
 include "json_parser.pxi"
 include "json_writer.pxi"

@@ -42,6 +42,34 @@ cdef int check_ranges(const Column* column, const Field* field) except -1 nogil:
     return 0
 
 
+cdef inline int read_items(
+    Bounds* bounds, const Column* column, const Field* field, int64_t row, int64_t limit
+) except -1 nogil:
+    """Reads the range of the items in a row of a list or a map, which has `limit` items in total."""
+    if field.offset_width:
+        return read_bounds(bounds, column, row, limit)
+    if <int128>field.list_size * (row + 1) > limit:
+        fail_corrupt("A column has too few values.")
+    bounds[0] = Bounds(field.list_size * row, field.list_size * (row + 1))
+    return 0
+
+
+cdef int check_tensors(const Column* column, const Column* items, const Field* field) except -1 nogil:
+    """Checks that each tensor has the items of its shape, and that none of them is null."""
+    cdef int64_t row, item
+    cdef Bounds bounds
+    for row in range(column.length):
+        if is_null(column, row):
+            continue
+        read_items(&bounds, column, field, row, items.length)
+        if bounds.end - bounds.start != field.list_size:
+            decline()
+        for item in range(bounds.start, bounds.end if items.validity.size >= 0 else 0):
+            if is_null(items, item):
+                decline()
+    return 0
+
+
 @cython.final
 cdef class MessageChecker:
     """Locates and checks the columns that a `FieldTable` describes, in one message after the other."""
@@ -49,6 +77,9 @@ cdef class MessageChecker:
     cdef FieldTable table
     cdef Message message
     cdef Column* columns  # The position of a column is that of its field node.
+    # These own the memory of the message after `check_object`.
+    cdef object source
+    cdef Input input
 
     def __cinit__(self, FieldTable table):
         self.table = table
@@ -61,16 +92,34 @@ cdef class MessageChecker:
 
     cdef int check(self, Span data) except -1 nogil:
         """Fills `message` and `columns`, or raises `Declined` or `CorruptRecord`."""
+        open_message(&self.message, data, self.table.node_count, self.table.buffer_count)
+        return self._check_columns()
+
+    cdef int check_object(self, message) except -1:
+        """Works like `check` for the bytes of a message, or for an `ipc.IpcMessage`."""
+        self.source = message
+        if type(message) is not ipc.IpcMessage:
+            self.input = Input(message)
+            return self.check(self.input.span)
+        cdef bytes nodes = message.nodes, buffers = message.buffers
+        cdef int64_t node_count = self.table.node_count, buffer_count = self.table.buffer_count
+        if message.codec != "none" or message.length < 0:
+            decline()
+        if len(nodes) != 16 * node_count or len(buffers) != 16 * buffer_count:
+            decline()
+        self.input = Input(message.body)
+        self.message = Message(message.length, node_count, buffer_count, nodes, buffers, self.input.span)
+        return self._check_columns()
+
+    cdef int _check_columns(self) except -1 nogil:
         cdef const Field* root = self.table.fields
         cdef int position
-        open_message(&self.message, data, self.table.node_count, self.table.buffer_count)
         self._check_buffers()
         for position in range(root.child_count):
             self._check_field(&root.children[position], self.message.rows)
         return 0
 
     cdef int _check_buffers(self) except -1 nogil:
-        """Checks the extents of all buffers, including those of the columns that the table omits."""
         cdef const Message* message = &self.message
         cdef int64_t index, start, size, end = 0
         for index in range(message.buffer_count):
@@ -113,8 +162,45 @@ cdef class MessageChecker:
         # Arrow aborts the process if a map has a null as an entry or as a key.
         if field.kind == KIND_MAP and (self.has_nulls(field.children) or self.has_nulls(field.children.children)):
             decline()
-        return 0
+        return check_tensors(column, &self.columns[field.children.node], field) if field.is_tensor else 0
 
     cdef inline bint has_nulls(self, const Field* field) noexcept nogil:
         cdef const Column* column = &self.columns[field.node]
         return column.length > 0 if field.kind == KIND_NULL else column.validity.size >= 0
+
+
+cdef class CompiledBatchChecker:
+    """Implements `types.BatchChecker`."""
+
+    cdef FieldTable table
+    cdef int timestamp_node
+
+    def __cinit__(self, layout, timestamp_column):
+        self.table = FieldTable(layout)
+        (self.timestamp_node,) = [one.node for one in layout.row.children if one.name == timestamp_column]
+
+    def check(self, message):
+        cdef MessageChecker checker = MessageChecker(self.table)
+        cdef const Field* root = self.table.fields
+        cdef int position
+        try:
+            checker.check_object(message)
+        except (Declined, CorruptRecord):
+            return None
+        for position in range(root.child_count):
+            if not root.children[position].nullable and checker.has_nulls(&root.children[position]):
+                return None
+
+        cdef const Field* key = self.table.key_column
+        cdef const Column* times = &checker.columns[self.timestamp_node]
+        cdef int64_t row, null_keys = 0, low = INT64_MAX, high = -INT64_MAX - 1
+        for row in range(times.length):
+            low, high = min(low, int64_at(times, row)), max(high, int64_at(times, row))
+            null_keys += key == NULL or is_null(&checker.columns[key.node], row)
+        return (times.length, null_keys, low, high) if times.length else None
+
+
+def batch_checker(layout, timestamp_column):
+    cdef CompiledBatchChecker checker = CompiledBatchChecker(layout, timestamp_column)
+    # The extension cannot check the precision of a decimal that is opaque to it.
+    return None if any([field.kind == KIND_OPAQUE for field in checker.table.layouts]) else checker

@@ -72,7 +72,7 @@ cdef class JoinedMessage:
 
     def __cinit__(self, CompiledBatchJoiner joiner, int64_t start):
         self.joiner = joiner
-        self.checker = MessageChecker(joiner.table)
+        self.checker = MessageChecker(joiner.stored)
         self.builder = MessageBuilder(joiner.table.node_count)
         self.next_batch = start
         self.is_consistent = True
@@ -122,11 +122,13 @@ cdef class JoinedMessage:
 cdef class CompiledBatchJoiner:
     """Implements `types.BatchJoiner`."""
 
-    cdef FieldTable table
+    cdef FieldTable stored
+    cdef FieldTable table  # The selected columns.
     cdef int timestamp_node
     cdef int64_t max_batch_bytes
 
-    def __cinit__(self, layout, timestamp_column, int64_t max_batch_bytes):
+    def __cinit__(self, stored, layout, timestamp_column, int64_t max_batch_bytes):
+        self.stored = FieldTable(stored)
         self.table = FieldTable(layout)
         self.max_batch_bytes = max_batch_bytes
         self.timestamp_node = -1
@@ -155,5 +157,5 @@ cdef class CompiledBatchJoiner:
         return joined.builder.finish(joined.rows)[0], joined.next_batch, joined.size
 
 
-def batch_joiner(layout, timestamp_column, max_batch_bytes):
-    return CompiledBatchJoiner(layout, timestamp_column, max_batch_bytes)
+def batch_joiner(stored, selected, timestamp_column, max_batch_bytes):
+    return CompiledBatchJoiner(stored, selected, timestamp_column, max_batch_bytes)

@@ -85,6 +85,19 @@ cdef inline int128 load_integer(const uint8_t* at, const Field* field) noexcept 
     return value
 
 
+cdef inline Span integer_key(uint8_t* eight_bytes, int128 value) noexcept nogil:
+    """Writes the record key for a value of an integer column, as `log_schema.key_bytes` does."""
+    cdef int index
+    for index in range(8):
+        eight_bytes[index] = <uint8_t>(<uint64_t>value >> (56 - 8 * index))
+    return Span(eight_bytes, 8)
+
+
+cdef inline bint fits_integer(const Field* field, int128 value) noexcept nogil:
+    cdef int128 limit = <int128>1 << (8 * field.value_width - (1 if field.is_signed else 0))
+    return (-limit if field.is_signed else 0) <= value < limit
+
+
 cdef inline int check_range(const Field* field, int128 value) except -1 nogil:
     """Declines a number that Arrow does not allow for a date, a time of day or a decimal."""
     cdef int128 limit = 1
@@ -214,3 +227,30 @@ cdef int declare_fields(MessageBuilder builder, FieldTable table) except -1:
         if field.kind != KIND_NULL:
             declare_column(&builder.columns[field.node], field.offset_width, has_values(field))
     return 0
+
+
+cdef int add_content(ColumnBuilder* column, const Field* field, Span content) except -1 nogil:
+    """Adds a row to a string or binary column of a fixed or a variable size."""
+    if field.offset_width:
+        return add_bytes(column, content)
+    return add_fixed(column, content.data, content.size) if content.size == field.value_width else decline()
+
+
+cdef int add_empty(ColumnBuilder* columns, const Field* field, bint is_valid) except -1 nogil:
+    """Adds a null, or a zero or an empty value. As with Arrow's builders, the fields of a null struct are not null."""
+    cdef ColumnBuilder* column = &columns[field.node]
+    cdef int64_t index
+    if field.kind == KIND_BOOLEAN:
+        append_bit(&column.values, column.length, False)
+    elif field.kind == KIND_STRUCT:
+        for index in range(field.child_count):
+            add_empty(columns, &field.children[index], True)
+    elif field.offset_width:
+        add_end(column, columns[field.children.node].length if field.child_count else column.values.size)
+    elif field.kind == KIND_LIST:
+        for index in range(field.list_size):
+            add_empty(columns, field.children, is_valid)
+    else:
+        append_repeated(&column.values, 0, field.value_width)
+    # An empty value is not a valid tensor, and the null type has no other value.
+    return add_row(column, is_valid and field.kind != KIND_NULL and not (field.offset_width and field.list_size > 0))

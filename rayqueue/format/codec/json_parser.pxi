@@ -51,10 +51,7 @@ cdef int read_double(double* result, Cursor* text) except -1 nogil:
 
 
 cdef int add_integer(ColumnBuilder* column, const Field* field, int128 value) except -1 nogil:
-    cdef int128 limit = <int128>1 << (8 * field.value_width - (1 if field.is_signed else 0))
-    if not (-limit if field.is_signed else 0) <= value < limit:
-        decline()
-    return add_fixed(column, &value, field.value_width)
+    return add_fixed(column, &value, field.value_width) if fits_integer(field, value) else decline()
 
 
 # Dates and times
@@ -190,13 +187,6 @@ cdef int decode_uuid(Buffer* output, Span string) except -1 nogil:
             expect(&text, c'-')
         append_byte(output, read_hex(&text, 2))
     return expect_end(&text)
-
-
-cdef int add_content(ColumnBuilder* column, const Field* field, Span content) except -1 nogil:
-    """Adds a row to a string or binary column of a fixed or a variable size."""
-    if field.offset_width:
-        return add_bytes(column, content)
-    return add_fixed(column, content.data, content.size) if content.size == field.value_width else decline()
 
 
 cdef class JsonParser:
@@ -362,24 +352,7 @@ cdef class JsonParser:
         self.null_budget -= field.null_size
         if self.null_budget < 0 or not (field.nullable or is_tombstone):
             decline()
-        return self._add_null(field)
-
-    cdef int _add_null(self, const Field* field) except -1 nogil:
-        cdef ColumnBuilder* column = &self.columns[field.node]
-        cdef int64_t index
-        if field.kind == KIND_BOOLEAN:
-            append_bit(&column.values, column.length, False)
-        elif field.kind == KIND_STRUCT:
-            for index in range(field.child_count):
-                self._add_null(&field.children[index])
-        elif field.offset_width:
-            add_end(column, self.columns[field.children.node].length if field.child_count else column.values.size)
-        elif field.kind == KIND_LIST:
-            for index in range(field.list_size):
-                self._add_null(field.children)
-        else:
-            append_repeated(&column.values, 0, field.value_width)
-        return add_row(column, False)
+        return add_empty(self.columns, field, False)
 
     # Values
 
@@ -473,11 +446,3 @@ cdef class JsonParser:
             expect_token(&self.text, c'}')
             decode_base64(&self.content, string)
         return add_content(&self.columns[field.node], field, span_of(&self.content))
-
-
-cdef inline Span integer_key(uint8_t* eight_bytes, int128 value) noexcept nogil:
-    """Writes the record key for a value of an integer column, as `log_schema.key_bytes` does."""
-    cdef int index
-    for index in range(8):
-        eight_bytes[index] = <uint8_t>(<uint64_t>value >> (56 - 8 * index))
-    return Span(eight_bytes, 8)

@@ -257,13 +257,7 @@ cdef class JsonWriter:
         return append_byte(&self.output, c'}')
 
     cdef int _read_items(self, Bounds* items, const Field* field, int64_t row) except -1 nogil:
-        cdef int64_t item_count = self._column_of(field.children).length
-        if field.offset_width:
-            return read_bounds(items, self._column_of(field), row, item_count)
-        if <int128>field.list_size * (row + 1) > item_count:
-            fail_corrupt("A column has too few values.")
-        items[0] = Bounds(field.list_size * row, field.list_size * (row + 1))
-        return 0
+        return read_items(items, self._column_of(field), field, row, self._column_of(field.children).length)
 
     cdef int _write_list(self, const Field* field, int64_t row) except -1 nogil:
         cdef Bounds items

@@ -91,3 +91,9 @@ def describe_row(columns: Iterable[FieldLayout]) -> RowLayout:
 
     row = FieldLayout(kind=FieldKind.STRUCT, children=tuple(map(assign_positions, columns)))
     return RowLayout(row, node_count, buffer_count)
+
+
+def describe_message(columns: Iterable[ColumnType], system_fields: Iterable[pa.Field] = ()) -> RowLayout | None:
+    """Describes the user's columns and the system columns after them, or returns None as `describe_values` does."""
+    fields: list[Any] = [*map(describe_values, columns), *map(describe_field, system_fields)]
+    return None if None in fields else describe_row(fields)

@@ -57,6 +57,7 @@ from rayqueue.format.codec.types import (
     RECORD_OVERHEAD,
     USUAL_TIMESTAMPS,
     ArrowBatch,
+    BatchChecker,
     BatchJoiner,
     HeaderPairs,
     JsonConverter,
@@ -65,6 +66,7 @@ from rayqueue.format.codec.types import (
     Records,
     RowLayout,
     RowReader,
+    RowWriter,
     run_key,
 )
 from rayqueue.format.ipc import Bytes
@@ -192,9 +194,12 @@ class RecordBuffer:
 
     Attributes:
         room: The size of the further records that the buffer accepts, in bytes. The owner can increase it.
+        row_writer: The `RowWriter` that has encoded all rows, or None if there is no such writer.
     """
 
     __slots__ = ("_fields", "_has_options", "_is_open", "_sealed_lengths", "_stores_rows", "_times", "room")
+
+    row_writer: RowWriter | None = None
 
     def __init__(self, room: int, stores_rows: bool = False) -> None:
         self.room = room
@@ -237,8 +242,8 @@ class RecordBuffer:
             on_delivery: None or a callable object.
             max_size: The size of the largest record that the buffer may accept, in bytes.
             size: The size of a record that the caller has converted, in bytes. Its key and its value are not `str`, its
-                headers are `HeaderPairs`, and its timestamp may be any valid one. A row always needs this argument. By
-                default, the size is `RECORD_OVERHEAD` plus the bytes of the key, the value and the headers.
+                headers are `HeaderPairs`, and its timestamp may be any valid one. A row needs this argument unless it
+                is an `EncodedRow`. The default is `RECORD_OVERHEAD` plus the bytes of all fields.
         """
         if size < 0:
             if type(value) is bytes and key is None:
@@ -313,8 +318,8 @@ class RecordBuffer:
         """Returns the `partition` of each record, or None if no record has one."""
         return self._option("partition")
 
-    def keys(self) -> list[bytes | None]:
-        """Returns the key of each record."""
+    def keys(self, column: int | None = None) -> list[bytes | None]:
+        """Returns the key of each record. A buffer with a `row_writer` can take them from the column at a position."""
         return self._column(_KEY)
 
     def rows(self) -> list[Any]:
@@ -373,11 +378,13 @@ def _copy_headers(headers: Any) -> tuple[HeaderPairs, int]:
     return pairs, size
 
 
-def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int]:
-    """Works like `write_message` for the records of sealed buffers that store no rows.
+def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int, int]:
+    """Works like `write_message` for the records of sealed buffers.
+
+    If the buffers store rows, one `RowWriter` must have encoded all of them. The message then has its topic's columns.
 
     Returns:
-        The message, its `ipc.wire_crc`, and the smallest and the largest timestamp.
+        The message, its `ipc.wire_crc`, the smallest and the largest timestamp, and the bits of its optional columns.
     """
     fields = []
     for buffer in buffers:
@@ -386,7 +393,7 @@ def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int
     options = fields[_OPTIONS::_FIELD_COUNT]
     headers = [entry and entry.headers for entry in options] if any(options) else None
     message, crc = write_message(fields[_KEY::_FIELD_COUNT], fields[_VALUE::_FIELD_COUNT], headers, times)
-    return message, crc, min(times), max(times)
+    return message, crc, min(times), max(times), 0
 
 
 # Reading record messages
@@ -409,20 +416,14 @@ def read_message(message: Bytes) -> Records:
     return Records(keys, values, headers if any(headers) else None, list(map(columns.timestamps.integer, rows)))
 
 
-def check_message(message: Bytes) -> tuple[int, int, int, int] | None:
-    """Recognizes the output of `write_message` with at least one record, which is always a valid Arrow message.
+def batch_checker(layout: RowLayout, timestamp_column: str) -> BatchChecker | None:
+    """Returns the checker for all columns of a message. It is None without the extension, and for `OPAQUE` values."""
+    return None
 
-    Returns:
-        The number of records, the number of null keys, and the smallest and the largest timestamp. None if the message
-        is anything else, in which case Arrow must validate it.
-    """
-    try:
-        keys, values, headers, times = read_message(message)
-    except CorruptRecord:
-        return None
-    if not times or write_message(keys, values, headers, times)[0] != _view(message):
-        return None
-    return len(times), keys.count(None), min(times), max(times)
+
+def row_writer(layout: RowLayout, schema: Any) -> RowWriter | None:
+    """Returns the writer for the user's columns of a `LogSchema`. It is None without the extension."""
+    return None
 
 
 def count_intact_batches(data: Bytes, entries: bytes) -> int:
@@ -446,11 +447,14 @@ def count_intact_batches(data: Bytes, entries: bytes) -> int:
     return len(parsed)
 
 
-def batch_joiner(layout: RowLayout, timestamp_column: str, max_batch_bytes: int) -> BatchJoiner | None:
+def batch_joiner(
+    stored: RowLayout, selected: RowLayout, timestamp_column: str, max_batch_bytes: int
+) -> BatchJoiner | None:
     """Returns the joiner for a layout. Without the extension there is none, so `runs` joins the batches with Arrow.
 
     Args:
-        layout: The selected columns of the stored messages.
+        stored: The columns of the stored messages.
+        selected: The same layout with only the columns of the result.
         timestamp_column: The name of the column that the append time replaces.
         max_batch_bytes: The size of the largest message that is joined.
     """

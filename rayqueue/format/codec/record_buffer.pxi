@@ -5,9 +5,6 @@
 # GIL. So the arguments cannot change between these steps, and no thread, signal handler or finalizer sees a part of a
 # record. The readers accept only a sealed buffer, whose memory no longer changes or moves.
 
-from cpython.dict cimport PyDict_Next
-from cpython.long cimport PyLong_AsLongLongAndOverflow
-from cpython.object cimport PyCallable_Check, PyObject
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
@@ -140,6 +137,7 @@ cdef class RecordBuffer:
     cdef bint stores_rows, is_sealed, has_partitions
     cdef Buffer records
     cdef Buffer timestamps
+    cdef readonly CompiledRowWriter row_writer
     # A list ends with the last record that needs it, or with None. An allocation that failed can leave the latter.
     cdef list row_objects, callback_objects
 
@@ -158,8 +156,11 @@ cdef class RecordBuffer:
         cdef RecordPrefix prefix
         cdef int64_t chosen = -1
         cdef bint is_prepared = size >= 0
+        cdef CompiledRowWriter row_writer = (<EncodedRow>value).writer if type(value) is EncodedRow else None
         if self.stores_rows and not is_prepared:
-            return -1
+            # The caller must compare a key with the key column.
+            if row_writer is None or (key is not None and row_writer.table.key_column != NULL):
+                return -1
         stored_value = None if self.stores_rows else value
         if not put_fields(&writer, key, stored_value, headers):
             return -1
@@ -174,7 +175,7 @@ cdef class RecordBuffer:
         ):
             return -1
         if not is_prepared:
-            size = RECORD_OVERHEAD + writer.data_size
+            size = RECORD_OVERHEAD + writer.data_size + ((<EncodedRow>value).size if self.stores_rows else 0)
         if size > max_size or size > self.room or self.is_sealed:
             return -1
         prefix.size = sizeof(RecordPrefix) + 4 * writer.field_count + writer.data_size
@@ -201,6 +202,7 @@ cdef class RecordBuffer:
         store_int64(extend(&self.timestamps, 8), prefix.timestamp)
         if self.stores_rows:
             self.row_objects[self.count] = value
+            self.row_writer = row_writer if self.count == 0 or row_writer is self.row_writer else None
         if on_delivery is not None:
             self.callback_objects[self.count] = on_delivery
         self.has_partitions |= partition is not None
@@ -231,8 +233,10 @@ cdef class RecordBuffer:
         self._check_sealed()
         return self.row_objects[: self.count]
 
-    def keys(self):
+    def keys(self, column=None):
         self._check_sealed()
+        if column is not None:
+            return [(<EncodedRow?>row).key(column) for row in self.rows()]
         cdef Cursor rest = cursor_of(span_of(&self.records))
         cdef RecordPrefix prefix
         cdef const uint8_t* field
@@ -259,7 +263,7 @@ cdef class RecordBuffer:
     def select(self, rows):
         self._check_sealed()
         cdef Cursor rest = cursor_of(span_of(&self.records))
-        cdef RecordBuffer selected = RecordBuffer(0)
+        cdef RecordBuffer selected = RecordBuffer(0, self.stores_rows)
         cdef RecordPrefix prefix
         cdef int64_t row, next_row = 0
         for row in rows:
@@ -271,30 +275,67 @@ cdef class RecordBuffer:
                 next_row += 1
             append(&selected.records, rest.at - prefix.size, prefix.size)
             append(&selected.timestamps, &prefix.timestamp, 8)
+            if self.stores_rows:
+                selected.row_objects.append(self.row_objects[row])
             selected.count += 1
         selected.is_sealed = True
         return selected
 
     def to_table(self):
-        return pyarrow.ipc.read_record_batch(write_buffers([self])[0], DEFAULT_SCHEMA)
+        return pyarrow.ipc.read_record_batch(write_records([self], None)[0], DEFAULT_SCHEMA)
 
 
 def write_buffers(buffers):
-    cdef MessageBuilder builder = MessageBuilder(RECORD_NODES)
-    cdef RecordBuilders builders = declare_default_schema(builder)
+    cdef RecordBuffer first = <RecordBuffer?>buffers[0]
+    return write_records(buffers, (<EncodedRow?>first.rows()[0]).writer if first.stores_rows else None)
+
+
+cdef tuple write_records(object buffers, CompiledRowWriter writer):
+    """Writes the columns of a typed topic with a writer, and otherwise those of the default schema."""
+    cdef MessageBuilder builder = MessageBuilder(RECORD_NODES + (0 if writer is None else writer.table.node_count))
+    cdef RecordBuilders builders
     cdef Bounds times = Bounds(INT64_MAX, -INT64_MAX)
     cdef RecordBuffer buffer
     cdef Span records
+    cdef int first
+    if writer is None:
+        builders = declare_default_schema(builder)
+    else:
+        declare_fields(builder, writer.table)
+        first = writer.table.node_count
+        builders = declare_records(builder, first + 1, first + 2 + HEADER_NODES, first + 2, first)
     for item in buffers:
         buffer = <RecordBuffer?>item
         buffer._check_sealed()
         records = span_of(&buffer.records)
-        if builders.values.values.data == NULL:
+        if writer is not None:
+            add_encoded_rows(builder, writer, buffer)
+        elif builders.values.values.data == NULL:
             reserve_large(&builders.values.values, records.size)
         if records.size < 8 * MIN_BYTES_WITHOUT_GIL:
             add_buffered_records(&builders, records, &times)
         else:
             with nogil:
                 add_buffered_records(&builders, records, &times)
+    cdef int optional_columns = 0 if writer is None else omit_unused_columns(&builders)
     message, crc = builder.finish(builders.values.length)
-    return message, crc, times.start, times.end
+    return message, crc, times.start, times.end, optional_columns
+
+
+cdef int add_encoded_rows(MessageBuilder builder, CompiledRowWriter writer, RecordBuffer buffer) except -1:
+    for row in buffer.rows():
+        if (<EncodedRow?>row).writer is not writer:
+            raise ValueError("The rows of one message must have the same writer.")
+        (<EncodedRow>row).add_to(builder.columns)
+    return 0
+
+
+cdef int omit_unused_columns(RecordBuilders* builders) noexcept:
+    """Omits the values, and the optional columns that no record of a typed topic uses. Returns the bits of the rest."""
+    cdef HeaderBuilders* headers = builders.headers
+    builders.values.is_omitted = True
+    builders.keys.is_omitted = builders.keys.null_count == builders.keys.length
+    if headers.pairs.length == 0:
+        headers.lists.is_omitted = headers.pairs.is_omitted = True
+        headers.names.is_omitted = headers.contents.is_omitted = True
+    return (0 if builders.keys.is_omitted else HAS_KEYS) | (0 if headers.lists.is_omitted else HAS_HEADERS)

@@ -34,11 +34,10 @@ cdef class CompiledRowReader:
         self.zones = [pyarrow.lib.string_to_tzinfo(field.zone) if field.zone else None for field in self.table.layouts]
 
     def read(self, message):
-        cdef Input source = Input(message)
         cdef MessageChecker checker = MessageChecker(self.table)
         cdef int64_t row
         try:
-            checker.check(source.span)
+            checker.check_object(message)
             return [self._struct(checker.columns, self.table.fields, row) for row in range(checker.message.rows)]
         except (Declined, CorruptRecord, OverflowError):  # A local time can be after the year 9999.
             return None
@@ -97,10 +96,7 @@ cdef class CompiledRowReader:
         cdef const Column* items = &columns[item.node]
         cdef int64_t at
         cdef Bounds bounds
-        if field.offset_width:
-            read_bounds(&bounds, &columns[field.node], row, items.length)
-        else:
-            bounds = Bounds(row * field.list_size, (row + 1) * field.list_size)
+        read_items(&bounds, &columns[field.node], field, row, items.length)
         if field.kind == KIND_MAP:
             return [
                 (self._value(columns, &item.children[0], at), self._value(columns, &item.children[1], at))
@@ -109,13 +105,9 @@ cdef class CompiledRowReader:
         if not field.is_tensor:
             return [self._value(columns, item, at) for at in range(bounds.start, bounds.end)]
 
-        if bounds.end - bounds.start != field.list_size:
-            decline()
-        for at in range(bounds.start, bounds.end if items.validity.size >= 0 else 0):
-            if is_null(items, at):
-                decline()
+        cdef int64_t size = (bounds.end - bounds.start) * item.value_width
         layout = self.table.layout_of(field)
-        cdef Span content = Span(items.values.data + bounds.start * item.value_width, field.list_size * item.value_width)
+        cdef Span content = Span(items.values.data + bounds.start * item.value_width, size)
         return ndarray(layout.shape, layout.dtype, bytes_or_none(content)).copy()
 
     cdef object _time(self, const Field* field, int64_t units):

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import msgspec
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, IndexEntry
-from rayqueue.format.ipc import Bytes
+from rayqueue.format.ipc import Bytes, IpcMessage
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS
 
 HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
@@ -30,8 +30,8 @@ class Records(NamedTuple):
     """The records of a batch, with one list for each column.
 
     Attributes:
-        keys: The key of each record.
-        values: The value of each record.
+        keys: The key of each record, or the value of its key column.
+        values: The value of each record, which is a dict for a typed topic.
         headers: The headers of each record, or None if no record has any.
         times: The timestamp of each record, in milliseconds since the epoch.
     """
@@ -171,9 +171,10 @@ class FieldLayout(msgspec.Struct, frozen=True, kw_only=True):
         precision: The number of digits of a decimal.
         zone: The time zone of a timestamp, or "".
         shape: The shape of the NumPy arrays that are the Python values of a tensor, or None for another list.
+        check: The field's `fast_checks.FastCheck`, which a `RowWriter` calls for a value of an unusual class.
         dtype: The dtype of those arrays.
         list_size: The number of items that each list must have, or -1 if it can have any number.
-        null_size: The bytes that a null counts towards the limit for nulls.
+        null_size: The bytes that a null counts towards the limit for nulls in JSON, or towards the size of a row.
         children: The fields of a struct, the item of a list, or the entries of a map.
         former_names: For a struct, each former name with the current one, or with None if the field was dropped.
     """
@@ -191,6 +192,7 @@ class FieldLayout(msgspec.Struct, frozen=True, kw_only=True):
     precision: int = 0
     zone: str = ""
     shape: tuple[int, ...] | None = None
+    check: object = None
     dtype: object = None
     list_size: int = -1
     null_size: int = 0
@@ -206,7 +208,7 @@ class RowLayout(msgspec.Struct, frozen=True):
         node_count: The number of field nodes in a message. For JSON, it excludes the system columns at the end.
         buffer_count: The number of their buffers.
         key_column: The position of the key column among the fields of `row`, or -1.
-        max_value_bytes: The limit for the JSON of one record, in both directions.
+        max_value_bytes: The limit for the JSON of one record in both directions, or for the size of an `EncodedRow`.
     """
 
     row: FieldLayout
@@ -224,7 +226,7 @@ class BatchJoiner(Protocol):
     ) -> tuple[bytes, int, int] | None:
         """Joins batches up to the end of the run, or up to one that is large, compressed, unusual or damaged.
 
-        It checks every length and offset of the selected columns, regardless of `check_crc`.
+        It checks every length and offset, regardless of `check_crc`.
 
         Args:
             data: Consecutive stored messages.
@@ -240,11 +242,44 @@ class BatchJoiner(Protocol):
         """
 
 
+class EncodedRow(Protocol):
+    """A compact copy of a valid row, which only a `RecordBuffer` can read.
+
+    Attributes:
+        schema: The `LogSchema` of its writer.
+        size: The size that `RowValidator.validate` returns for the row, in bytes.
+        is_tombstone: Always False.
+    """
+
+    schema: Any
+    size: int
+    is_tombstone: bool
+
+
+class RowWriter(Protocol):
+    """Validates and copies the rows of `produce`, as `RowValidator` defines them. It is thread-safe and reentrant."""
+
+    def encode(self, row: Any) -> EncodedRow | None:
+        """Returns the copy of a dict with usual and valid values. It returns None for anything else."""
+
+
+class BatchChecker(Protocol):
+    """Checks hostile messages with one layout, and accepts only what `LogValidator` accepts with Arrow."""
+
+    def check(self, message: Bytes | IpcMessage) -> tuple[int, int, int, int] | None:
+        """Checks an uncompressed message, except for its CRC. Bytes must have the metadata that `ipc` describes.
+
+        Returns:
+            The number of records, the number of null keys, and the smallest and the largest timestamp. None if the
+            message is empty, unusual or invalid, in which case Arrow must validate it.
+        """
+
+
 class RowReader(Protocol):
     """Converts the rows of typed topics to Python values, as `decoding.to_python` defines them. It is thread-safe."""
 
-    def read(self, message: Bytes) -> list[dict[str, Any]] | None:
-        """Returns a dict for each row of an uncompressed message with stored metadata. It does not check the CRC.
+    def read(self, message: Bytes | IpcMessage) -> list[dict[str, Any]] | None:
+        """Returns a dict for each row of a message in one of the forms of `BatchChecker.check`.
 
         It returns None if the message is unusual or damaged, or has a value that the standard library cannot represent.
         """

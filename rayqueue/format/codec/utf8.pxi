@@ -19,6 +19,9 @@ cdef bint is_utf8(Span text) noexcept nogil:
     cdef Cursor rest = cursor_of(text)
     cdef int length
     while rest.at < rest.end:
+        if rest.end - rest.at >= 8 and not <uint64_t>load_int64(rest.at) & 0x8080808080808080ull:
+            rest.at += 8  # These bytes are ASCII.
+            continue
         length = 1 if rest.at[0] < 0x80 else multibyte_length(rest.at, rest.end)
         if length == 0:
             return False

@@ -10,6 +10,7 @@ that every batch still starts where the previous one ends. It never spans the st
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from functools import lru_cache
 
 import google_crc32c
@@ -42,7 +43,7 @@ from rayqueue.format.schema.schemas import deserialize_schema, empty_batch, seri
 _PARALLEL_COMPRESSION_BYTES = 1 << 20
 _PARALLEL_DECOMPRESSION_BYTES = 64 << 10
 # `compress_batch` does not try to compress values that take less than this, plus the overhead for each column.
-_MIN_COMPRESSED_BYTES = 512
+MIN_COMPRESSED_BYTES = 512
 _COMPRESSED_BUFFER_OVERHEAD = 24
 
 # An index entry as a NumPy record. `batch_header` describes the fields.
@@ -154,13 +155,16 @@ def message_sizes(data: ipc.Bytes, entries: Entries) -> Offsets:
     return sizes
 
 
-def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool = True) -> Records | None:
-    """Copies the records out of a small batch of the default schema, without using Arrow.
+def read_records(
+    data: ipc.Bytes, start: int, entry: IndexEntry, read: Callable[[bytes], Records | None], check_crc: bool
+) -> Records | None:
+    """Copies the records out of a small batch, without using Arrow.
 
     Args:
         data: Consecutive messages.
         start: The position of the message in `data`.
         entry: The message's index entry.
+        read: Works like `codec.read_message` for the batch's layout, or declines the message and returns None.
         check_crc: Whether to check the message's CRC first.
 
     Returns:
@@ -183,9 +187,11 @@ def read_records(data: ipc.Bytes, start: int, entry: IndexEntry, check_crc: bool
     if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], entry.crc):
         raise corrupt_batch(entry, "does not match its CRC32C")
     try:
-        records = codec.read_message(message)
+        records = read(message)
     except CorruptRecord as error:
         raise corrupt_batch(entry, f"is corrupt ({error})") from error
+    if records is None:
+        return None
     if len(records.times) != count:
         raise corrupt_batch(entry, f"has {len(records.times)} rows instead of {count}")
     if attributes & LOG_APPEND_TIME:
@@ -323,7 +329,7 @@ def compress_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer | None:
     Arrow compresses each buffer separately, which adds about 20 bytes to each. That makes a batch of a few rows larger,
     and several times slower to read. A small batch is therefore compressed only if that saves a tenth of its size.
     """
-    if batch.get_total_buffer_size() <= _MIN_COMPRESSED_BYTES + _COMPRESSED_BUFFER_OVERHEAD * batch.num_columns:
+    if batch.get_total_buffer_size() <= MIN_COMPRESSED_BYTES + _COMPRESSED_BUFFER_OVERHEAD * batch.num_columns:
         return None
     message = serialize_batch(batch, compression)
     is_small = message.size <= codec.SMALL_BATCH_BYTES

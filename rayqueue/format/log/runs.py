@@ -123,7 +123,7 @@ class RunDecoder:
         layout = describe_row(map(describe_field, stored))
         row = replace(layout.row, children=tuple(layout.row.children[index] for index in indices))
         self._small_bytes = _SMALL_BYTES + _SMALL_BYTES_PER_FIELD * layout.node_count
-        self._joiner = codec.batch_joiner(replace(layout, row=row), self._timestamp_column, self._small_bytes)
+        self._joiner = codec.batch_joiner(layout, replace(layout, row=row), self._timestamp_column, self._small_bytes)
 
     def read(
         self,

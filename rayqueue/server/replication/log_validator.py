@@ -8,8 +8,8 @@ name a compression codec in its custom metadata.
 Extension types are opaque here, except that the leader checks tensors against their shapes. Ray's tensor types read
 the memory that the shape describes, regardless of the length of the stored list.
 
-Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension recognizes the
-untyped batches that rayqueue's codec writes. A batch that this process has converted from a Kafka batch is valid by
+Arrow takes over 100 microseconds even for one row, so two kinds of small batch skip it. The extension checks the
+usual uncompressed batches of any schema. A batch that this process has converted from a Kafka batch is valid by
 construction. If such an untyped batch is stored with compression, that also saves its decompression.
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
@@ -19,14 +19,14 @@ start a new segment with every batch.
 Followers receive batches that a leader has validated, so they check only the CRCs.
 """
 
-# Decision: A leader with the extension accepts a small untyped batch without Arrow's validation if its bytes are
-#   exactly what the codec writes. The fuzzer checks that Arrow accepts every such batch. The leader also skips that
+# Decision: A leader with the extension accepts a small batch without Arrow's validation if the codec's
+#   `BatchChecker` accepts it. The fuzzer checks that Arrow accepts every such batch. The leader also skips that
 #   validation for a small typed batch that it has just converted from a Kafka batch, and for a converted untyped batch
 #   with or without compression. In the latter case, the topic must not be compacted, and the whole batch must be within
 #   `max.message.bytes`.
 # Reason: Arrow's validation takes about 100 µs even for one record. A compressed batch would also need a thread and
 #   another decompression.
-# Cost: A change to the codec's `write_message` needs the same change in `check_message`.
+# Cost: A new rule for the values of a batch must also be added to the extension, or to `create_checker`.
 
 from __future__ import annotations
 
@@ -48,6 +48,9 @@ from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_CODES,
     COMPRESSION_MASK,
+    HAS_KEYS,
+    HAS_RESCUED,
+    HAS_TOMBSTONES,
     NO_PRODUCER,
     OPTIONAL_COLUMNS,
     SUBSTITUTE_CODEC,
@@ -55,6 +58,8 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_valid_entries,
 )
+from rayqueue.format.codec.layouts import describe_message
+from rayqueue.format.codec.types import BatchChecker
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import empty_message, encode_batch, int64_values
 from rayqueue.format.log.projection import layout_converter
@@ -146,13 +151,14 @@ class LogValidator:
         target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
         # A batch with a summary skips Arrow's validation. The summary has the number of rows, the number of null keys,
         # and the smallest and the largest timestamp. Checking record sizes and changing the layout both need Arrow.
-        summary = None
+        summary = checker = None
         is_within_limits = size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes
         if is_within_limits and layout == target and not (is_from_converter and batch.attributes & COMPRESSION_MASK):
             if is_from_converter and (self._typed or not config.compacted):
                 summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
-            elif not self._typed and codec.NAME == "compiled" and size <= codec.SMALL_BATCH_BYTES:
-                summary = codec.check_message(view)
+            elif size <= codec.SMALL_BATCH_BYTES and not batch.attributes & COMPRESSION_MASK:
+                checker = self._schemas.version(layout.schema_version).conversion(create_checker, layout.attributes)
+                summary = None if checker is None else checker.check(view)
         if summary is not None:
             rows, null_keys, low, high = summary
             template = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :])
@@ -176,6 +182,8 @@ class LogValidator:
                 null_keys = 0
                 low = batch.min_timestamp
                 high = batch.max_timestamp
+            elif checker is not None and (summary := checker.check(message)):  # The metadata is that of pyarrow.
+                _, null_keys, low, high = summary
             else:
                 records = _decode(template, message.body, schema, stored)
                 if limits_records and size > config.max_message_bytes:
@@ -262,6 +270,19 @@ class LogValidator:
         if max(nodes, default=0) > 8 * size + ipc.MAX_VALUES_WITHOUT_BYTES:
             raise RecordTooLarge(f"A column has {max(nodes)} values, which is too many for a batch of {size} bytes.")
         return size
+
+
+def create_checker(schema: LogSchema, attributes: int) -> BatchChecker | None:
+    """Returns the extension's checker for the batches with some optional columns, or None if they need Arrow."""
+    # Only `LogSchema.check_rows` has the rules that relate these columns to the others.
+    if attributes & (HAS_TOMBSTONES | HAS_RESCUED | (HAS_KEYS if schema.key_column else 0)):
+        return None
+    stored = schema.stored(attributes)
+    layout = describe_message(schema.declared.values(), list(stored)[len(schema.declared) :])
+    key_column = stored.get_field_index(schema.key_column or schema.names.key)
+    return layout and codec.batch_checker(
+        msgspec.structs.replace(layout, key_column=key_column), schema.names.timestamp
+    )
 
 
 def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -> None:

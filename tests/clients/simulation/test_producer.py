@@ -15,7 +15,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from rayqueue.client.producer import accumulator
+from rayqueue.client.producer import policy
 from rayqueue.client.producer.futures import AsyncBatchFuture
 from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.errors import (
@@ -180,8 +180,8 @@ def run_random_schedule(seed: int) -> Counter[str]:
 
 @pytest.mark.slow
 def test_random_faults_never_lose_duplicate_or_reorder_records(soak: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accumulator, "MIN_ROUND_BYTES", 0)  # The schedules have only tiny records.
-    monkeypatch.setattr(accumulator, "BURST_BYTES_PER_S", 1)
+    monkeypatch.setattr(policy, "MIN_ROUND_BYTES", 0)  # The schedules have only tiny records.
+    monkeypatch.setattr(policy, "BURST_BYTES_PER_S", 1)
     outcomes: Counter[str] = Counter()
     for seed in range(60 * soak):
         try:
@@ -342,7 +342,7 @@ def test_backlog_of_tables_becomes_one_batch_for_each_partition(compression: str
     for rows in (500, 1, 40, 500, 2, 500):
         history.produce_table(rows, VALUE_AS_KEY)
         history.producer.process()
-    history.producer.advance(accumulator.MAX_BURST_PAUSE_S)
+    history.producer.advance(policy.MAX_GATHER_S)
 
     assert sent_batches(cluster) == MANY_PARTITIONS
     history.check()
@@ -364,7 +364,7 @@ def supply_tables(producer: SimulatedProducer, count: int, interval_s: float) ->
 def test_burst_fills_the_batches_although_each_acknowledgement_is_immediate() -> None:
     cluster, history = after_one_unacknowledged_table()
     futures = supply_tables(history.producer, 40, 0.002)
-    history.producer.advance(accumulator.MAX_BURST_PAUSE_S)
+    history.producer.advance(policy.MAX_GATHER_S)
     assert all(future.done() for future in futures)
     assert sent_batches(cluster) == MANY_PARTITIONS
 
@@ -430,13 +430,13 @@ def test_tables_stop_waiting_when_their_caller_waits(
 
 
 def test_slow_link_stays_busy_with_full_batches() -> None:
-    cluster, history = after_one_unacknowledged_table(batch_size=7000, buffer_memory=1_000_000)
+    cluster, history = after_one_unacknowledged_table(batch_size=7000, buffer_memory=2_000_000)
     cluster.frozen.update(LEADERS)
     supply_tables(history.producer, 12, 0.001)
     assert sent_batches(cluster) == 2 * MANY_PARTITIONS, "Full batches must not wait for an acknowledgement."
     history.producer.advance(0.5)
     assert sent_batches(cluster) == 2 * MANY_PARTITIONS, "The last two tables must wait for further ones."
-    history.producer.advance(accumulator.MAX_ROUND_WAIT_S)
+    history.producer.advance(policy.MAX_ROUND_WAIT_S)
     assert sent_batches(cluster) == 3 * MANY_PARTITIONS
 
 

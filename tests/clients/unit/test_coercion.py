@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.client.conversion.python_values import exact_array
-from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.rows import RowValidator, to_columns
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
@@ -137,7 +137,7 @@ def test_a_buffer_in_a_row_is_copied_with_its_items(value: Any, kind: pa.DataTyp
     schema = pa.schema([("x", kind)])
     row, _ = RowValidator(typed_schema(schema), "t").validate({"x": value})
     value[0] = 0
-    assert RowValidator(typed_schema(schema), "t").to_columns([row])[0].to_pylist() == [stored]
+    assert to_columns(typed_schema(schema), [row])[0].to_pylist() == [stored]
 
 
 # Rows
@@ -182,7 +182,7 @@ def validate(**row: Any) -> int:
 )
 def test_valid_row_converts_to_columns(row: dict[str, Any]) -> None:
     assert validate(**row) > 0
-    columns = RowValidator(SCHEMA, "t").to_columns([{"name": "n", **row}])
+    columns = to_columns(SCHEMA, [{"name": "n", **row}])
     assert [column.type for column in columns] == SCHEMA.stored().types[:-1]
 
 
@@ -562,5 +562,5 @@ def test_row_is_copied_deeply() -> None:
     copy, _ = validator.validate(row)
     for mutable in (inner, *lists.values()):
         mutable[0] = 9
-    values = [column.to_pylist()[0] for column in validator.to_columns([copy])]
+    values = [column.to_pylist()[0] for column in to_columns(validator.schema, [copy])]
     assert values == [{"a": [0]}, [("a", [0])], [[0]], *[[0]] * 5]

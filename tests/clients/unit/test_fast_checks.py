@@ -19,10 +19,12 @@ from hypothesis import strategies as st
 
 from rayqueue.client.conversion import rows
 from rayqueue.client.conversion.fast_checks import fast_check
-from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.rows import RowValidator, to_columns
+from rayqueue.format import codec
 from rayqueue.format.json.json_columns import JsonRows, encode_json
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.row_sizes import row_sizes
+from tests.codec.twins import check_row_writer
 from tests.support.schemas import typed_schema
 
 
@@ -101,9 +103,10 @@ VECTOR_TYPES = [
 
 
 def compare(kind: pa.DataType, values: list[Any]) -> None:
-    """Converts the values that the fast check accepts in both ways, as one batch."""
+    """Converts the values that the fast check accepts in both ways, as one batch. Also checks the extension."""
     schema = typed_schema(pa.schema([("x", kind)]))
     column = schema.declared["x"]
+    check_row_writer(schema, [{"x": value} for value in values])
     check = fast_check(column)
     accepted = [{"x": value} for value in values if check(value) is not None]
     if not accepted:
@@ -113,8 +116,8 @@ def compare(kind: pa.DataType, values: list[Any]) -> None:
         patch.setattr(rows, "fast_check", lambda column: lambda value: None)
         general = RowValidator(schema, "t")
     copies, sizes = zip(*map(fast.validate, accepted), strict=True)
-    (actual,) = fast.to_columns(copies)
-    (expected,) = general.to_columns([general.validate(row)[0] for row in accepted])
+    (actual,) = to_columns(fast.schema, copies)
+    (expected,) = to_columns(general.schema, [general.validate(row)[0] for row in accepted])
     actual.validate(full=True)
     assert actual.type == expected.type
     as_json = JsonRows([column]).write  # Unlike Arrow's comparison, the JSON form treats NaN as equal to itself.
@@ -207,6 +210,7 @@ def test_generated_values_are_stored_as_by_the_general_conversion(kind: pa.DataT
 )
 def test_common_value_does_not_need_the_general_conversion(kind: pa.DataType, value: Any) -> None:
     assert fast_check(ColumnType(pa.field("x", kind)))(value) is not None
+    assert check_row_writer(typed_schema({"x": kind}), [{"x": value}]) == (codec.NAME == "compiled")
 
 
 def test_copy_shares_no_mutable_value() -> None:

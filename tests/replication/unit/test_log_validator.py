@@ -356,7 +356,7 @@ def test_every_accepted_mutation_can_be_consumed_recovered_and_compacted(name: s
 
     for _ in range(1500 * soak):
         data = mutate(original, rng)
-        with mock.patch.object(record_codec, "check_message", return_value=None):
+        with mock.patch.object(record_codec, "SMALL_BATCH_BYTES", -1):
             by_arrow = attempt(data)
         assert attempt(data) == by_arrow
         outcomes[isinstance(by_arrow, tuple)] += 1

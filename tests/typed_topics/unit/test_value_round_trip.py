@@ -15,7 +15,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rayqueue.client.conversion.rows import RowValidator
+from rayqueue.client.conversion.rows import RowValidator, to_columns
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.json.json_columns import InvalidJson
@@ -145,7 +145,7 @@ def batch_of(data: Any, schema: LogSchema) -> pa.Array:
 
 def as_rows(column: pa.Array, schema: LogSchema) -> pa.Array:
     validator = RowValidator(schema, "t")
-    return validator.to_columns([validator.validate(row)[0] for row in pa.table({"x": column}).to_pylist()])[0]
+    return to_columns(validator.schema, [validator.validate(row)[0] for row in pa.table({"x": column}).to_pylist()])[0]
 
 
 def as_dicts(column: pa.Array, schema: LogSchema) -> pa.Array:

@@ -1,0 +1,248 @@
+"""The policy that decides when the producer sends its pending records. It does no I/O.
+
+A batch costs the producer, each replica and every reader about the same time, however few records it has. Records
+therefore wait for further ones under load. A light load does not wait at all, unless the user has set `linger.ms`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Reversible
+from itertools import islice
+from operator import attrgetter
+from typing import Protocol
+
+import msgspec
+
+from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, RecordAccumulator, TopicBatch
+from rayqueue.config.clients import ProducerConfig
+
+# The longest wait for a busy sender, for a tight loop, or for the next table of a burst.
+MAX_GATHER_S = 0.025
+
+# The sender is busy with this many recent requests in flight, or with one whose response is imminent.
+BUSY_REQUESTS = 2
+IMMINENT_RESPONSE_S = 0.0005
+# It is also busy above this number of topic batches, which limits the overhead while a partition is stalled.
+BUSY_BATCHES = 1000
+
+# A tight loop gets this multiple of the time of a send, so sending takes at most a quarter of its time.
+TIGHT_LOOP_FACTOR = 3
+
+# A send is a round if it has at least this many partitions and bytes. A light load stays below them.
+MIN_ROUND_PARTITIONS = 8
+MIN_ROUND_BYTES = 64 * 1024
+# The wait for each partition of a round is a few times as long as the work for one batch.
+ROUND_WAIT_PER_PARTITION_S = 0.001
+MAX_ROUND_WAIT_S = 1.0
+# Records stop waiting at this size, which bounds the time to partition them.
+MAX_ROUND_BYTES = 32 << 20
+# Tables are joined beyond `batch.size`. With few partitions, a full round of tables still has this multiple of it.
+MIN_TABLE_ROUND_BATCHES = 48
+
+# Tables form a burst while they exceed both rates. Sending each of them separately would keep the producer busy.
+BURST_SLICES_PER_S = 1000
+BURST_BYTES_PER_S = 4 << 20
+MAX_BURST_WAIT_S = 0.25
+
+_partition_of = attrgetter("partition")
+
+
+class _Request(Protocol):
+    sent_at: float
+
+
+class Round(msgspec.Struct):
+    """Records of one topic that went to many partitions at the same time.
+
+    Attributes:
+        last_batch: The last topic batch of the round.
+        deadline: The time at which later records stop waiting for its acknowledgement.
+        full_at_bytes: The value of `ProducerTopic.accepted_bytes` at which later records fill the next round.
+        burst_end: The time at which the burst of the waiting tables ends, unless another table arrives.
+    """
+
+    last_batch: TopicBatch
+    deadline: float
+    full_at_bytes: int
+    burst_end: float = 0.0
+
+
+class SendPolicy:
+    """Decides when the pending batches of a topic move to the partition queues, which send whenever they can.
+
+    A batch is sent as soon as none of these rules holds it. `flush` overrides all of them.
+
+    | Rule | It applies if | The batch waits until | The wait also ends if |
+    |---|---|---|---|
+    | Linger | `linger.ms` is set | that time has passed | a batch is full, or a caller waits for memory or a table |
+    | Busy sender | requests are in flight | their responses arrive, or 25 ms | a batch is full, or memory is short |
+    | Tight loop | `produce` follows a send at once | 3 times that send's duration, or 25 ms | as above, or `result` |
+    | Round | the last send was a `Round` | it is acknowledged, or 1 ms for each partition | the next round is full |
+    | Backlog | also half of the buffer is used | the round is acknowledged, or 1 s | as above, or `result` |
+    | Burst | tables keep following a round | the tables pause, or 250 ms | as above, or `result` |
+
+    `result` means that a caller waits for one of the topic's pending records. The second and the third rule hold only
+    the open batch, to which `produce` appends. The others hold all pending batches of the topic, in their order.
+
+    A round is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
+
+    The times are in seconds on the scheduler's clock. Callers hold the client's lock unless a method states otherwise.
+
+    Args:
+        config: The producer's settings.
+        accumulator: The records.
+        in_flight: A live view of the requests without a response, from oldest to newest.
+    """
+
+    def __init__(self, config: ProducerConfig, accumulator: RecordAccumulator, in_flight: Reversible[_Request]) -> None:
+        self._config = config
+        self._accumulator = accumulator
+        self._in_flight = in_flight
+        self._linger = config.linger_ms / 1000
+        self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.delivery_timeout_ms / 1000 / 4)
+        # The buffer must have room for one round in flight and for the next one.
+        self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
+        self._rounds: dict[ProducerTopic, Round] = {}
+        self._send_ended_at = -math.inf
+        self._send_durations = (0.0, 0.0)  # They are those of the last two sends.
+        # These describe the pending batches of each topic.
+        self._lingering_bytes: dict[ProducerTopic, Counter[int]] = {}  # The size of the tables in each partition.
+        self._tight_loop_ends: dict[ProducerTopic, float] = {}
+        self._urgent: set[ProducerTopic] = set()  # Further records are not worth waiting for.
+        self._flushed: set[ProducerTopic] = set()
+
+    # Decisions
+
+    def send_time(self, topic: ProducerTopic, now: float) -> float:
+        """Returns the time until which the first pending batch of a topic waits. It may have passed."""
+        first = topic.pending[0]
+        until = self._topic_deadline(topic, first.created)
+        return max(until, self._open_batch_deadline(first, now)) if first is topic.open_batch else until
+
+    def take_due(self, topic: ProducerTopic, now: float) -> list[TopicBatch]:
+        """Returns the leading pending batches that no rule holds. The caller must enqueue them."""
+        if topic.pending and now < self.send_time(topic, now):
+            return []
+        due = list(topic.pending)
+        if len(due) > 1 and due[-1] is topic.open_batch and now < self._open_batch_deadline(due[-1], now):
+            due.pop()
+        self._end_wait(topic)
+        return due
+
+    def is_busy(self, now: float) -> bool:
+        """Returns whether a response will soon give the sender another chance to send."""
+        accumulator = self._accumulator
+        if not self._in_flight and not accumulator.ready:
+            return False
+        ages = [now - request.sent_at for request in islice(reversed(self._in_flight), BUSY_REQUESTS)]
+        is_response_imminent = bool(ages) and ages[0] < IMMINENT_RESPONSE_S
+        has_recent_requests = len(ages) == BUSY_REQUESTS and ages[-1] <= MAX_GATHER_S
+        return is_response_imminent or has_recent_requests or len(accumulator.incomplete) > BUSY_BATCHES
+
+    def _open_batch_deadline(self, batch: TopicBatch, now: float) -> float:
+        if self._accumulator.memory_waiters:
+            return batch.created  # A caller that waits for memory cannot fill the batch.
+        until = batch.created + self._linger
+        if now >= until and self.is_busy(now):
+            return until + MAX_GATHER_S
+        return max(until, self._tight_loop_ends.get(batch.topic, until))
+
+    def _topic_deadline(self, topic: ProducerTopic, created: float) -> float:
+        """Applies the rules for all pending batches, the oldest of which was created at `created`."""
+        until = created
+        if topic in self._flushed:
+            return until
+        accumulator = self._accumulator
+        wants_more = topic not in self._urgent
+        last_round = self._rounds.get(topic)
+        if last_round is not None and topic.accepted_bytes < last_round.full_at_bytes:
+            if wants_more:
+                until = min(last_round.burst_end, created + MAX_BURST_WAIT_S)
+            # Without a request in flight, no acknowledgement is coming.
+            if self._in_flight and not last_round.last_batch.is_done(ALL_ROWS):
+                # A caller that is faster than the brokers pauses for memory. Smaller batches would slow them further.
+                has_backlog = wants_more and accumulator.available_memory < self._config.buffer_memory // 2
+                until = math.inf if has_backlog else max(until, last_round.deadline)
+            until = min(until, created + self._max_round_wait_s)
+        can_fill_batches = wants_more and not accumulator.memory_waiters
+        if can_fill_batches and topic in self._lingering_bytes:
+            until = max(until, created + self._linger)
+        return until
+
+    # Events
+
+    def on_append(self, batch: TopicBatch) -> None:
+        """Notes a new pending batch. A signal handler can call this method while its thread is in another one."""
+        topic = batch.topic
+        if batch.is_table:
+            self._on_table(batch)
+            return
+        # `produce` starts a batch behind another one of its own only if that one is full.
+        if len(topic.pending) > 1 and (batch is not topic.open_batch or not topic.pending[-2].is_table):
+            self._urgent.add(topic)
+        # The shorter of two durations ignores a send during which the process was paused.
+        send_s = min(self._send_durations)
+        # A caller that has waited for its previous result has no request in flight.
+        if self._in_flight and batch.created - self._send_ended_at < send_s:
+            self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * send_s, MAX_GATHER_S)
+
+    def _on_table(self, batch: TopicBatch) -> None:
+        topic = batch.topic
+        if self._linger and batch.slices:
+            sizes = self._lingering_bytes.setdefault(topic, Counter())
+            for piece in batch.slices:
+                sizes[piece.partition] += piece.size
+            if max(sizes.values()) >= self._config.batch_size or sizes.total() >= self._max_round_bytes:
+                self._urgent.add(topic)
+        last_round = self._rounds.get(topic)
+        if last_round is None or not topic.pending:
+            return
+        follows_pause = len(topic.pending) == 1 and last_round.last_batch.is_done(ALL_ROWS)
+        if not follows_pause and batch.created < self._topic_deadline(topic, topic.pending[0].created):
+            # Only the small slices of a table gain from waiting longer.
+            duration_s = min(len(batch.uncopied) / BURST_SLICES_PER_S, batch.size / BURST_BYTES_PER_S)
+            burst_end = max(last_round.burst_end, batch.created) + duration_s
+            last_round.burst_end = min(burst_end, batch.created + MAX_GATHER_S)
+
+    def on_sent(self, sent: dict[ProducerTopic, list[TopicBatch]], started_at: float, now: float) -> None:
+        """Notes the batches that have just been sent, as far as the connections accept them."""
+        self._send_durations = self._send_durations[1], now - started_at
+        self._send_ended_at = now
+        for topic, batches in sent.items():
+            self._rounds.pop(topic, None)
+            if topic.partition_count < MIN_ROUND_PARTITIONS or sum(one.size for one in batches) < MIN_ROUND_BYTES:
+                continue
+            partitions = len(set[int]().union(*(map(_partition_of, one.slices or ()) for one in batches)))
+            if partitions >= MIN_ROUND_PARTITIONS:
+                batch_count = max(partitions, MIN_TABLE_ROUND_BATCHES if batches[-1].is_table else 0)
+                full_size = min(batch_count * self._config.batch_size, self._max_round_bytes)
+                # The caller could add no records while the sender held the lock, so the wait starts only now.
+                deadline = now + partitions * ROUND_WAIT_PER_PARTITION_S
+                self._rounds[topic] = Round(batches[-1], deadline, topic.accepted_bytes + full_size)
+
+    def on_wait(self, topic: ProducerTopic) -> bool:
+        """Notes that a caller waits for a pending batch of a topic. Returns whether that can shorten the wait."""
+        is_new = self._tight_loop_ends.pop(topic, None) is not None or topic not in self._urgent
+        self._urgent.add(topic)
+        return is_new
+
+    def flush(self) -> None:
+        """Closes the open batches, and makes all pending ones due. This method does not need the lock."""
+        for topic in list(self._accumulator.active_topics):
+            topic.open_batch = None
+            self._flushed.add(topic)
+
+    def on_topic_replaced(self, topic: ProducerTopic) -> None:
+        """Forgets a deleted topic. Batches that have become pending again have already waited, so they are due."""
+        self._rounds.pop(topic, None)
+        self._end_wait(topic)
+        if topic.pending:
+            self._urgent.add(topic)  # A flush may be waiting for them, so a later table must not make them linger.
+
+    def _end_wait(self, topic: ProducerTopic) -> None:
+        self._lingering_bytes.pop(topic, None)
+        self._tight_loop_ends.pop(topic, None)
+        self._urgent.discard(topic)
+        self._flushed.discard(topic)
