@@ -29,6 +29,9 @@ BUSY_BATCHES = 1000
 
 # A tight loop gets this multiple of the time of a send, so sending takes at most a quarter of its time.
 TIGHT_LOOP_FACTOR = 3
+# A caller that waits for the effect of each record can look like a tight loop. If a wait has gathered no further
+# record, the rule does not apply for this long.
+TIGHT_LOOP_RETRY_S = 0.25
 
 # A send is a round if it has at least this many partitions and bytes. A light load stays below them.
 MIN_ROUND_PARTITIONS = 8
@@ -105,7 +108,7 @@ class SendPolicy:
         # The buffer must have room for one round in flight and for the next one.
         self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
         self._rounds: dict[ProducerTopic, Round] = {}
-        self._send_ended_at = -math.inf
+        self._send_ended_at = self._futile_wait_at = -math.inf
         self._send_durations = (0.0, 0.0)  # They are those of the last two sends.
         # These describe the pending batches of each topic.
         self._lingering_bytes: dict[ProducerTopic, Counter[int]] = {}  # The size of the tables in each partition.
@@ -128,6 +131,8 @@ class SendPolicy:
         due = list(topic.pending)
         if len(due) > 1 and due[-1] is topic.open_batch and now < self._open_batch_deadline(due[-1], now):
             due.pop()
+        if topic in self._tight_loop_ends and sum(batch.undelivered for batch in due) == 1:
+            self._futile_wait_at = now
         self._end_wait(topic)
         return due
 
@@ -147,7 +152,7 @@ class SendPolicy:
         until = batch.created + self._linger
         if now >= until and self.is_busy(now):
             return until + MAX_GATHER_S
-        return max(until, self._tight_loop_ends.get(batch.topic, until))
+        return until if batch.topic in self._urgent else max(until, self._tight_loop_ends.get(batch.topic, until))
 
     def _topic_deadline(self, topic: ProducerTopic, created: float) -> float:
         """Applies the rules for all pending batches, the oldest of which was created at `created`."""
@@ -184,8 +189,8 @@ class SendPolicy:
             self._urgent.add(topic)
         # The shorter of two durations ignores a send during which the process was paused.
         send_s = min(self._send_durations)
-        # A caller that has waited for its previous result has no request in flight.
-        if self._in_flight and batch.created - self._send_ended_at < send_s:
+        is_tight_loop = batch.created - self._send_ended_at < send_s
+        if is_tight_loop and batch.created - self._futile_wait_at > TIGHT_LOOP_RETRY_S:
             self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * send_s, MAX_GATHER_S)
 
     def _on_table(self, batch: TopicBatch) -> None:
@@ -224,7 +229,7 @@ class SendPolicy:
 
     def on_wait(self, topic: ProducerTopic) -> bool:
         """Notes that a caller waits for a pending batch of a topic. Returns whether that can shorten the wait."""
-        is_new = self._tight_loop_ends.pop(topic, None) is not None or topic not in self._urgent
+        is_new = topic not in self._urgent
         self._urgent.add(topic)
         return is_new
 

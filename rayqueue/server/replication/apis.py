@@ -25,10 +25,11 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
-from rayqueue.format.log.batches import Entries, decode, first_layout, unpack_entries
+from rayqueue.format.log.batches import Entries, first_layout, unpack_entries
 from rayqueue.format.log.projection import projection
+from rayqueue.format.log.runs import RunDecoder
 from rayqueue.format.log.transactions import AbortedTransactions
-from rayqueue.format.tiered.reader import MAX_BATCH_BYTES, Interval, RemoteLogReader
+from rayqueue.format.tiered.reader import Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
 from rayqueue.net.shared_memory import ServerMemory, has_sealed_memory
 from rayqueue.protocol import backlog
@@ -62,6 +63,8 @@ MAX_SPLITS_PER_RESPONSE = 65_536
 MAX_SEARCHED_BATCHES = 1 << 20
 MAX_INTERVALS = 10_000
 MAX_SEARCHED_ROW_GROUPS = 16
+
+_SAMPLE_BYTES = 256 << 10  # The widths of columns are estimated from this much of a log.
 
 
 class ProduceSession:
@@ -512,7 +515,7 @@ async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: in
         if start >= end:
             return rpc.MeasureResult([start], [0], [0])
         points = reader.measure(start, min(stop, end), splits)
-        return rpc.MeasureResult(*points, _column_widths(reader.read(start), start, stop, MAX_BATCH_BYTES))
+        return rpc.MeasureResult(*points, _column_widths(reader.read(start), start, stop))
 
     def measure_local(log: Log, start: int) -> rpc.MeasureResult:
         if start >= end:
@@ -532,22 +535,18 @@ async def _measure_range(partition: Partition, query: rpc.RangeQuery, splits: in
     return rpc.MeasureResult(offsets, records, sizes, local.widths or remote.widths)
 
 
-def _column_widths(log: BatchSource, offset: int, high_watermark: int, max_bytes: int = 1) -> dict[str, float]:
-    """Returns the bytes per record of each stored column, in the first batch from `offset` on that has records.
-
-    A local log returns a whole batch. A row group creates one of at most `max_bytes`, or one with a single record.
-    """
-    while (found := log.read(offset, max_bytes, high_watermark)) is not None:
-        entries = unpack_entries(found.entries)[:1]
+def _column_widths(log: BatchSource, offset: int, high_watermark: int) -> dict[str, float]:
+    """Returns the bytes per record of each stored column, in the first records from `offset` on."""
+    while (found := log.read(offset, _SAMPLE_BYTES, high_watermark)) is not None:
         current = log.schemas.current
-        layout = first_layout(entries)
+        layout = first_layout(unpack_entries(found.entries))
         schema = log.schemas.version(layout.schema_version)
-        (batch,) = decode(pa.py_buffer(found.data), entries, schema)
-        if batch.num_rows:
-            columns = tuple(current.stored(layout.attributes & OPTIONAL_COLUMNS).names)
-            sources = projection(schema, layout.attributes, current, columns).sources
-            return {name: batch.column(stored).nbytes / batch.num_rows for name, stored in sources.items()}
-        offset = int(entries["last_offset"][0]) + 1
+        run = schema.conversion(RunDecoder, layout.attributes, None).read(found.data, found.entries)
+        if run.batches:
+            rows = pa.Table.from_batches(run.batches)
+            sources = projection(schema, layout.attributes & OPTIONAL_COLUMNS, current, None).sources
+            return {name: rows.column(stored).nbytes / rows.num_rows for name, stored in sources.items()}
+        offset = run.next_offset
     return {}
 
 

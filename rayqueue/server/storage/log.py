@@ -142,6 +142,7 @@ _MAX_COPIED_PER_FREED_BYTE = 16
 _MAX_BUFFERED_INDEX_BYTES = 64 * 1024
 _MEASURE_MAX_ENTRIES = 16_384
 _COUNTED_BLOCK_ENTRIES = 1_024
+_SAMPLED_BLOCK_ENTRIES = 1_024  # `measure` reads the samples within such a block of the index together.
 
 logger = logging.getLogger(__name__)
 
@@ -1023,7 +1024,10 @@ class Log:
             share = (last - first) / segment.batch_count
             samples = 2 + int(min(_MEASURE_MAX_ENTRIES, 4 * splits * segment.size / max(total_size * share, 1)))
             rows = np.unique(np.linspace(first, last, samples).round().astype(np.int64))
-            entries = np.concatenate([segment.entries(row) for row in rows.tolist()])
+            # One read for each sample would take longer than reading the records of single events.
+            groups = np.split(rows, np.flatnonzero(np.diff(rows // _SAMPLED_BLOCK_ENTRIES)) + 1)
+            blocks = (segment.entries(int(one[0]), int(one[-1] - one[0]) + 1).take(one - one[0]) for one in groups)
+            entries = unpack_entries(b"".join(block.tobytes() for block in blocks))
         offsets = np.minimum(entries["last_offset"] + 1, end)
         sizes = entries["position"] + entries["length"] - entries["position"][0]
         if segment.sparse:

@@ -312,6 +312,40 @@ def test_late_requests_of_a_closed_connection_do_not_duplicate_the_batch_after_a
     history.check()
 
 
+@pytest.mark.parametrize(("pause_s", "requests"), [(0.0005, range(1, 10)), (0.006, range(100, 101))])
+def test_only_a_tight_loop_is_batched_if_sending_is_slow(
+    pause_s: float, requests: range, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_slowly(transport: Transport, pieces: list[Any]) -> None:
+        transport.cluster.now += 0.005
+        write(transport, pieces)
+
+    cluster, producer = connected()
+    write = Transport.write
+    monkeypatch.setattr(Transport, "write", write_slowly)
+    for _ in range(100):
+        cluster.now += pause_s
+        producer.produce()
+        producer.advance()
+    producer.advance(policy.MAX_GATHER_S)
+    assert not producer.core.accumulator.incomplete and len(cluster.requests) in requests
+
+    started = cluster.now
+    for _ in range(20):  # This caller waits for each record, so at most one of them is delayed.
+        producer.advance(1, until=producer.produce().done)
+    assert cluster.now - started < 20 * 0.005 + policy.MAX_GATHER_S
+
+
+def test_objects_of_small_tables_count_in_the_buffer() -> None:
+    cluster, producer = connected(16, buffer_memory=1 << 20, max_block_ms=100)
+    cluster.frozen.update(LEADERS)
+    with pytest.raises(BufferFull):
+        for _ in range(250):  # Each of these tables takes more than 4 KiB, although its values take 100 bytes.
+            producer.produce_table([b"a", b"b"], VALUE_AS_KEY)
+    cluster.frozen.clear()
+    producer.flush()
+
+
 # Many partitions
 
 MANY_PARTITIONS = 32
@@ -693,7 +727,7 @@ def test_compression_type(topic_codec: str, expected: str) -> None:
     cluster = Cluster()
     cluster.topic_config = {"compression.type": topic_codec}
     producer = SimulatedProducer(cluster, compression_type="lz4")
-    producer.produce()
+    producer.produce(b"x" * 2000)
     producer.produce_table([b"x" * 1000] * 500)
     producer.flush()
     assert {split_message(pa.py_buffer(messages[0])).codec for _, messages in cluster.requests} == {expected}

@@ -8,6 +8,7 @@ import stat
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -17,6 +18,7 @@ from rayqueue._internal.files import AppendFile
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import ENTRY_SIZE, SPARSE_BATCH, BatchLayout, pack_entry, parse_valid_entries
 from rayqueue.format.log.batches import gap_batch
+from rayqueue.format.log.segment import Segment
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
@@ -227,7 +229,9 @@ def test_measure_splits_a_range_into_equal_parts(directory: Path, sampled: bool,
         monkeypatch.setattr(log_module, "_MEASURE_MAX_ENTRIES", 50)
     log = open_log(directory, segment_bytes=100_000)
     fill(log, 400, 2)
-    offsets, records, sizes = log.measure(3, 795, 8)
+    with mock.patch.object(Segment, "entries", autospec=True, side_effect=Segment.entries) as reads:
+        offsets, records, sizes = log.measure(3, 795, 8)
+    assert reads.call_count <= 4 * len(log.segments), "Adjacent samples must share a read."
     assert (offsets[0], offsets[-1], len(offsets)) == (3, 795, 9)
     assert records == [offset - 3 for offset in offsets] and not any(offset % 2 for offset in offsets[1:-1])
     stored = [entries["length"][(entries["base_offset"] < 795)].sum() for entries in log.entries_from(3)]
