@@ -73,10 +73,14 @@ def cast_column(
             values = pa.chunked_array(chunks, target.storage)
         if not target.field.nullable and values.null_count:
             raise _null_in_required_field(target)
-        if _needs_checks(target):
-            for chunk in values.chunks:
-                check_values(chunk, target)
+        for chunk in values.chunks:
+            check_values(chunk, target)
     return values
+
+
+def is_stored_unchanged(kind: pa.DataType, target: ColumnType) -> bool:
+    """Returns whether `cast_column` only has to check the null count of a column with the type `kind`."""
+    return kind == target.storage and not (target.has_extension or _needs_checks(target))
 
 
 def _source_type(field: pa.Field, kind: pa.DataType) -> ColumnType:

@@ -56,6 +56,16 @@ def is_pandas(data: Any) -> bool:
     return hasattr(data, "iloc") and is_frame(data)
 
 
+def column_arrays(frame: Any) -> list[Any]:
+    """Returns the NumPy array or the extension array of each column of a DataFrame. The caller must not modify them."""
+    # The public API creates a Series for each column, which takes longer than converting a short column.
+    if hasattr(type(frame), "_iter_column_arrays"):
+        return list(frame._iter_column_arrays())
+    return [
+        one.to_numpy() if type(one.array).__name__ == "NumpyExtensionArray" else one.array for _, one in frame.items()
+    ]
+
+
 def _is_backed_by_arrow(dtype: Any) -> bool:
     return getattr(dtype, "storage", None) == "pyarrow"
 
@@ -94,13 +104,10 @@ def _detach(data: Any) -> Any:
     if isinstance(data, (pa.Table, pa.RecordBatch)) and data.get_total_buffer_size() > _MAX_OFFSET:
         return type(data).from_arrays(list(map(_detach_column, data.columns)), schema=data.schema)
     if is_pandas(data):
-        for position, dtype in enumerate(data.dtypes):
-            if not _is_backed_by_arrow(dtype):
-                continue
-            column = pa.array(data.iloc[:, position].array)
-            if column.get_total_buffer_size() > _MAX_OFFSET:
+        for position, values in enumerate(column_arrays(data)):
+            if _is_backed_by_arrow(values.dtype) and pa.array(values).get_total_buffer_size() > _MAX_OFFSET:
                 data = data.copy(deep=False)
-                data.isetitem(position, dtype.__from_arrow__(_detach_column(column)))
+                data.isetitem(position, values.dtype.__from_arrow__(_detach_column(pa.array(values))))
     return data
 
 
@@ -113,19 +120,28 @@ def _detach_column(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedA
 def _measure(data: Any) -> tuple[int, float]:
     """Returns the number of rows and their estimated size after the conversion. Both are 0 for invalid data."""
     if isinstance(data, (pa.Table, pa.RecordBatch)):
-        bound = data.num_rows * data.get_total_buffer_size()  # It takes much less time than the estimate.
-        if bound <= MAX_PART_BYTES:
-            return data.num_rows, bound
-        return data.num_rows, sum(map(_arrow_size, data.columns))
+        # Both bounds take much less time than the estimate. Each row, or else each chunk, can use the same buffers.
+        size = data.get_total_buffer_size()
+        bound = data.num_rows * size
+        if bound > MAX_PART_BYTES and not any(map(_can_share_values, data.schema.types)):
+            bound = size * len(data.to_batches()) if isinstance(data, pa.Table) else size
+        return data.num_rows, bound if bound <= MAX_PART_BYTES else sum(map(_arrow_size, data.columns))
     if isinstance(data, (list, tuple)):
         return len(data), _sampled_size(data)
     if is_pandas(data):
-        return len(data), sum(_series_size(series) for _, series in data.items())
+        return len(data), sum(map(_pandas_size, column_arrays(data)))
     if isinstance(data, Mapping) and all(isinstance(column, np.ndarray) and column.ndim for column in data.values()):
         lengths = set(map(len, data.values()))
         if len(lengths) == 1:
             return lengths.pop(), sum(map(_numpy_size, data.values()))
     return 0, 0
+
+
+def _can_share_values(kind: pa.DataType) -> bool:
+    """Returns whether several rows of an array might refer to one value, as those of a dictionary or a view do."""
+    if isinstance(kind, (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.StructType)):
+        return any(_can_share_values(kind.field(index).type) for index in range(kind.num_fields))
+    return not (pa.types.is_primitive(kind) or (is_text_or_bytes(kind) and not _is_view(kind)))
 
 
 def _arrow_size(array: pa.Array | pa.ChunkedArray) -> float:
@@ -171,12 +187,11 @@ def _is_view(kind: pa.DataType) -> bool:
     return bool(pa.types.is_binary_view(kind) or pa.types.is_string_view(kind))
 
 
-def _series_size(series: Any) -> float:
-    if _is_backed_by_arrow(series.dtype):
-        return _arrow_size(pa.array(series.array))
-    if series.dtype.kind == "O":  # This includes strings and categories.
-        return _sampled_size(series.array)
-    return int(series.array.nbytes)
+def _pandas_size(values: Any) -> float:
+    if _is_backed_by_arrow(values.dtype):
+        return _arrow_size(pa.array(values))
+    # The kind "O" includes strings and categories.
+    return _sampled_size(values) if values.dtype.kind == "O" else int(values.nbytes)
 
 
 def _numpy_size(array: npt.NDArray[Any], depth: int = _MAX_SAMPLE_DEPTH) -> float:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.client.conversion.casts import cast_column, decode_dictionary
+from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
@@ -41,6 +42,22 @@ def _wrong_columns(message: str) -> SchemaMismatch:
     return SchemaMismatch(message, has_wrong_columns=True)
 
 
+class _Plan(NamedTuple):
+    """The decisions that are the same for all tables with one schema and one `key_column`.
+
+    None of them may depend on metadata or on the parameters of an extension type, which can differ in equal schemas.
+
+    Attributes:
+        source: The schema and the `key_column`.
+        positions: The position of each column to write, by its name.
+        unchanged: The columns for which `is_stored_unchanged` holds.
+    """
+
+    source: tuple[pa.Schema, str | None]
+    positions: dict[str, int]
+    unchanged: set[str]
+
+
 class TableConverter:
     """Converts the data of `produce_batch` to a record batch that the log can store.
 
@@ -61,13 +78,12 @@ class TableConverter:
     ) -> None:
         self.schema = schema
         self._fields = {field.name: field for field in (*schema.stored(OPTIONAL_COLUMNS), *schema.stored())}
-        self._metadata_columns = schema.names
         self._timestamp_column = schema.names.timestamp
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
         self._former_names = schema.former_names
         self._topic = topic
-        self._typed = schema.typed
         self._reported_columns: set[str] = set()
+        self._last_plan: _Plan | None = None
         self._key_serializer = None if schema.key_column else key_serializer
         self._value_serializer = None if schema.typed else value_serializer
 
@@ -105,15 +121,21 @@ class TableConverter:
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
                 fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
-            table = type(table).from_arrays(translated, schema=pa.schema(fields))
+            table = pa.Table.from_arrays(translated, schema=pa.schema(fields))
         if inherited is not None and inherited.num_rows >= rows:
             table = self._with_inherited(table, inherited.slice(0, rows))
-        columns = self._select_columns(table, key_column)
+        plan = self._last_plan  # Another thread can replace it.
+        if plan is None or plan.source != (table.schema, key_column):
+            plan = self._last_plan = self._plan(table.schema, key_column)
+        columns = {name: table.column(position) for name, position in plan.positions.items()}
+        if not self.schema.typed and key_column is not None and key_column != "key":
+            self._move_key_column(columns, key_column)
+        self._check_names(columns)
         timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
-        names = self._metadata_columns
+        names = self.schema.names
         if rows and not isinstance(data, (list, tuple)):
             self._check_has_key_column(columns)
-        is_partial = self._typed and (names.tombstone in columns or names.rescued_error in columns)
+        is_partial = self.schema.typed and (names.tombstone in columns or names.rescued_error in columns)
 
         def convert(name: str, may_be_null: bool) -> pa.Array:
             column = columns.get(name)
@@ -121,16 +143,18 @@ class TableConverter:
             if may_be_null and not kind.field.nullable:
                 kind = _nullable(kind)
             if column is not None:
+                if name in plan.unchanged and (kind.field.nullable or not column.null_count):
+                    return _combine_chunks(column)
                 # The key of an untyped topic can come from a column with another name.
-                given = table.field(name) if self._typed else pa.field(name, column.type)
+                given = table.field(name) if self.schema.typed else pa.field(name, column.type)
                 return _combine_chunks(cast_column(column, given, kind, self._topic, allow_pickle))
             if not kind.field.nullable:
                 raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
-            cached = not self._typed and rows <= _MAX_CACHED_NULL_ROWS
+            cached = not self.schema.typed and rows <= _MAX_CACHED_NULL_ROWS
             return _cached_nulls(rows, name) if cached else nulls(rows, kind.storage)
 
         arrays = [convert(name, is_partial) for name in self.schema.declared]
-        if not self._typed:
+        if not self.schema.typed:
             return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
         given = columns.keys() - {*self.schema.declared, self._timestamp_column}
         if not given:
@@ -142,28 +166,27 @@ class TableConverter:
     def _check_has_key_column(self, columns: Mapping[str, Any]) -> None:
         """Rejects a table without keys for a topic with a key column. Ray Data and Arrow can drop a pandas index."""
         name = self.schema.key_column
-        if name and name not in columns and self._metadata_columns.key not in columns:
+        if name and name not in columns and self.schema.names.key not in columns:
             raise _wrong_columns(
                 f"The table lacks the key column {name!r} of topic {self._topic!r}. If it is the index of a DataFrame, "
                 "call reset_index(). To write records without keys, add the column with nulls."
             )
 
-    def _with_inherited(self, table: pa.Table | pa.RecordBatch, inherited: pa.Table) -> pa.Table:
-        names = self._metadata_columns
+    def _with_inherited(self, table: pa.Table, inherited: pa.Table) -> pa.Table:
+        names = self.schema.names
         columns = {names.headers: inherited["headers"]}
         if not self.schema.key_column:
             columns[names.key] = inherited["key"]
-        extended = pa.Table.from_batches([table]) if isinstance(table, pa.RecordBatch) else table
         for name, column in columns.items():
             if name not in table.schema.names:
-                extended = extended.append_column(name, column)
-        return extended
+                table = table.append_column(name, column)
+        return table
 
     def _with_system_columns(
         self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
     ) -> pa.RecordBatch:
         schema = self.schema
-        names = self._metadata_columns
+        names = self.schema.names
         keys = system.get(names.key)
         tombstones = system.get(names.tombstone)
         if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
@@ -182,10 +205,10 @@ class TableConverter:
         schema.check_rows(batch)
         return batch
 
-    def _from_columns(self, data: Any, key_column: str | None) -> pa.Table | pa.RecordBatch:
+    def _from_columns(self, data: Any, key_column: str | None) -> pa.Table:
         if isinstance(data, (pa.Table, pa.RecordBatch)):
-            self._check_range_index(data)
-            return data
+            self._check_range_index(data.schema)
+            return data if isinstance(data, pa.Table) else pa.Table.from_batches([data])
         if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
             return self._from_pandas(data, key_column)
         if isinstance(data, Mapping) and data:
@@ -203,22 +226,18 @@ class TableConverter:
             except CONVERSION_ERRORS as error:  # For example, a Series is a stream of values instead of rows.
                 cause = error
             else:
-                self._check_range_index(table)
-                return table
+                return self._from_columns(table, key_column)
         raise _wrong_columns(
             "produce_batch() takes a pyarrow Table, RecordBatch or RecordBatchReader, a DataFrame, a dict of lists or "
             f"of NumPy arrays, or a list of dicts, not this {type(data).__name__}. Use produce() "
             "for a single record, write_topic() for a Ray dataset, or one call for each chunk of an iterator."
         ) from cause
 
-    def _check_range_index(self, table: pa.Table | pa.RecordBatch) -> None:
+    def _check_range_index(self, schema: pa.Schema) -> None:
         """Rejects a table that lacks a column of the topic because that column was a `RangeIndex` in pandas.
 
         Arrow stores only the bounds of such an index. They cannot be used, because the table may have been sliced.
         """
-        schema = table.schema
-        if schema.metadata is None:
-            return
         for index in (schema.pandas_metadata or {}).get("index_columns", ()):
             if isinstance(index, dict):
                 name = index_column_name(index.get("name"), 0, schema.names)
@@ -238,10 +257,9 @@ class TableConverter:
         if nested is None or not (isinstance(column, list) or column.dtype == np.object_):
             return column
         translated = column.copy()
-        positions = getattr(translated, "iat", translated)  # A Series has another index.
         with explaining_conflicts(self._topic):
             for position, value in enumerate(column):
-                positions[position] = nested.translate_value(value)
+                translated[position] = nested.translate_value(value)
         return translated
 
     def _from_arrays(
@@ -271,14 +289,14 @@ class TableConverter:
         return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
 
     def _from_pandas(self, frame: Any, key_column: str | None) -> pa.Table:
-        columns = list(frame.items())
-        names = [str(name) for name in frame.columns]
+        names = [str(name) for name in frame.columns.tolist()]
+        columns = list(zip(names, column_arrays(frame), strict=True))
         # A level of the index is written if the topic has a column for it. Other levels only label the rows.
         for level, level_name in enumerate(frame.index.names):
             name = index_column_name(level_name, level, names)
             if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
-        return self._from_arrays(columns, _from_series)
+        return self._from_arrays(columns, _from_pandas_array)
 
     def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
         """Converts each value as `produce` would. A value that a row lacks is null."""
@@ -297,8 +315,8 @@ class TableConverter:
                 )
             names.update(dict.fromkeys(row))
         # A table without columns has no rows, and an untyped topic requires the column `value`.
-        required = self.schema.stored().field(0 if self._typed else "value")
-        if not names or (not self._typed and names.keys() <= {*self._fields, key_column}):
+        required = self.schema.stored().field(0 if self.schema.typed else "value")
+        if not names or (not self.schema.typed and names.keys() <= {*self._fields, key_column}):
             names.setdefault(required.name)
         columns = []
         for name in names:
@@ -310,11 +328,11 @@ class TableConverter:
         return self._from_arrays(columns, _from_list)
 
     def _serializer_of(self, name: str, key_column: str | None) -> Serializer | None:
-        if name == "value" and not self._typed:
+        if name == "value" and not self.schema.typed:
             return self._value_serializer
-        return self._key_serializer if name in (self._metadata_columns.key, key_column) else None
+        return self._key_serializer if name in (self.schema.names.key, key_column) else None
 
-    def _check_serialized(self, table: pa.Table | pa.RecordBatch, key_column: str | None) -> None:
+    def _check_serialized(self, table: pa.Table, key_column: str | None) -> None:
         """Rejects a column that would need a serializer. Serializers apply only to a list of dicts."""
         for field in table.schema:
             kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
@@ -325,48 +343,48 @@ class TableConverter:
                     "strings."
                 )
 
-    def _select_columns(self, table: pa.Table | pa.RecordBatch, key_column: str | None) -> dict[str, pa.ChunkedArray]:
-        """Returns the columns to write, by their names in the topic."""
-        columns: dict[str, pa.ChunkedArray] = {}
-        for name, column in zip(table.schema.names, table.columns, strict=True):
-            is_label = self._is_position(name, column.type) or name.startswith(_UNNAMED_INDEX_PREFIX)
+    def _plan(self, schema: pa.Schema, key_column: str | None) -> _Plan:
+        plan = _Plan((schema, key_column), {}, set())
+        for position, (name, kind) in enumerate(zip(schema.names, schema.types, strict=True)):
+            is_label = self._is_position(name, kind) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:
-                self._report_ignored_column(name, table.schema.names)
+                self._report_ignored_column(name, schema.names)
                 continue
-            if name in columns:
+            if name in plan.positions:
                 raise _wrong_columns(f"The table has two columns named {name!r}. Rename one of them.")
-            columns[name] = column if isinstance(column, pa.ChunkedArray) else pa.chunked_array([column])
-        if not self._typed:
-            if key_column is not None and key_column != "key":
-                self._move_key_column(columns, key_column)
-            if "value" not in columns:
-                raise _wrong_columns(
-                    f"Topic {self._topic!r} is untyped, so the table must have a column named 'value'. To store your "
-                    "own columns, create a topic with a schema."
-                )
-        unknown = columns.keys() - self._fields.keys()
-        if unknown:
-            hint = "" if self._typed else " (an untyped topic has only key, value, headers and timestamp)"
-            advice = "add it with `rayqueue topic alter-schema`" if self._typed else "create a topic that has it"
+            plan.positions[name] = position
+            if name in self._types and is_stored_unchanged(kind, self._types[name]):
+                plan.unchanged.add(name)
+        return plan
+
+    def _check_names(self, columns: Mapping[str, Any]) -> None:
+        """Rejects a column that the topic does not have, and a table without values for an untyped topic."""
+        if not self.schema.typed and "value" not in columns:
+            raise _wrong_columns(
+                f"Topic {self._topic!r} is untyped, so the table must have a column named 'value'. To store your "
+                "own columns, create a topic with a schema."
+            )
+        if unknown := columns.keys() - self._fields.keys():
+            hint = "" if self.schema.typed else " (an untyped topic has only key, value, headers and timestamp)"
+            advice = "add it with `rayqueue topic alter-schema`" if self.schema.typed else "create a topic that has it"
             raise _wrong_columns(
                 f"Topic {self._topic!r} has no column {min(unknown)!r}{hint}. Drop the column, or {advice}."
             )
-        return columns
 
     def _is_position(self, name: str, kind: pa.DataType) -> bool:
         """Returns whether a column can be one that a consumer has added, such as `offset`.
 
         Ignoring those columns lets you produce a table that you have read from another topic.
         """
-        if name not in self._metadata_columns.computed:
+        if name not in self.schema.names.computed:
             return False
         kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-        has_expected_type = is_text_or_bytes if name == self._metadata_columns.topic else pa.types.is_integer
+        has_expected_type = is_text_or_bytes if name == self.schema.names.topic else pa.types.is_integer
         return bool(pa.types.is_null(kind) or has_expected_type(kind))
 
     def _report_ignored_column(self, name: str, names: list[str]) -> None:
         """Warns once about a column that may be the user's own, because the table lacks a complete position."""
-        metadata = self._metadata_columns
+        metadata = self.schema.names
         has_position = metadata.partition in names and metadata.offset in names
         if name in metadata.computed and not has_position and name not in self._reported_columns:
             self._reported_columns.add(name)
@@ -394,9 +412,7 @@ class TableConverter:
 
     def _timestamps(self, column: pa.ChunkedArray | None, rows: int, now_ms: int) -> pa.Array:
         if column is None:
-            times = np.empty(rows, dtype=np.int64)
-            times.fill(now_ms)
-            return timestamp_array(times)
+            return timestamp_array(np.full(rows, now_ms, np.int64))
         try:
             if pa.types.is_integer(column.type):
                 column = column.cast(pa.int64()).cast(TIMESTAMP_TYPE)
@@ -442,16 +458,20 @@ def _nan_is_null(column: ColumnType | None) -> bool:
     return column is None or column.field.nullable
 
 
-def _from_series(series: Any, column: ColumnType | None) -> pa.Array:
+def _from_pandas_array(array: Any, column: ColumnType | None) -> pa.Array:
+    """Converts a result of `column_arrays` or a level of an index."""
     if column is not None and column.has_pickles:
-        return exact_array(list(series), column)
-    if column is not None and (series.dtype == np.object_ or series.dtype.name == "python_object()"):
-        values = np.array(series, object)
+        return exact_array(array.tolist() if isinstance(array, np.ndarray) else list(array), column)
+    is_numpy = isinstance(array.dtype, np.dtype)
+    if column is not None and (array.dtype.kind == "O" if is_numpy else array.dtype.name == "python_object()"):
+        import pandas as pd
+
+        values = np.asarray(array, object).copy()  # With pandas 2.2, `np.array` returns the memory of an index.
         if _nan_is_null(column):
-            values[np.asarray(series.isna())] = None
+            values[np.asarray(pd.isna(array))] = None
         return exact_array(values.tolist(), column)
-    is_float = isinstance(series.dtype, np.dtype) and series.dtype.kind == "f"
-    return pa.array(series, from_pandas=not is_float or _nan_is_null(column))
+    is_float = is_numpy and array.dtype.kind == "f"
+    return pa.array(array, from_pandas=not is_float or _nan_is_null(column))
 
 
 def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Array:

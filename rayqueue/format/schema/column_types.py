@@ -196,7 +196,7 @@ class ColumnType:
         """Whether the values are JSON texts."""
         return self.extension == JSON and self.storage in (pa.string(), pa.large_string())
 
-    @property
+    @cached_property
     def has_pickles(self) -> bool:
         """Whether this field or a nested one contains pickled Python objects."""
         return any(node.is_pickled for node in self.walk())

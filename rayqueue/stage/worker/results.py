@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES, divide, lists_as_arrays
+from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch
@@ -91,9 +91,7 @@ class ResultBuilder:
         # A schema that lacks a new column such as `key` or `offset` would take it for metadata without an error.
         declared = self._producer.find_target_columns(name, names)
         partition_column = self._batch.partition_column
-        # Measuring a small table exactly would take as long as converting it.
-        is_small = isinstance(table, pa.Table | pa.RecordBatch) and table.get_total_buffer_size() <= MAX_PART_BYTES
-        for piece in [table] if is_small else divide(table):
+        for piece in divide(table):
             start = self._row_counts[name]
             partitions = _passed_partitions(piece, partition_column) if partition_column in names else None
             # The producer would warn that it ignores the column `partition`, unless `offset` goes with it.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -26,6 +27,7 @@ OFFSETS = pa.array(range(ROWS + 1), pa.int32())
 # Each input has about 1 MB after its conversion.
 INPUTS = {
     "chunks": pa.table({"a": pa.chunked_array([TEXTS[:10]] * 100)}),
+    "repeated chunk": pa.concat_tables([pa.table({"a": TEXTS[:10]})] * 100),
     "views": pa.table({"a": pa.array(TEXTS, pa.string_view())}),
     "dictionary": pa.record_batch({"a": SHARED}),
     "large dictionary": pa.table({"a": pa.array([f"{TEXT}{row}" for row in range(ROWS)]).dictionary_encode()}),
@@ -53,6 +55,13 @@ def test_parts_are_measured_by_their_size_after_the_conversion(name: str) -> Non
     lengths = [len(part["a"] if isinstance(part, dict) else part) for part in divide(INPUTS[name])]
     assert sum(lengths) == ROWS
     assert 10 <= len(lengths) <= 25
+
+
+def test_columns_of_a_small_plain_table_are_not_measured() -> None:
+    table = pa.table({"a": range(ROWS), "b": [["é"]] * ROWS})
+    with mock.patch.object(large_inputs, "_arrow_size", return_value=0) as measure:
+        assert list(divide(table)) == [table]
+    assert measure.call_count == 0
 
 
 def test_rows_of_different_sizes_are_divided_again() -> None:
