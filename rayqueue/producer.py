@@ -327,7 +327,7 @@ class Producer(BaseProducer[BlockingDriver]):
         "Values and types" of the reference has the rules.
 
         You can modify the data as soon as the call returns, including a NumPy array that an Arrow column wraps. Only
-        Arrow's string and binary columns are not copied. If you have built one with `Array.from_buffers`, leave its
+        large string and binary columns are not copied. If you have built one with `Array.from_buffers`, leave its
         buffers unchanged until the future is done.
 
         A table can have any size, and all of its rows are validated before the first one is sent. If it fits into

@@ -42,7 +42,7 @@ import time
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import compress, repeat
+from itertools import compress, islice, repeat
 from operator import attrgetter, is_not
 from random import Random
 from typing import Any, Protocol
@@ -50,14 +50,10 @@ from typing import Any, Protocol
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
-from rayqueue.client.conversion.serialization import (
-    check_row_sizes,
-    encode_batch,
-    make_serializer,
-    split_by_size,
-)
+from rayqueue.client.conversion.serialization import check_row_sizes, encode_batch, make_serializer, split_by_size
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
@@ -93,12 +89,18 @@ MIN_RESERVATION_BYTES = 16 * 1024
 MAX_JOINED_TABLE_BYTES = 8 << 20
 # Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
 MIN_TAKE_BYTES = 128 * 1024
+# Below this average size of a column, copying a whole table costs less than choosing the columns to copy.
+MIN_SHARED_COLUMN_BYTES = 32 * 1024
 # The objects around the values of a small table take more memory than the values. These sizes count in `buffer.memory`.
 SLICE_OVERHEAD = 384
 TABLE_OVERHEAD = 1024
 FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested field.
+# The metadata of an Arrow message has a header, and an entry for each field and each buffer.
+IPC_HEADER_BYTES = 96
+IPC_ENTRY_BYTES = 16
 
 _records_of = attrgetter("records")
+_size_of = attrgetter("size")
 _is_tombstone = attrgetter("is_tombstone")
 
 
@@ -174,7 +176,9 @@ class ProducerTopic:
         self.row_writer = self.row_validator.writer
         converts_values = self.row_writer is None if self.typed else config.value_serializer
         self.accepts_arguments = not (converts_values or self.partition_function or config.key_serializer)
-        self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * schema.count_nodes_and_buffers(0)[0]
+        nodes, buffers = schema.count_nodes_and_buffers(0)
+        self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * nodes
+        self._metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
         self._converter = TableConverter(
             schema,
             self.name,
@@ -258,6 +262,10 @@ class ProducerTopic:
             return schema.record_keys(table)
         index = -1 if name is None else table.schema.get_field_index(name)
         return table.column(index) if index >= 0 and table.column(index).null_count < table.num_rows else None
+
+    def size_of(self, table: pa.RecordBatch) -> int:
+        """Returns the approximate size of a table's values in bytes. It is several times as fast as `nbytes`."""
+        return max(1, int(pa.ipc.get_record_batch_size(table)) - self._metadata_size)
 
     def layout_of(self, table: pa.RecordBatch) -> BatchLayout:
         """Returns the layout of a batch that `convert_table` or `build_table` has returned."""
@@ -367,7 +375,7 @@ class TopicBatch:
         size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
         overhead: The further share for the objects that hold the records, which is returned with the last outcome.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
-        shares_memory: Whether the table may share memory that the caller can modify. `partition` then copies it.
+        shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
         slices: The slices, or None until the batch has been partitioned.
@@ -425,10 +433,9 @@ class TopicBatch:
             UnknownTopicOrPartition: The topic was created again, and lacks a partition that the caller chose.
             SchemaMismatch: The keys have a type that cannot be hashed.
         """
-        # The caller may fill its NumPy arrays again while the table waits. Each part of a large table is copied just
-        # before it is appended, so `buffer.memory` also bounds the copies.
+        # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
         if self.shares_memory:
-            self.source = _copy_shared_columns(self.source)
+            self.source = _snapshot(self.source, self.size)
             self.shares_memory = False
         topic = self.topic
         source = self.source
@@ -448,6 +455,7 @@ class TopicBatch:
         for piece in slices:
             if piece.partition >= partition_count:
                 raise topic.unknown_partition(piece.partition)
+        slices[-1].size += self.size - sum(map(_size_of, slices))  # The shares were rounded down.
         self.slices = slices
         self.topic_id = topic_id
 
@@ -461,13 +469,11 @@ class TopicBatch:
             return [BatchSlice(owner, 0, range(self.count), self.size, max_joined_size, layout, records)]
         slices = []
         keys = records.keys(topic.partition_position)
-        record_size, remainder = divmod(self.size, self.count)
         for partition, rows in topic.partitioner.assign_few(keys, chosen or [None] * self.count):
             # A copy lets the other records free their memory while this partition is stalled.
             selected = records if len(rows) == self.count else records.select(rows)
-            size = record_size * len(rows)
+            size = self.size * len(rows) // self.count
             slices.append(BatchSlice(owner, partition, rows, size, max_joined_size, layout, selected))
-        slices[-1].size += remainder
         return slices
 
     def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
@@ -492,46 +498,31 @@ class TopicBatch:
         max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
         layout = topic.layout_of(table)
         owner = weakref.ref(self)
-        slices = []
-        self.uncopied = uncopied = []
-        rows_done = 0
-        size_done = 0
-        for partition, rows, data in self._divide(table, assigned, limit):
-            rows_done += len(rows)
-            size = self.size * rows_done // count - size_done
-            size_done += size
-            piece = BatchSlice(owner, partition, rows, size, max_joined_size, layout)
-            if data is None:
-                uncopied.append(piece)
-            elif topic.codec != "none" and 2 * size > max_joined_size:
-                piece.encoded = _encode_table([], data, layout, topic.codec)
-            else:
-                piece.table = data
-            slices.append(piece)
-        return slices
-
-    def _divide(
-        self, table: pa.RecordBatch, assigned: list[tuple[int, Rows]], limit: int
-    ) -> list[tuple[int, Rows, pa.RecordBatch | None]]:
-        """Returns the partition, the rows and the data of each slice. A small slice gets its data later."""
+        # Small slices get their rows later, together with those of other tables.
         max_small_rows = 0
-        if table is self.source and self.size <= limit and len(assigned) > 1:  # No slice has to be split.
-            half_batch = min(limit, self.topic.config.batch_size) // 2
-            max_small_rows = self.count * half_batch // self.size
-        parts: list[tuple[int, Rows, pa.RecordBatch | None]] = []
-        large: dict[int, Rows] = {}
-        for partition, rows in assigned:
-            if len(rows) <= max_small_rows:
-                parts.append((partition, rows, None))
-            else:
-                large[partition] = rows
+        if self.is_table and self.size <= limit and len(assigned) > 1:  # No slice has to be split.
+            max_small_rows = count * (min(limit, topic.config.batch_size) // 2) // self.size
+        self.uncopied = [
+            BatchSlice(owner, partition, rows, self.size * len(rows) // count, max_joined_size, layout)
+            for partition, rows in assigned
+            if len(rows) <= max_small_rows
+        ]
+        slices = self.uncopied.copy()
+        large = {partition: rows for partition, rows in assigned if len(rows) > max_small_rows}
         copies = _copy_selections(table, self.size, list(large.values()))
         for (partition, rows), copy in zip(large.items(), copies, strict=True):
             start = 0
-            for data in split_by_size(copy, limit):
-                parts.append((partition, rows[start : start + data.num_rows], data))
-                start += data.num_rows
-        return parts
+            for part in split_by_size(copy, limit):
+                end = start + part.num_rows
+                size = self.size * (end - start) // count
+                piece = BatchSlice(owner, partition, rows[start:end], size, max_joined_size, layout)
+                if topic.codec != "none" and 2 * size > max_joined_size:
+                    piece.encoded = _encode_table([], part, layout, topic.codec)
+                else:
+                    piece.table = part
+                slices.append(piece)
+                start = end
+        return slices
 
     # Outcomes. These methods do not need the lock.
 
@@ -564,6 +555,13 @@ class TopicBatch:
     def is_done(self, row: int) -> bool:
         """Returns whether a record, or `ALL_ROWS`, has an outcome."""
         return self.completed == self.count or (row != ALL_ROWS and self.outcome(row) is not None)
+
+    def wake_waiters(self) -> None:
+        """Calls and removes the waiters whose records have an outcome."""
+        for wake, row in self.waiters.copy().items():
+            # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
+            if self.is_done(row) and self.waiters.pop(wake, None) is not None:
+                wake()
 
     def metadata(self, row: int, piece: BatchSlice, position: int) -> RecordMetadata:
         """Returns the metadata of a record that has an outcome."""
@@ -601,13 +599,29 @@ def _as_array(rows: Rows) -> Int64Array:
 
 
 def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
-    return table.take(pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))]))
+    indices = pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))])
+    return pc.call_function("take", [table, indices])  # The method `take` has a higher fixed cost.
 
 
-def _copy_shared_columns(table: pa.RecordBatch) -> pa.RecordBatch:
-    """Copies the columns that can wrap a NumPy array. Arrow has copied strings and bytes when it converted them."""
-    columns = [column if is_text_or_bytes(column.type) else pa.concat_arrays([column]) for column in table.columns]
+def _copy(table: pa.RecordBatch) -> pa.RecordBatch:
+    return pa.concat_batches([table])
+
+
+def _snapshot(table: pa.RecordBatch, size: int) -> pa.RecordBatch:
+    """Returns a table of `size` bytes that outlasts changes to the caller's arrays, and keeps no larger table alive."""
+    has_small_columns = size < table.num_columns * MIN_SHARED_COLUMN_BYTES
+    # The buffers of a slice exceed its size. The margin is for bitmaps without nulls, which `size` omits.
+    if has_small_columns or table.get_total_buffer_size() > size + size // 8:
+        return _copy(table)
+    columns = [column if _can_be_shared(column) else pa.concat_arrays([column]) for column in table.columns]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
+
+
+def _can_be_shared(column: pa.Array) -> bool:
+    # Other columns can wrap a NumPy array. Arrow has copied strings and bytes when it converted them.
+    is_immutable = column.null_count == len(column) or is_text_or_bytes(column.type)
+    # The buffers of a decoded batch have the whole file or response as their parent.
+    return is_immutable and all(buffer is None or buffer.parent is None for buffer in column.buffers())
 
 
 def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -> list[pa.RecordBatch]:
@@ -621,7 +635,7 @@ def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -
     copies = []
     start = 0
     for rows in selections:
-        copies.append(pa.concat_batches([ordered.slice(start, len(rows))]))  # Concatenating copies the slice.
+        copies.append(_copy(ordered.slice(start, len(rows))))
         start += len(rows)
     return copies
 
@@ -645,8 +659,9 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> int:
     for slices in slices_by_partition.values():
         rows = slices[0].rows
         if len(batches) > 1:
-            rows = np.concatenate([piece.rows for piece in slices])
-            rows += np.array([starts[piece.owner()] for piece in slices]).repeat([len(piece.rows) for piece in slices])
+            parts = [piece.rows for piece in slices]
+            rows = np.concatenate(parts)
+            rows += np.array([starts[piece.owner()] for piece in slices]).repeat(list(map(len, parts)))
         selections.append(rows)
     copies = _copy_selections(table, sum(batch.size for batch in batches), selections)
     for slices, data in zip(slices_by_partition.values(), copies, strict=True):
@@ -704,7 +719,8 @@ def _encode_table(
         codec, message = "none", encode_batch(table, memory)
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
-    batch = ProducerBatch(slices, table.num_rows, message, wire_crc(message), int(times.min()), int(times.max()))
+    earliest, latest = times.item(times.argmin()), times.item(times.argmax())  # `min` has a high fixed cost.
+    batch = ProducerBatch(slices, table.num_rows, message, wire_crc(message), earliest, latest)
     batch.attributes = CODEC_ATTRIBUTES[codec] | layout.attributes
     batch.schema_version = layout.schema_version
     if codec != "none":
@@ -744,20 +760,19 @@ class PartitionQueue:
         if not queue:
             return None
         first = queue[0]
-        slices: list[BatchSlice] = []
-        size = count = record_count = 0
-        for piece in queue:
+        slices = [first]
+        size, count = first.size, len(first.rows)
+        for piece in islice(queue, 1, None):
             size += piece.size
-            count += len(piece.rows)
-            if slices:
-                are_tables = first.table is not None and piece.table is not None
-                are_few_records = first.records and piece.records and count <= SMALL_BATCH_RECORDS
-                has_same_form = (are_tables or are_few_records) and piece.layout == first.layout
-                if not has_same_form or size > first.max_joined_size:
-                    break
+            if first.records and piece.records:
+                count += len(piece.rows)
+                can_join = count <= SMALL_BATCH_RECORDS
+            else:
+                can_join = first.table is not None and piece.table is not None
+            if not can_join or piece.layout != first.layout or size > first.max_joined_size:
+                break
             slices.append(piece)
-            record_count = count
-        batch = self._encode(slices, record_count, memory)
+        batch = self._encode(slices, memory)
         for _ in slices:
             queue.popleft()
         return batch
@@ -765,21 +780,19 @@ class PartitionQueue:
     def split_batch(self, batch: ProducerBatch) -> None:
         """Replaces a batch of several slices with its two halves. The batch must not be in the log."""
         middle = len(batch.slices) // 2
-        halves = []
-        for slices in (batch.slices[:middle], batch.slices[middle:]):
-            halves.append(self._encode(slices, sum(len(piece.rows) for piece in slices), None))
-        self.sequence.split(batch, halves)
+        self.sequence.split(batch, [self._encode(batch.slices[:middle]), self._encode(batch.slices[middle:])])
 
-    def _encode(self, slices: list[BatchSlice], record_count: int, memory: ClientMemory | None) -> ProducerBatch:
+    def _encode(self, slices: list[BatchSlice], memory: ClientMemory | None = None) -> ProducerBatch:
         topic = self.topic
         first = slices[0]
         if first.encoded is not None:
             return msgspec.structs.replace(first.encoded, slices=slices)
         if first.table is not None:
             return _encode_table(slices, _join_slices(slices), first.layout, topic.codec, memory)
+        record_count = sum(len(piece.rows) for piece in slices)
         batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
         batch.schema_version = first.layout.schema_version
-        if topic.codec == "none" or sum(piece.size for piece in slices) <= MIN_COMPRESSED_BYTES:
+        if topic.codec == "none" or sum(map(_size_of, slices)) <= MIN_COMPRESSED_BYTES:
             return batch
         layout = BatchLayout(batch.schema_version, batch.attributes)
         table = pa.ipc.read_record_batch(batch.message, topic.schemas.stored(layout))
@@ -918,12 +931,8 @@ class RecordAccumulator:
                     del self.incomplete[batch]
                     self.available_memory += batch.overhead
                     batch.callbacks = None
-                for wake, row in batch.waiters.copy().items():
-                    # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
-                    if (batch.completed == batch.count or batch.is_done(row)) and batch.waiters.pop(
-                        wake, None
-                    ) is not None:
-                        wake()
+                if batch.waiters:
+                    batch.wake_waiters()
             if base_offset >= 0:
                 base_offset += count
         if self.memory_waiters:

@@ -390,7 +390,7 @@ class ProducerCore:
             destination: The partition of all rows, the partition of each row, or None to use the keys.
         """
         memory = self._config.buffer_memory
-        size = table.nbytes + RECORD_OVERHEAD
+        size = topic.size_of(table)
         if size <= memory:
             return [TopicBatch(topic, table, size, self.context, destination)] if table.num_rows else []
         batches = []
@@ -398,7 +398,7 @@ class ProducerCore:
         for piece in split_by_size(table, memory // 4):
             end = start + piece.num_rows
             partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
-            size = min(piece.nbytes + RECORD_OVERHEAD, memory)
+            size = min(topic.size_of(piece), memory)
             batches.append(TopicBatch(topic, piece, size, self.context, partitions))
             start = end
         return batches

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -85,22 +86,22 @@ class Partitioner:
             keys = None
         if keys is None and explicit is None:
             return list(self._assign_unkeyed(count))
-        targets = np.full(count, UNASSIGNED, dtype=np.int64) if explicit is None else explicit.copy()
-        if keys is not None and (unassigned := targets == UNASSIGNED).any():
-            np.copyto(targets, partitions_of_keys(keys, self.partition_count), where=unassigned)
-        unkeyed = np.flatnonzero(targets == UNASSIGNED)
-        for partition, rows in self._assign_unkeyed(len(unkeyed)):
-            targets[unkeyed[rows.start : rows.stop : rows.step]] = partition
+        if explicit is None:
+            targets = partitions_of_keys(keys, self.partition_count)
+        else:
+            targets = explicit.copy()
+            if keys is not None and (unassigned := targets == UNASSIGNED).any():
+                np.copyto(targets, partitions_of_keys(keys, self.partition_count), where=unassigned)
+        if keys is None or keys.null_count:
+            unkeyed = np.flatnonzero(targets == UNASSIGNED)
+            for partition, rows in self._assign_unkeyed(len(unkeyed)):
+                targets[unkeyed[rows.start : rows.stop : rows.step]] = partition
         # The stable sort keeps the order within each partition. NumPy sorts 16-bit integers in linear time.
-        order = np.argsort(targets.astype(np.uint16) if self.partition_count <= 1 << 16 else targets, kind="stable")
+        order = (targets.astype(np.uint16) if self.partition_count <= 1 << 16 else targets).argsort(kind="stable")
         counts = np.bincount(targets)
-        partitions = np.flatnonzero(counts)
-        assigned: list[tuple[int, Rows]] = []
-        start = 0
-        for partition, end in zip(partitions.tolist(), np.cumsum(counts[partitions]).tolist(), strict=True):
-            assigned.append((partition, order[start:end]))
-            start = end
-        return assigned
+        (partitions,) = counts.nonzero()
+        bounds = pairwise(accumulate(counts[partitions].tolist(), initial=0))
+        return [(number, order[start:end]) for number, (start, end) in zip(partitions.tolist(), bounds, strict=True)]
 
     def assign_few(self, keys: Sequence[bytes | None], explicit: Sequence[int | None]) -> list[tuple[int, Rows]]:
         """Works like `assign` on lists, which is faster than NumPy for a few records."""
@@ -140,8 +141,9 @@ def partitions_of_keys(keys: pa.Array, partition_count: int) -> Int64Array:
     """
     if not len(keys):
         return np.zeros(0, np.int64)
-    hashes = np.frombuffer(murmur2_column(*_key_buffers(keys)), "<u4")
-    partitions = (hashes & np.uint32(0x7FFFFFFF)).astype(np.int64) % partition_count
+    hashes = np.frombuffer(murmur2_column(*_key_buffers(keys)), "<u4") & 0x7FFFFFFF
+    # NumPy has vector instructions for the division, but not for the remainder.
+    partitions = (hashes - hashes // partition_count * partition_count).astype(np.int64)
     if keys.null_count:
         valid = np.unpackbits(np.frombuffer(keys.buffers()[0], np.uint8), bitorder="little")
         partitions[valid[keys.offset : keys.offset + len(keys)] == 0] = UNASSIGNED

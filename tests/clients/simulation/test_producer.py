@@ -12,6 +12,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -515,6 +516,47 @@ def test_stalled_partition_does_not_keep_the_memory_of_whole_tables() -> None:
     cluster.requests.clear()
 
     assert pa.total_allocated_bytes() - before < 2_000_000  # The tables had 10 MB.
+
+
+def partitioned(producer: SimulatedProducer, table: pa.RecordBatch) -> pa.RecordBatch:
+    """Returns the rows that the producer keeps for a table."""
+    (batch,) = producer.core.prepare_table(producer.core.topics[TOPIC], table, None, None)
+    batch.partition()
+    return batch.source
+
+
+@pytest.mark.parametrize("rows", [2, 300])
+@pytest.mark.parametrize("is_decoded", [False, True], ids=["slice", "batch of a stream"])
+def test_part_of_a_large_table_does_not_keep_the_rest(rows: int, is_decoded: bool) -> None:
+    _, producer = connected()
+    gc.collect()
+    before = pa.total_allocated_bytes()
+    part = pa.record_batch({"value": [b"x" * 1000] * 5000}).slice(0, rows)
+    if is_decoded:
+        with pa.BufferOutputStream() as stream:
+            stream.write(part.serialize())
+            stream.write(bytes(5_000_000))
+            part = pa.ipc.read_record_batch(stream.getvalue(), part.schema)
+        del stream
+
+    kept = partitioned(producer, part)
+    del part
+
+    assert kept.num_rows == rows
+    assert pa.total_allocated_bytes() - before < 1_000_000
+
+
+@pytest.mark.parametrize(("rows", "shares_values"), [(2, False), (300, True)])
+def test_only_large_binary_columns_are_shared_with_the_caller(rows: int, shares_values: bool) -> None:
+    _, producer = connected()
+    times = np.full(rows, 2**41)
+    table = pa.record_batch({"value": [b"x" * 1000] * rows, "timestamp": pa.array(times, pa.timestamp("ms", "UTC"))})
+
+    kept = partitioned(producer, table)
+    times[:] = 0
+
+    assert kept["timestamp"][0].value == 2**41
+    assert (kept["value"].buffers()[2].address == table["value"].buffers()[2].address) == shares_values
 
 
 def test_waiting_tables_are_partitioned_again_for_a_topic_that_was_created_again() -> None:
