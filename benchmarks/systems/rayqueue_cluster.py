@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rayqueue
-from benchmarks.nodes import Node, one_per_host
+from benchmarks.nodes import Node
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
 from rayqueue._internal.files import MAX_RESERVE_SHARE
@@ -22,10 +22,6 @@ if TYPE_CHECKING:
     import ray.data
 
     from rayqueue.cluster import Cluster
-
-# A producer sends large batches through shared memory if both ends of its connection have the same IP address. A
-# connection to this loopback address comes from 127.0.0.1, so it uses the socket.
-_SECOND_LOOPBACK_ADDRESS = "127.0.0.2"
 
 
 @dataclass(frozen=True)
@@ -146,21 +142,15 @@ class RayqueueSystem(System):
 def start_rayqueue(
     nodes: list[Node],
     brokers: int,
-    uses_sockets: bool = False,
     config: Settings | None = None,
     node_selector: dict[str, str] | None = None,
 ) -> Iterator[RayqueueSystem]:
-    """Starts a cluster and shuts it down afterwards.
-
-    A cluster with several brokers uses sockets for all traffic, even on one machine. A cluster with one broker keeps
-    the shortcuts that rayqueue takes for clients on the same machine, unless `uses_sockets` is set.
-    """
+    """Starts a cluster and shuts it down afterwards."""
     name = f"bench-{uuid.uuid4().hex[:8]}"
-    shares_host = (brokers > 1 or uses_sockets) and len(one_per_host(nodes)) == 1
-    listener = {"listen.host": _SECOND_LOOPBACK_ADDRESS} if shares_host else {}
-    settings = {**listener, **(config or {})}
     try:
-        cluster = rayqueue.start(name, brokers, nodes[0].directory / name, settings, node_selector=node_selector)
+        cluster = rayqueue.start(
+            name, brokers, nodes[0].directory / name, dict(config or {}), node_selector=node_selector
+        )
         with rayqueue.AdminClient(bootstrap_servers=cluster.bootstrap_servers, token=cluster.token) as admin:
             yield RayqueueSystem(cluster, admin, nodes, brokers)
     finally:

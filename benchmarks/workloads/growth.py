@@ -5,7 +5,7 @@ as fast as they can. On one machine, the CPU time and the messages for a row sho
 machines, the same workloads also show how the throughput scales.
 
 Messages are counted as network packets, because that meter is the same for both systems, and includes replication.
-It also includes TCP's acknowledgements and Ray's own traffic. No client uses shared memory to write.
+It also includes TCP's acknowledgements and Ray's own traffic.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from benchmarks.nodes import one_per_host, one_per_machine
 from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, RAYQUEUE, CpuMeter, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
-from benchmarks.systems.rayqueue_cluster import RayqueueSystem, start_rayqueue
+from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.stages import TIMEOUT_S, running_stage
 
@@ -209,9 +209,7 @@ def run_partitions(session: Session) -> dict[Metric, Figure]:
     """One producer writes to one broker. The rounds share their topics, because creating those takes seconds."""
     turns = {}
     with contextlib.ExitStack() as stack:
-        _, *peers = session.systems(brokers=1)
-        over_sockets = stack.enter_context(start_rayqueue(session.nodes, 1, uses_sockets=True))
-        for system in (over_sockets, *peers):
+        for system in session.systems(brokers=1):
             for size in BY_PARTITIONS.sizes:
                 topic = stack.enter_context(system.topic(size, _TOPIC if system.name == RAYQUEUE else None))
                 turns[system.name, size] = functools.partial(_write, session, system, topic, size, 1)

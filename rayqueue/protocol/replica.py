@@ -58,8 +58,8 @@ class ProduceBatch(ApiMessage, gc=False):
         attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
         schema_version: The version of the topic's schema with which the producer encoded the batch.
-        position: The position of the message in the connection's shared memory, in bytes.
-        size: The size of the message in the shared memory, or 0 if the message is in the frame.
+        position: Unused. It keeps the layout of release 0.5.
+        size: Unused, like `position`.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
         transactional_id: The id of the transaction that the batch belongs to, or "".
@@ -128,22 +128,6 @@ class ProduceResponse(ApiMessage, gc=False):
 
     results: list[ProduceResult]
     throttle_ms: int = 0
-
-
-class SharedMemory(ApiMessage):
-    """Memory of the server into which a producer on the same host can write batches.
-
-    Attributes:
-        pid: The server's process id.
-        fd: The file descriptor of the memory in that process.
-        size: The size in bytes.
-        name: The random name of the memory, by which the producer verifies the descriptor.
-    """
-
-    pid: int
-    fd: int
-    size: int
-    name: str
 
 
 # Fetching
@@ -651,7 +635,7 @@ DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, 
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
 FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, IntervalsResponse)
 VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
-SHARE_MEMORY = Api(10_110, "ShareMemory", Empty, SharedMemory)
+# A producer of 0.5 sends the key 10,110 to a server that offers it, so no other RPC can have that key.
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)

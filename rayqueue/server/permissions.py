@@ -443,10 +443,9 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     registry.LIST_SUBJECTS: Permission(_nothing),
     registry.DESCRIBE_SUBJECT: Permission(_nothing),
     # Records. A request can be for several topics, so `ReplicaManager` checks each batch, and `ConsumerSession` checks
-    # each subscription. The handlers of SHARE_MEMORY and LOCATE_DATA offer a user no memory and no files.
+    # each subscription. The handler of LOCATE_DATA offers a user no files.
     replica.PRODUCE: Permission(_nothing),
     replica.FETCH: Permission(_nothing),
-    replica.SHARE_MEMORY: Permission(_nothing),
     replica.LOCATE_DATA: Permission(_nothing),
     controller.INIT_PRODUCER_ID: Permission(_cluster(Operation.IDEMPOTENT_WRITE)),
     replica.DESCRIBE_LOGS: Permission(_nothing, restrict=_restrict_logs),

@@ -27,7 +27,7 @@ from tests.kafka.support import KafkaEnv, build_batch, replace_payload
 from tests.support.env import TIMEOUT, unique_name
 
 ROUNDS = 5
-# A request with this value is converted and validated on another thread, and is sent through shared memory.
+# A request with this value is converted and validated on another thread.
 LARGE_VALUE = os.urandom(600_000)
 SCHEMA = pa.schema([("id", pa.int64()), ("text", pa.string())])
 

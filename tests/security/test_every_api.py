@@ -46,7 +46,7 @@ NEEDS = {
     "Produce": ["write topic"],
     "Fetch": ["read topic"],
     "InitProducerId": ["idempotent_write cluster"],
-    **dict.fromkeys(["ShareMemory", "LocateData", "DescribeLogs", "ListGroups", "ListTransactions"], ()),
+    **dict.fromkeys(["LocateData", "DescribeLogs", "ListGroups", "ListTransactions"], ()),
     "ListHangingTransactions": [],
     **dict.fromkeys(["ListOffsets", "OffsetForLeaderEpoch", "FindTimestamps", "CountSkipped"], ("describe topic",)),
     **dict.fromkeys(["FindGaps", "FindWritten", "DescribeProducers", "QueueSize"], ("describe topic",)),

@@ -102,17 +102,12 @@ def test_external_listener_accepts_only_the_client_token(cluster, topic):
     RawConnection(*broker_address(cluster, INTERNAL), member_token).close()
 
 
-def test_external_listener_shares_neither_files_nor_memory(cluster, topic, monkeypatch):
-    # Some builds of Python lack sealed memory, and the server then offers none to any client.
-    monkeypatch.setattr("rayqueue.server.replication.apis.has_sealed_memory", lambda: True)
-
+def test_external_listener_offers_no_mapped_reads(cluster, topic):
     def leader(host):
         return host, metadata(broker_address(cluster, host), cluster.token, topic).topics[0].partitions[0].port
 
     assert call(leader(INTERNAL), cluster.token, replica.LOCATE_DATA, Empty()).path
     assert call(leader(EXTERNAL), cluster.token, replica.LOCATE_DATA, Empty()) == replica.DataDirectory("", "")
-    with pytest.raises(errors.StorageError):
-        call(leader(EXTERNAL), cluster.token, replica.SHARE_MEMORY, Empty())
 
 
 @pytest.mark.slow

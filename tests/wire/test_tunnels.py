@@ -153,17 +153,13 @@ def test_proxy_needs_credentials(forwarded):
     assert code == errors.AuthenticationError.code
 
 
-def test_client_of_the_proxy_has_only_the_rights_of_an_external_client(cluster, local, monkeypatch):
-    # Some builds of Python lack sealed memory, and the server then offers none to any client.
-    monkeypatch.setattr("rayqueue.server.replication.apis.has_sealed_memory", lambda: True)
+def test_client_of_the_proxy_has_only_the_rights_of_an_external_client(cluster, local):
     leader = HOST, first_address(local)[1] + REPLICA_OFFSET
     for token in (None, read_token(cluster[0].data_dir / MEMBER_TOKEN_FILE)):
         with pytest.raises(errors.AuthenticationError):
             RawConnection(*leader, token)
     with closing(RawConnection(*leader, local["token"])) as connection:
         assert not connection.call(replica.LOCATE_DATA, Empty()).path
-        with pytest.raises(errors.StorageError):
-            connection.call(replica.SHARE_MEMORY, Empty())
         with pytest.raises(errors.AuthenticationError):
             connection.call(METRICS, Empty())
     with connect(local) as broker, pytest.raises(errors.ProtocolError):

@@ -1,4 +1,4 @@
-"""Conversion of records to bytes: serializers, timestamps, headers, record sizes and Arrow IPC messages."""
+"""Conversion of records to bytes: serializers, timestamps, headers and record sizes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
 from rayqueue.format.codec.types import USUAL_TIMESTAMPS
 from rayqueue.format.schema.row_sizes import find_oversized_row
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
-from rayqueue.net.shared_memory import BATCH_BYTES_MIN, ClientMemory
 
 Serializer = Callable[[Any], bytes | None]
 Headers = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]
@@ -248,17 +247,3 @@ def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]
 def _fits(batch: pa.RecordBatch, limit: int) -> bool:
     # The size of the whole buffers is an upper bound that is much faster to compute than `nbytes`.
     return bool(batch.get_total_buffer_size() <= limit or batch.nbytes <= limit)
-
-
-# IPC messages
-
-
-def encode_batch(batch: pa.RecordBatch, memory: ClientMemory | None = None) -> pa.Buffer:
-    """Returns the uncompressed IPC message of a batch.
-
-    Args:
-        batch: The records.
-        memory: The memory shared with the leader. A large message is written there if it fits.
-    """
-    message = memory.write(batch) if memory is not None and batch.get_total_buffer_size() >= BATCH_BYTES_MIN else None
-    return batch.serialize() if message is None else message

@@ -103,12 +103,10 @@ class Transport(Protocol):
     """The byte stream of a connection.
 
     Attributes:
-        is_local: Whether both ends have the same address, which suggests that the server runs on this host.
         unsent_bytes: The number of bytes that `write` has accepted but not sent yet.
         in_foreground: Whether the caller's thread reads the stream.
     """
 
-    is_local: bool
     unsent_bytes: int
     in_foreground: bool
 

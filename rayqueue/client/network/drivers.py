@@ -80,7 +80,6 @@ class SocketTransport:
 
     def __init__(self, driver: Driver, connection: NodeConnection) -> None:
         self.sock: socket.socket | None = None
-        self.is_local = False
         self.unsent_bytes = 0
         self.in_foreground = False
         self._driver = driver
@@ -138,7 +137,6 @@ class SocketTransport:
             if not code:
                 # A healthy leader may stop reading produce requests, so their unacknowledged bytes prove nothing.
                 framing.configure_socket(sock, detect_unacknowledged=self._connection.channel is not Channel.PRODUCE)
-                self.is_local = sock.getsockname()[0] == sock.getpeername()[0]
                 return
         raise OSError(code, os.strerror(code))
 

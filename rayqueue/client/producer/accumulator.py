@@ -53,7 +53,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
-from rayqueue.client.conversion.serialization import check_row_sizes, encode_batch, make_serializer, split_by_size
+from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
@@ -70,7 +70,6 @@ from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
-from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
 
@@ -711,12 +710,10 @@ def _concatenate(tables: list[pa.RecordBatch]) -> pa.RecordBatch:
     return tables[0] if len(tables) == 1 else pa.concat_batches(tables)
 
 
-def _encode_table(
-    slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str, memory: ClientMemory | None = None
-) -> ProducerBatch:
+def _encode_table(slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str) -> ProducerBatch:
     message = None if codec == "none" else compress_batch(table, STORED_CODECS[codec])
     if message is None:
-        codec, message = "none", encode_batch(table, memory)
+        codec, message = "none", table.serialize()
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     earliest, latest = times.item(times.argmin()), times.item(times.argmax())  # `min` has a high fixed cost.
@@ -754,7 +751,7 @@ class PartitionQueue:
         self.failures = 0
         self.last_error: RayQueueError | None = None
 
-    def build_batch(self, memory: ClientMemory | None) -> ProducerBatch | None:
+    def build_batch(self) -> ProducerBatch | None:
         """Removes as many slices as fit into one batch, and encodes them. Returns None if there are no slices."""
         queue = self.slices
         if not queue:
@@ -772,7 +769,7 @@ class PartitionQueue:
             if not can_join or piece.layout != first.layout or size > first.max_joined_size:
                 break
             slices.append(piece)
-        batch = self._encode(slices, memory)
+        batch = self._encode(slices)
         for _ in slices:
             queue.popleft()
         return batch
@@ -782,13 +779,13 @@ class PartitionQueue:
         middle = len(batch.slices) // 2
         self.sequence.split(batch, [self._encode(batch.slices[:middle]), self._encode(batch.slices[middle:])])
 
-    def _encode(self, slices: list[BatchSlice], memory: ClientMemory | None = None) -> ProducerBatch:
+    def _encode(self, slices: list[BatchSlice]) -> ProducerBatch:
         topic = self.topic
         first = slices[0]
         if first.encoded is not None:
             return msgspec.structs.replace(first.encoded, slices=slices)
         if first.table is not None:
-            return _encode_table(slices, _join_slices(slices), first.layout, topic.codec, memory)
+            return _encode_table(slices, _join_slices(slices), first.layout, topic.codec)
         record_count = sum(len(piece.rows) for piece in slices)
         batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
         batch.schema_version = first.layout.schema_version

@@ -54,18 +54,15 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import NO_PRODUCER
 from rayqueue.net.framing import Buffer, negotiate_version
-from rayqueue.net.shared_memory import ClientMemory
 from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
     PRODUCE,
-    SHARE_MEMORY,
     ProduceBatch,
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
-    SharedMemory,
 )
 
 log = logging.getLogger("rayqueue.producer")
@@ -87,11 +84,7 @@ _size_of = attrgetter("size")
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
-    """A produce request with at most one batch for each partition. The sizes are in bytes.
-
-    The request refers to its batches until the response arrives, even if they have expired. This prevents the reuse of
-    their shared memory while the leader may still read it.
-    """
+    """A produce request with at most one batch for each partition. The sizes are in bytes."""
 
     connection: NodeConnection
     sent_at: float
@@ -145,7 +138,6 @@ class Sender:
         self._in_flight: dict[InFlightRequest, None] = {}
         self.policy = SendPolicy(config, accumulator, self._in_flight)
         self._windows: dict[NodeConnection, int] = {}  # The number of further requests that each connection accepts.
-        self._shared_memory: dict[NodeConnection, ClientMemory] = {}
         self._timer: Timer | None = None
         self._run_requested = False
         self._last_sent_at = self._last_leader_check = -math.inf
@@ -383,32 +375,11 @@ class Sender:
         except RayQueueError as error:
             self._scheduler.call_soon(partial(connection.close, error))
             return
-        # Without responses, the producer would not know when the leader has read the shared memory.
-        if connection.transport.is_local and self._config.acks != 0:
-            on_response = partial(self._on_shared_memory, connection)
-            connection.send(SHARE_MEMORY, Empty(), on_response, self._network.request_timeout)
-        else:
-            self._open_window(connection)
-
-    def _on_shared_memory(
-        self, connection: NodeConnection, offer: SharedMemory | RayQueueError, _: Sequence[Buffer]
-    ) -> None:
-        if connection.closed:
-            return
-        if isinstance(offer, SharedMemory):
-            try:
-                self._shared_memory[connection] = ClientMemory(offer)
-            except (OSError, ValueError) as error:
-                log.debug("Failed to share memory with %s, so batches use the socket: %s", connection.address, error)
-        self._open_window(connection)
-
-    def _open_window(self, connection: NodeConnection) -> None:
         limit = 1 if self._config.acks == 0 else min(self._config.max_in_flight, connection.handshake.max_in_flight)
         self._windows[connection] = max(1, limit)
         self.request_run()
 
     def _on_disconnected(self, connection: NodeConnection) -> None:
-        self._shared_memory.pop(connection, None)
         if self._windows.pop(connection, None) is None:
             return
         now = self._scheduler.now()
@@ -480,7 +451,7 @@ class Sender:
                 if not windows.get(connection) or (request is not None and request.size >= max_size):
                     continue
                 try:
-                    encoded = state.next_batch(partial(queue.build_batch, self._shared_memory.get(connection)))
+                    encoded = state.next_batch(queue.build_batch)
                 except Exception as error:
                     if in_caller or queue.slices[0].is_done:
                         raise
@@ -518,7 +489,6 @@ class Sender:
         config = self._config
         connection = request.connection
         counters = self._counters
-        memory = self._shared_memory.get(connection)
         headers = []
         messages = []
         transactional_id = "" if self._identity is None else self._identity.transactional_id
@@ -547,8 +517,7 @@ class Sender:
             counters.batches += 1
             counters.records += batch.record_count
             counters.bytes += len(batch.message)
-            if memory is None or type(batch.message) is bytes or not memory.refer(header, batch.message):
-                messages.append(batch.message)
+            messages.append(batch.message)
         counters.requests += 1
         self._in_flight[request] = None
         self._windows[connection] -= 1

@@ -163,13 +163,6 @@ class ServerConnection(FramedConnection):
             return "member"
         return "kafka" if self.is_kafka else "native"
 
-    @property
-    def is_local(self) -> bool:
-        """Whether the peer uses the internal listener from the same address, so it probably runs on this host."""
-        own = self.transport.get_extra_info("sockname")
-        peer = self.transport.get_extra_info("peername")
-        return self.listener.is_internal and bool(own and peer and own[0] == peer[0])
-
     def _has_disconnected(self) -> bool:
         """Returns whether the peer is gone. The event loop does not report that while reading is paused."""
         if self.transport.is_closing() or (sock := self.transport.get_extra_info("socket")) is None:

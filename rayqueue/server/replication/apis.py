@@ -21,7 +21,6 @@ from rayqueue.errors import (
     ProtocolError,
     RayQueueError,
     RequestTimeout,
-    StorageError,
     from_code,
 )
 from rayqueue.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
@@ -31,7 +30,6 @@ from rayqueue.format.log.runs import RunDecoder
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.tiered.reader import Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
-from rayqueue.net.shared_memory import ServerMemory, has_sealed_memory
 from rayqueue.protocol import backlog
 from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
@@ -70,10 +68,7 @@ _SAMPLE_BYTES = 256 << 10  # The widths of columns are estimated from this much 
 class ProduceSession:
     """The produce requests of one connection, which are answered in their order."""
 
-    def __init__(
-        self, manager: ReplicaManager, server: Server, native: NativeSession, shared_memory: ServerMemory | None
-    ) -> None:
-        self._shared_memory = shared_memory
+    def __init__(self, manager: ReplicaManager, server: Server, native: NativeSession) -> None:
         self._manager = manager
         self._native = native
         self._connection = connection = native.connection
@@ -92,13 +87,6 @@ class ProduceSession:
         """
         connection = self._connection
         started_s = perf_counter()
-        if len(buffers) != len(request.batches) and self._shared_memory is not None and request.acks != 0:
-            size = sum(batch.size for batch in request.batches)
-            if not connection.charges.may_use(size):
-                connection.turns.postpone(size, partial(self._handle_postponed, correlation_id, request, buffers))
-                return
-            # The producer reuses the memory when it gets the response, which a request with acks=0 never does.
-            buffers = self._shared_memory.copy_batches(request.batches, buffers)
         if not buffers or len(buffers) != len(request.batches) or request.acks not in (-1, 0, 1):
             raise ProtocolError(
                 "A produce request needs at least one batch, a buffer for each, and acks of -1, 0 or 1."
@@ -122,10 +110,6 @@ class ProduceSession:
             on_written=on_written,
         )
         self._in_flight.append((correlation_id, delayed, started_s, request))
-
-    def _handle_postponed(self, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]) -> None:
-        self.handle(self._native, correlation_id, request, buffers)
-        self._connection.charges.request_dispatched()
 
     def _respond(self) -> None:
         frames: list[Buffer] = []
@@ -168,7 +152,6 @@ class ReplicaApis:
         self._data_directory = data_directory
         server.register_callback(rpc.PRODUCE, self._start_producing)
         server.quotas.metered[rpc.PRODUCE.key] = QuotaType.PRODUCE
-        server.register_callback(rpc.SHARE_MEMORY, self._share_memory)
         server.register_callback(rpc.FETCH, self._start_fetching)
         server.register_callback(rpc.REPLICATE, self._start_replicating)
         server.register(WRITE_MARKERS, self._write_markers)
@@ -191,29 +174,9 @@ class ReplicaApis:
     def _start_producing(
         self, native: NativeSession, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
     ) -> None:
-        session = ProduceSession(self._manager, self._server, native, None)
+        session = ProduceSession(self._manager, self._server, native)
         native.callbacks[rpc.PRODUCE.key] = session.handle
         session.handle(native, correlation_id, request, buffers)
-
-    def _share_memory(self, native: NativeSession, correlation_id: int, _: Empty, __: list[Buffer]) -> None:
-        connection = native.connection
-        if rpc.PRODUCE.key in native.callbacks:
-            raise ProtocolError("Shared memory can be requested only once, before the first produce request.")
-        if connection.peer.caller is not None or not has_sealed_memory():
-            # The producer uses the socket. An error would appear in the status.
-            native.respond(rpc.SHARE_MEMORY, correlation_id, rpc.SharedMemory(0, 0, 0, ""))
-            return
-        if not connection.is_local:
-            native.fail(correlation_id, StorageError("Only a producer on the same host can share memory."))
-            return
-        try:
-            memory = ServerMemory()
-        except OSError as error:
-            native.fail(correlation_id, StorageError(f"Failed to create the shared memory: {error}"))
-            return
-        connection.on_close(memory.close)
-        native.callbacks[rpc.PRODUCE.key] = ProduceSession(self._manager, self._server, native, memory).handle
-        native.respond(rpc.SHARE_MEMORY, correlation_id, memory.offer)
 
     def _start_fetching(
         self, native: NativeSession, correlation_id: int, request: rpc.FetchRequest, buffers: list[Buffer]

@@ -147,7 +147,7 @@ class Cluster:
 class Transport:
     """A connection in memory. Its requests can still arrive after the client has closed it."""
 
-    is_local = in_foreground = False
+    in_foreground = False
     unsent_bytes = 0
 
     def __init__(self, cluster: Cluster, connection: NodeConnection) -> None:

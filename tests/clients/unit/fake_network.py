@@ -28,7 +28,7 @@ Server = Callable[["FakeTransport", int, Any], None]
 class FakeTransport:
     """Passes each request to the server on the connection's port. Responses arrive in pieces of `chunk_bytes`."""
 
-    is_local = in_foreground = False
+    in_foreground = False
     unsent_bytes = 0
 
     def __init__(self, network: FakeNetwork, connection: NodeConnection) -> None:

@@ -14,7 +14,6 @@ import pytest
 
 from rayqueue.client.conversion.serialization import (
     check_row_sizes,
-    encode_batch,
     make_serializer,
     split_by_size,
     to_bytes,
@@ -114,4 +113,4 @@ def test_split_keeps_all_rows_and_bounds_the_size() -> None:
 def test_slice_is_encoded_without_the_other_rows() -> None:
     table = pa.table({"key": [b"k"] * 200_000, "value": [b"v"] * 200_000})
     piece = TableConverter(UNTYPED_SCHEMA, "t").convert(table, 0).slice(150_000, 1000)
-    assert encode_batch(piece).size < 1.1 * piece.nbytes + 1000
+    assert piece.serialize().size < 1.1 * piece.nbytes + 1000

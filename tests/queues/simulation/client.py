@@ -26,7 +26,7 @@ MAX_METADATA_DELAY_S = 0.02
 class Stream:
     """The client's `Transport` on top of a simulated TCP connection, for which it is the protocol."""
 
-    is_local = in_foreground = False
+    in_foreground = False
     unsent_bytes = 0
 
     def __init__(self, client: ShareClient, connection: NodeConnection) -> None:

@@ -199,7 +199,7 @@ PAIRS = [
 
 # The other protocol has no request for these tasks.
 ONLY_NATIVE = {
-    *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "ShareMemory", "LocateData", "VerifyBatch"),
+    *("DescribeHealth", "DescribeProxyPorts", "OpenTunnel", "Tunnel", "LocateData", "VerifyBatch"),
     *("ListStoredTopics", "RebuildManifests", "CreateBackup"),
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     "CheckRoom",
