@@ -28,16 +28,16 @@ from rayqueue.cli.perf.payload import checksum_column, random_table
 from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_tables
 
 
-def _rate(key: str, title: str) -> Metric:
-    return Metric(key, title, "MB/s", higher_is_better=True, chart_label=title)
+def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
+    return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst")
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.1)
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
 IN_RF1_SUSTAINED = _rate("batches_in_rf1_sustained", "Arrow batches in, RF 1, sustained")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
-OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed")
+OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 1.0)
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
 CPU_MAPPED = Metric(
     "cpu_mapped",

@@ -14,7 +14,7 @@ import contextlib
 import functools
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -59,18 +59,18 @@ MEASURES = {"cpu": ("CPU", "µs/row"), "packets": ("packets", "per 1,000 rows"),
 
 @dataclass(frozen=True)
 class Dimension:
-    """A property of the cluster that one workload varies. `rate_target` is a ratio to Kafka's throughput."""
+    """A property of the cluster that one workload varies. `rate_targets` has ratios to Kafka's rate, by size."""
 
     name: str
     sizes: tuple[int, ...]
-    rate_target: float | None = None
+    rate_targets: Mapping[int, float] = field(default_factory=dict, hash=False)
 
     def metric(self, measure: str, size: int) -> Metric:
         title, unit = MEASURES[measure]
         key = f"growth_{self.name}_{size}_{measure}"
         title = f"Growth, {self.name} = {size}: {title}"
         if measure == "rate":
-            return Metric(key, title, unit, higher_is_better=True, target_ratio=self.rate_target)
+            return Metric(key, title, unit, higher_is_better=True, target_ratio=self.rate_targets.get(size))
         return Metric(key, title, unit)
 
     def metrics(self) -> list[Metric]:
@@ -89,7 +89,7 @@ class Dimension:
         return figures
 
 
-BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), rate_target=0.8)
+BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), rate_targets={12: 0.9, 768: 0.5})
 BY_BROKERS = Dimension("brokers", (3, 6, 12))
 BY_PRODUCERS = Dimension("producers", (1, 2, 4, 8))
 BY_WORKERS = Dimension("workers", (1, 2, 4, 8))

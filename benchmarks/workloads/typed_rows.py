@@ -100,7 +100,7 @@ RATE = Metric(
     "`produce()` of a typed row, to `json.dumps` and confluent-kafka, RF 1",
     "rows/s",
     higher_is_better=True,
-    target_ratio=1.0,
+    target_ratio=2.0,
 )
 
 
