@@ -151,27 +151,21 @@ def _load_native_crc() -> Callable[[int, int, int], int] | None:
 
 
 _native_crc = _load_native_crc()
-_NATIVE_CRC_MIN_BYTES = 64 * 1024  # For smaller buffers, ctypes costs more than releasing the GIL gains.
+MIN_CRC_BYTES_WITHOUT_GIL = 64 * 1024  # For smaller buffers, releasing the GIL costs more than it gains.
 CRC_RELEASES_GIL = _native_crc is not None
 
 
 def crc_of(data: Bytes) -> int:
     """Returns the CRC32C of `data`. Other threads can run while a large buffer is processed."""
-    if _native_crc is not None and len(data) >= _NATIVE_CRC_MIN_BYTES:
+    if _native_crc is not None and len(data) >= MIN_CRC_BYTES_WITHOUT_GIL:
         buffer = data if isinstance(data, pa.Buffer) else pa.py_buffer(data)
         return _native_crc(0, buffer.address, buffer.size)
     return google_crc32c.value(data)
 
 
-def wire_crc(message: pa.Buffer) -> int:
-    """Returns the CRC32C that a producer sends with a message. It covers the body and then the producer's metadata."""
-    body_start = PREFIX_SIZE + int.from_bytes(message[4:8], "little")
-    return google_crc32c.extend(crc_of(message.slice(body_start)), message.slice(0, body_start).to_pybytes())
-
-
-def matches_crc(metadata: bytes, body: Bytes, crc: int) -> bool:
+def matches_crc(metadata: bytes, body_crc: int, crc: int) -> bool:
     """Returns whether a stored message has the given CRC, both in its content and in its header."""
-    computed = google_crc32c.extend(crc_of(body), metadata[:CRC_AT] + _ZERO_CRC + metadata[CRC_END:])
+    computed = google_crc32c.extend(body_crc, metadata[:CRC_AT] + _ZERO_CRC + metadata[CRC_END:])
     return computed == crc and metadata[CRC_AT:CRC_END] == b"%08x" % crc
 
 

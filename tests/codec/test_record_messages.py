@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.codec import NAME, plain
+from rayqueue.format.codec import NAME, plain, wire_crc
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.codec.twins import (
@@ -49,7 +49,7 @@ def test_pyarrow_and_the_reader_read_the_written_message(codec, rows):
     batch = pa.ipc.read_record_batch(message, DEFAULT_SCHEMA)
     batch.validate(full=True)
     assert batch == pa.record_batch(columns_of(rows), schema=DEFAULT_SCHEMA)
-    assert crc == ipc.wire_crc(pa.py_buffer(message))
+    assert crc == wire_crc(pa.py_buffer(message))
     assert as_rows(codec.read_message(message)) == rows
     keys, _, _, times = columns_of(rows)
     assert NAME == "plain" or check_message(message) == (len(rows), keys.count(None), min(times), max(times))

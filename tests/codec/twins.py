@@ -19,7 +19,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge, UnsupportedVersion
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
-from rayqueue.format.codec import plain
+from rayqueue.format.codec import plain, wire_crc
 from rayqueue.format.codec.layouts import describe_message
 from rayqueue.format.codec.types import RECORD_OVERHEAD, JsonConverter, KafkaRun
 from rayqueue.format.json.json_layout import json_layout
@@ -294,7 +294,7 @@ def check_json_parser(schema: LogSchema, payload: bytes, count: int, config: Top
     untyped = plain.from_kafka(*arguments)
     json_codec = schema.conversion(JsonCodec)
     expected = json_codec.to_batch(pa.ipc.read_record_batch(untyped.message, DEFAULT_SCHEMA), config)
-    assert converted.crc == ipc.wire_crc(pa.py_buffer(converted.message))
+    assert converted.crc == wire_crc(pa.py_buffer(converted.message))
     assert converted.optional_columns == schema.attributes_of(expected)
     assert (converted.min_timestamp, converted.max_timestamp) == (untyped.min_timestamp, untyped.max_timestamp)
     rows = pa.ipc.read_record_batch(converted.message, expected.schema)

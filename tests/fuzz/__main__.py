@@ -39,7 +39,7 @@ def main() -> None:
     add = parser.add_argument
     add("inputs", nargs="*", type=Path, help="Run only these saved inputs, to reproduce a finding.")
     add("--minutes", type=float, default=10, help="Time for which the fuzzer runs. Default: 10.")
-    add("--target", default="all", help="The name of the only target to run, such as fuzz_produce_requests.")
+    add("--target", default="all", help="The targets to run, separated by commas, such as fuzz_produce_requests.")
     add("--directory", type=Path, default=ROOT / "build/fuzz", help="The working directory. Default: build/fuzz.")
     args = parser.parse_args()
     if shutil.which("clang++") is None:

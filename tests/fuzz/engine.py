@@ -1,6 +1,6 @@
 """The process in which libFuzzer calls the targets. `tests.fuzz` starts it with AddressSanitizer preloaded.
 
-The arguments are the path of the instrumented extension, the directory for the seeds, the name of the only target or
+The arguments are the path of the instrumented extension, the directory for the seeds, the names of the targets or
 "all", and libFuzzer's arguments.
 """
 
@@ -27,12 +27,13 @@ class InstrumentedExtensionFinder:
 
 
 def main() -> None:
-    program, extension, seed_directory, only_target, *arguments = sys.argv
+    program, extension, seed_directory, wanted, *arguments = sys.argv
     sys.meta_path.insert(0, InstrumentedExtensionFinder(extension))
     targets = importlib.import_module("tests.fuzz.targets")
-    if only_target != "all":
-        targets.select(only_target)
-    targets.twin_servers()  # libFuzzer would avoid the input during which they have started, because it seems slow.
+    if wanted != "all":
+        targets.select(wanted.split(","))
+    if wanted == "all" or "fuzz_produce_requests" in wanted:
+        targets.twin_servers()  # libFuzzer would avoid the input during which they start, because it seems slow.
     for number, seed in enumerate(targets.seeds()):
         Path(seed_directory, f"seed-{number}").write_bytes(seed)
     atheris.Setup([program, *arguments], targets.run_input)

@@ -34,7 +34,7 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.codec import plain
+from rayqueue.format.codec import plain, wire_crc
 from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
@@ -405,7 +405,7 @@ def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, 
         min_timestamp=min(times),
         max_timestamp=max(times),
         attributes=attributes,
-        crc=ipc.wire_crc(pa.py_buffer(data)),
+        crc=wire_crc(pa.py_buffer(data)),
         schema_version=schema.version,
     )
 
@@ -516,17 +516,17 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
 _selected = dict(enumerate(TARGETS))
 
 
-def select(name: str) -> None:
+def select(wanted: list[str]) -> None:
     """Makes `run_input` and `seeds` ignore all other targets.
 
     Raises:
-        ValueError: No target has that name.
+        ValueError: No target has one of the names.
     """
     names = [target.__name__ for target in TARGETS]
-    if name not in names:
-        raise ValueError(f"There is no target {name!r}. The targets are {', '.join(names)}.")
+    if unknown := set(wanted).difference(names):
+        raise ValueError(f"There is no target {min(unknown)!r}. The targets are {', '.join(names)}.")
     for number, other in enumerate(names):
-        if other != name:
+        if other not in wanted:
             del _selected[number]
 
 

@@ -64,8 +64,8 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
-from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, write_buffers
-from rayqueue.format.ipc import declared_decompressed_size, wire_crc
+from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, wire_crc, write_buffers
+from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes

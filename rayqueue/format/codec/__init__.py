@@ -18,7 +18,11 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any, Literal
 
+import google_crc32c
+import pyarrow as pa
+
 from rayqueue.errors import ConfigError
+from rayqueue.format import ipc
 from rayqueue.format.codec import plain
 
 CODEC_VARIABLE = "RAYQUEUE_CODEC"
@@ -70,8 +74,15 @@ from_kafka = _selected(plain.from_kafka)
 to_kafka = _selected(plain.to_kafka)
 json_converter = _selected(plain.json_converter)
 read_produce_request = _selected(plain.read_produce_request)
+crc_of = _selected(plain.crc_of)
 murmur2 = _selected(plain.murmur2)
 murmur2_column = _selected(plain.murmur2_column)
+
+
+def wire_crc(message: pa.Buffer) -> int:
+    """Returns the CRC32C that a producer sends with a message. It covers the body and then the producer's metadata."""
+    body_start = ipc.PREFIX_SIZE + int.from_bytes(message[4:8], "little")
+    return google_crc32c.extend(crc_of(message.slice(body_start)), message.slice(0, body_start).to_pybytes())
 
 
 def partition_of(key: bytes, partitions: int) -> int:

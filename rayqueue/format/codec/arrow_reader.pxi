@@ -2,6 +2,7 @@
 
 cdef int64_t MAX_NODE_LENGTH = ipc.MAX_NODE_LENGTH
 cdef int64_t ENTRY_SIZE = batch_header.ENTRY_SIZE
+cdef int64_t MIN_CRC_BYTES_WITHOUT_GIL = ipc.MIN_CRC_BYTES_WITHOUT_GIL
 cdef uint32_t VALID_ENTRY_CRC = batch_header.VALID_ENTRY_CRC
 cdef int FORMAT_VERSION = batch_header.FORMAT_VERSION
 cdef int COMPRESSION_MASK = batch_header.COMPRESSION_MASK
@@ -65,6 +66,16 @@ cdef inline Span message_of(Span data, Span entries, const Entry* entry) noexcep
     if start < 0 or start + entry.length > data.size:
         return null_span()
     return Span(data.data + <int64_t>start, entry.length)
+
+
+def crc_of(data):
+    cdef Input source = Input(data)
+    cdef uint32_t crc
+    if source.span.size < MIN_CRC_BYTES_WITHOUT_GIL:
+        return crc32c_extend(0, source.span.data, source.span.size)
+    with nogil:
+        crc = crc32c_extend(0, source.span.data, source.span.size)
+    return crc
 
 
 cdef bint matches_crc(Span message, const Entry* entry) noexcept nogil:

@@ -134,7 +134,7 @@ cdef class MessageBuilder:
         free(self.columns)
 
     cdef tuple finish(self, int64_t rows):
-        """Returns the message and its `ipc.wire_crc`."""
+        """Returns the message and its `codec.wire_crc`."""
         self._measure()
         cdef int64_t size = metadata_size(self.node_count, self.buffer_count) + self.body_size
         cdef bytes message = PyBytes_FromStringAndSize(NULL, size)

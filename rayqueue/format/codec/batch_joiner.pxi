@@ -61,6 +61,7 @@ cdef int append_column(ColumnBuilder* builders, const Column* columns, const Fie
     return 0
 
 
+@cython.final
 cdef class JoinedMessage:
     """The state of one call of `CompiledBatchJoiner.join`."""
 
@@ -101,7 +102,9 @@ cdef class JoinedMessage:
         self.rows += rows
         return 0
 
-    cdef int extend(self, Span data, Span entries, const Entry* first, int64_t max_bytes, bint check_crc) except -1 nogil:
+    cdef int extend(
+        self, Span data, Span entries, const Entry* first, int64_t max_bytes, bint check_crc
+    ) except -1 nogil:
         cdef Entry entry
         while self.next_batch < entries.size // ENTRY_SIZE and self.size < max_bytes:
             entry = entry_at(entries, self.next_batch)

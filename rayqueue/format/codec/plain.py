@@ -95,7 +95,7 @@ def write_message(
     headers: Sequence[HeaderPairs | None] | None,
     times: Sequence[int],
 ) -> tuple[bytes, int]:
-    """Returns a record message and its `ipc.wire_crc`.
+    """Returns a record message and its `codec.wire_crc`.
 
     Args:
         keys: The key of each record, or None if no record has one.
@@ -384,7 +384,7 @@ def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int
     If the buffers store rows, one `RowWriter` must have encoded all of them. The message then has its topic's columns.
 
     Returns:
-        The message, its `ipc.wire_crc`, the smallest and the largest timestamp, and the bits of its optional columns.
+        The message, its `codec.wire_crc`, the smallest and the largest timestamp, and the bits of its optional columns.
     """
     fields = []
     for buffer in buffers:
@@ -426,6 +426,9 @@ def row_writer(layout: RowLayout, schema: Any) -> RowWriter | None:
     return None
 
 
+crc_of = ipc.crc_of
+
+
 def count_intact_batches(data: Bytes, entries: bytes) -> int:
     """Returns the number of leading batches that match their CRCs and have the format version of this release.
 
@@ -442,7 +445,8 @@ def count_intact_batches(data: Bytes, entries: bytes) -> int:
             return number
         if entry.format_version != FORMAT_VERSION or not ipc.CRC_END <= entry.header_length <= entry.length:
             return number
-        if not ipc.matches_crc(bytes(message[: entry.header_length]), message[entry.header_length :], entry.crc):
+        metadata, body = message[: entry.header_length], message[entry.header_length :]
+        if not ipc.matches_crc(bytes(metadata), crc_of(body), entry.crc):
             return number
     return len(parsed)
 

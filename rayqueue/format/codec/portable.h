@@ -27,13 +27,29 @@ static const uint8_t* const NO_BYTES = (const uint8_t*)"";
 
 // CRC32C
 
+// A state is a polynomial modulo that of CRC32C. Its highest bit is the coefficient of x^0.
+constexpr uint32_t crc32c_times_x(uint32_t state) { return (state >> 1) ^ (state & 1 ? 0x82F63B78 : 0); }
+
+constexpr uint32_t crc32c_multiply(uint32_t state, uint32_t factor) {
+    uint32_t product = 0;
+    for (; factor; factor <<= 1, state = crc32c_times_x(state)) product ^= factor >> 31 ? state : 0;
+    return product;
+}
+
+// Returns the factor by which `size` zero bytes multiply a state. The size must be a power of two.
+constexpr uint32_t crc32c_factor_of_zeros(size_t size) {
+    uint32_t factor = 0x80000000 >> 8;
+    for (; size > 1; size /= 2) factor = crc32c_multiply(factor, factor);
+    return factor;
+}
+
 struct Crc32cTable {
     uint32_t remainders[256];
 
     constexpr Crc32cTable() : remainders() {
         for (uint32_t byte = 0; byte < 256; byte++) {
             uint32_t remainder = byte;
-            for (int bit = 0; bit < 8; bit++) remainder = (remainder >> 1) ^ (remainder & 1 ? 0x82F63B78 : 0);
+            for (int bit = 0; bit < 8; bit++) remainder = crc32c_times_x(remainder);
             remainders[byte] = remainder;
         }
     }
@@ -52,12 +68,28 @@ struct Crc32cTable {
 #endif
 
 #ifdef CRC32C_WORD
+CRC32C_TARGET static inline uint64_t crc32c_word(uint64_t state, const uint8_t* data) {
+    uint64_t word;
+    memcpy(&word, data, 8);
+    return CRC32C_WORD(state, word);
+}
+
+// The instruction takes three cycles, but one can start in every cycle. Large inputs are therefore processed in three
+// independent lanes at a time. A CRC is linear, so the states of the lanes can be combined afterwards.
 CRC32C_TARGET static uint32_t crc32c_words(uint64_t state, const uint8_t* data, size_t words) {
-    for (size_t index = 0; index < words; index++) {
-        uint64_t word;
-        memcpy(&word, data + 8 * index, 8);
-        state = CRC32C_WORD(state, word);
+    constexpr size_t lane_bytes = 8192;
+    constexpr uint32_t skip_lane = crc32c_factor_of_zeros(lane_bytes);
+    size_t size = 8 * words;
+    for (; size >= 3 * lane_bytes; size -= 3 * lane_bytes, data += 3 * lane_bytes) {
+        uint64_t second = 0, third = 0;
+        for (size_t at = 0; at < lane_bytes; at += 8) {
+            state = crc32c_word(state, data + at);
+            second = crc32c_word(second, data + lane_bytes + at);
+            third = crc32c_word(third, data + 2 * lane_bytes + at);
+        }
+        state = crc32c_multiply(crc32c_multiply(state, skip_lane) ^ second, skip_lane) ^ third;
     }
+    for (size_t at = 0; at < size; at += 8) state = crc32c_word(state, data + at);
     return state;
 }
 #endif

@@ -63,7 +63,7 @@ class ArrowBatch(msgspec.Struct, gc=False):
     """The records of a Kafka batch as an uncompressed Arrow message.
 
     Attributes:
-        crc: The message's `ipc.wire_crc`.
+        crc: The message's `codec.wire_crc`.
         optional_columns: The bits of the optional columns that a message of a typed topic has.
         item_count: The number of records and headers.
         rescued_count: The number of records that do not fit the schema of a lenient topic.

@@ -123,7 +123,7 @@ def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.
     if start < 0 or start + length > data.size or header_length > length:
         raise corrupt_batch(entry, "is incomplete")
     message = data.slice(start, length)
-    if check and not ipc.matches_crc(message.slice(0, header_length).to_pybytes(), message.slice(header_length), crc):
+    if check and not ipc.matches_crc(bytes(message[:header_length]), codec.crc_of(message[header_length:]), crc):
         raise corrupt_batch(entry, "does not match its CRC32C")
     return message
 
@@ -184,7 +184,7 @@ def read_records(
     if start < 0 or start + length > len(data) or header_length > length:
         raise corrupt_batch(entry, "is incomplete")
     message = bytes(data[start : start + length])
-    if check_crc and not ipc.matches_crc(message[:header_length], message[header_length:], entry.crc):
+    if check_crc and not ipc.matches_crc(message[:header_length], codec.crc_of(message[header_length:]), entry.crc):
         raise corrupt_batch(entry, "does not match its CRC32C")
     try:
         records = read(message)

@@ -16,7 +16,7 @@ import pyarrow as pa
 
 from rayqueue._internal.files import TEMPORARY_SUFFIX, AppendFile, FileSystem, Piece, sync_file
 from rayqueue.errors import CorruptRecord
-from rayqueue.format import ipc
+from rayqueue.format import codec, ipc
 from rayqueue.format.batch_header import (
     COMPRESSION_MASK,
     DELETE_HORIZON,
@@ -560,7 +560,8 @@ class SegmentScanner:
             header = ipc.read_header(metadata)
         except CorruptRecord as error:
             raise InvalidMessage("the batch header is corrupt") from error
-        return ScannedBatch(LogBatch(header, metadata, body), position, ipc.matches_crc(metadata, body, header.crc))
+        is_intact = ipc.matches_crc(metadata, codec.crc_of(body), header.crc)
+        return ScannedBatch(LogBatch(header, metadata, body), position, is_intact)
 
     def find_batch(self, start: int) -> int:
         """Returns the first position from `start` that looks like a batch, or the size of the file if there is none.

@@ -80,7 +80,7 @@ class ProducedBatch(msgspec.Struct, gc=False):
     Attributes:
         records: The uncompressed message and its description.
         message: The message in the codec in which it is stored.
-        crc: The `ipc.wire_crc` of `message`.
+        crc: The `codec.wire_crc` of `message`.
         attributes: The bits for its compression and its optional columns.
     """
 
@@ -159,7 +159,7 @@ def _compress(records: ArrowBatch, schema: LogSchema, codec_name: str) -> Produc
     if message is None:
         return ProducedBatch(records, records.message, records.crc, records.optional_columns)
     attributes = records.optional_columns | CODEC_ATTRIBUTES[codec_name]
-    return ProducedBatch(records, message, ipc.wire_crc(message), attributes)
+    return ProducedBatch(records, message, codec.wire_crc(message), attributes)
 
 
 def _uses_append_time(config: TopicConfig) -> bool:
@@ -180,7 +180,7 @@ def _parse_json(untyped: ArrowBatch, schema: LogSchema, config: TopicConfig) -> 
     columns = schema.attributes_of(rows)
     rescued_count = rows.num_rows - rows.column(schema.names.rescued_error).null_count if columns & HAS_RESCUED else 0
     return msgspec.structs.replace(
-        untyped, message=message, crc=ipc.wire_crc(message), optional_columns=columns, rescued_count=rescued_count
+        untyped, message=message, crc=codec.wire_crc(message), optional_columns=columns, rescued_count=rescued_count
     )
 
 

@@ -142,7 +142,7 @@ class LogValidator:
         body_at = ipc.PREFIX_SIZE + int.from_bytes(view[4:8], "little")
         metadata = bytes(view[:body_at])
         body = view[body_at:]
-        body_crc = ipc.crc_of(body)
+        body_crc = codec.crc_of(body)
         if google_crc32c.extend(body_crc, metadata) != batch.crc:
             raise CorruptRecord("The batch does not match its CRC32C. It was corrupted in transit.")
 
@@ -220,7 +220,7 @@ class LogValidator:
         message = empty_message(self._schemas.stored(layout))
         template = ipc.metadata_template(message)
         size = ipc.CRC_END + len(template[1]) + message.body.size
-        return ValidatedBatch(template, message.body, ipc.crc_of(message.body), size, layout)
+        return ValidatedBatch(template, message.body, codec.crc_of(message.body), size, layout)
 
     def _convert(
         self, batch: ValidatedBatch, records: pa.RecordBatch, compression: str, target: BatchLayout
@@ -241,7 +241,7 @@ class LogValidator:
         if compression != "none":
             size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
         size += ipc.CRC_END + len(template[1])
-        return ValidatedBatch(template, message.body, ipc.crc_of(message.body), size, target)
+        return ValidatedBatch(template, message.body, codec.crc_of(message.body), size, target)
 
     def _check_sizes(self, message: ipc.IpcMessage) -> int:
         """Bounds the memory that decoding can take, and returns the size of the decompressed body."""
@@ -390,7 +390,7 @@ def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
         metadata = bytes(view[start : start + header_length])
         body = view[start + header_length : start + length]
         start += length
-        if start > len(view) or not ipc.matches_crc(metadata, body, header.crc):
+        if start > len(view) or not ipc.matches_crc(metadata, codec.crc_of(body), header.crc):
             raise CorruptRecord(
                 f"The batch with offsets {header.base_offset} to {header.last_offset} does not match its CRC32C.",
                 offset=header.base_offset,

@@ -18,8 +18,8 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.format import ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, NO_PRODUCER, parse_valid_entries
+from rayqueue.format.codec import wire_crc
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
 from rayqueue.net.connection import ClientConnection
@@ -172,7 +172,7 @@ class Producer(Client):
         is_idempotent = self.producer_id != NO_PRODUCER
         identity = (self.producer_id, self.epoch, self.sequence) if is_idempotent else (NO_PRODUCER, -1, -1)
         self.sequence += count
-        crc = ipc.wire_crc(pa.py_buffer(message.header + body))
+        crc = wire_crc(pa.py_buffer(message.header + body))
         attributes = COMPRESSION_CODES[codec] | self._schema.attributes_of(rows)
         description = rpc.ProduceBatch(
             TOPIC_ID, self.index, -1, *identity, count, now_ms, now_ms, attributes, crc, self._schema.version

@@ -129,7 +129,7 @@ def test_aborted_transactions_are_forgotten_with_their_records() -> None:
     partition.producers.transactions.forget_before(4)
     partition.reload()
     assert partition.aborted == [AbortedTransaction(A, 3, 5)]
-    assert readers_copy.contains(A, 0)
+    assert readers_copy.ordered[0] == AbortedTransaction(A, 0, 2)
     partition.producers.transactions.forget_before(6)
     assert not partition.aborted
 

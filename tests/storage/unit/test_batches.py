@@ -79,7 +79,7 @@ def flipped(data: bytes, position: int) -> bytes:
 def test_header_round_trips_through_the_metadata_and_the_index(header: BatchHeader) -> None:
     result = ipc.to_log_batch(encode_batch(ROWS), header)
     assert ipc.read_header(result.metadata) == header
-    assert ipc.matches_crc(result.metadata, result.body, header.crc)
+    assert ipc.matches_crc(result.metadata, ipc.crc_of(result.body), header.crc)
     entry = pack_entry(header, 64, 800, 400)
     assert entry_is_valid(entry) and len(entry) == 96
     (parsed,) = parse_valid_entries(entry)
