@@ -17,6 +17,7 @@ from rayqueue.testing import wait_until
 
 # The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
 TIMEOUT = 30.0
+INDEX_BYTES_PER_BATCH = 96  # The guide to operations has this figure.
 
 
 def unique_name(prefix: str) -> str:

@@ -210,10 +210,10 @@ class ProducerTopic:
         self.partitioner.configure(strategy, self.partition_count, with_leader)
         partition_by = settings.get("partition.by") if config.partitioner is None else None
         self.partition_column = partition_by or info.key_column or None
-        columns = enumerate(self.schema.root.children)
-        self.partition_position, self.partition_field_id = next(
-            ((position, one.id) for position, one in columns if one.name == self.partition_column), (None, None)
-        )
+        columns = self.schema.root.children
+        position = next((at for at, column in enumerate(columns) if column.name == self.partition_column), None)
+        self.partition_position: int | None = position
+        self.partition_field_id: int | None = None if position is None else columns[position].id
         is_compacted = "compact" in settings.get("cleanup.policy", "")
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info

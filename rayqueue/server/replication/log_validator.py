@@ -279,10 +279,10 @@ def create_checker(schema: LogSchema, attributes: int) -> BatchChecker | None:
         return None
     stored = schema.stored(attributes)
     layout = describe_message(schema.declared.values(), list(stored)[len(schema.declared) :])
+    if layout is None:
+        return None
     key_column = stored.get_field_index(schema.key_column or schema.names.key)
-    return layout and codec.batch_checker(
-        msgspec.structs.replace(layout, key_column=key_column), schema.names.timestamp
-    )
+    return codec.batch_checker(msgspec.structs.replace(layout, key_column=key_column), schema.names.timestamp)
 
 
 def _check_layout(message: ipc.IpcMessage, schema: LogSchema, attributes: int) -> None:

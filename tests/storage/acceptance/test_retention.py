@@ -9,9 +9,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import OFFSET_END, TopicPartition, errors
-from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.testing import wait_until
-from tests.support.env import TIMEOUT, Env
+from tests.support.env import INDEX_BYTES_PER_BATCH, TIMEOUT, Env
 
 FREQUENT_CHECKS = {"log.retention.check.interval.ms": 50}
 YEAR_2020_MS = 1_600_000_000_000
@@ -29,7 +28,7 @@ def test_size_retention_deletes_the_oldest_segments_on_every_replica(start_clust
     assert 0 < remaining[0] < 39
     assert remaining == list(range(remaining[0], 40))
     size = env.partition(topic).size
-    assert env.disk_averages(topic) == (1, pytest.approx(size / len(remaining) + ENTRY_SIZE, rel=0.05))
+    assert env.disk_averages(topic) == (1, pytest.approx(size / len(remaining) + INDEX_BYTES_PER_BATCH, rel=0.05))
 
 
 @pytest.mark.slow
@@ -49,7 +48,7 @@ def test_disk_averages_survive_a_partial_deletion_and_a_restart(start_cluster):
     topic = env.topic()
     for rows in (1, 2, 9):
         env.write_table(topic, pa.table({"value": [b"row"] * rows}))
-    averages = (4, (len(env.stored_bytes(0, topic)) + 3 * ENTRY_SIZE) / 12)
+    averages = (4, (len(env.stored_bytes(0, topic)) + 3 * INDEX_BYTES_PER_BATCH) / 12)
     assert env.disk_averages(topic) == averages
     env.admin.delete_records({(topic, 0): 2})  # The segment stays on the disk.
     env.restart_replica(0)

@@ -11,11 +11,10 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.cli_support import Cli
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
-from tests.support.env import TIMEOUT, Env, numbers, take
+from tests.support.env import INDEX_BYTES_PER_BATCH, TIMEOUT, Env, numbers, take
 from tests.support.tiering_support import (
     SETTINGS,
     TIERED,
@@ -61,7 +60,7 @@ def test_consumer_reads_across_the_boundary(env: Env, mapped_reads):
     partition = env.partition(topic)
     assert (partition.start_offset, partition.local_start_offset, partition.records) == (0, 6000, 6010)
     assert partition.remote_size > 0
-    assert env.disk_averages(topic) == (1, (partition.size + 10 * ENTRY_SIZE) / 10)
+    assert env.disk_averages(topic) == (1, (partition.size + 10 * INDEX_BYTES_PER_BATCH) / 10)
     assert env.read_numbers(topic, mapped_reads=mapped_reads) == list(range(6010))
     assert [message.offset() for message in read_with_kafka(env, topic, 6010)] == list(range(6010))
 

@@ -9,10 +9,9 @@ from unittest.mock import ANY
 import pytest
 
 from rayqueue import ShareConsumer, TopicPartition, aio, errors
-from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, USAGE_ERROR, Cli
-from tests.support.env import TIMEOUT, take, unique_name
+from tests.support.env import INDEX_BYTES_PER_BATCH, TIMEOUT, take, unique_name
 from tests.support.queue_support import share_group
 from tests.support.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
 
@@ -91,7 +90,7 @@ def test_counts_stay_exact_when_the_leader_remembers_parts_of_them(env):
     consumer.assign([TopicPartition(topic, 0, 0)])
     for _ in range(2):
         assert sum(consumer.lag().values()) == 1100
-        assert env.disk_averages(topic) == (1, (len(env.stored_bytes(0, topic)) + 1101 * ENTRY_SIZE) / 1100)
+        assert env.disk_averages(topic) == (1, (len(env.stored_bytes(0, topic)) + 1101 * INDEX_BYTES_PER_BATCH) / 1100)
         for offset, lag in ((0, 550), (500, 300), (1024, 38)):
             env.admin.reset_group_offsets(group, {(topic, 0): offset})
             assert env.admin.describe_group(group).lag == lag
