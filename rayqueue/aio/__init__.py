@@ -86,7 +86,7 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
-from rayqueue.client.conversion.large_inputs import is_pandas, open_stream
+from rayqueue.client.conversion.large_inputs import estimate_size, is_pandas, open_stream
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.kafka_names import methods_reject_kafka_names, rejects_kafka_names
@@ -1029,8 +1029,9 @@ def _is_small(data: Any) -> bool:
     if isinstance(data, (pa.Table, pa.RecordBatch)):
         return bool(data.get_total_buffer_size() <= _MAX_INLINE_TABLE_BYTES)
     # The length of another library's DataFrame can require a query.
-    is_in_memory = isinstance(data, (list, tuple)) or (is_pandas(data) and type(data).__module__.startswith("pandas"))
-    return is_in_memory and len(data) <= _MAX_INLINE_ROWS
+    if is_pandas(data) and type(data).__module__.startswith("pandas"):
+        return len(data) <= _MAX_INLINE_ROWS and estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
+    return isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
 
 
 class Producer(BaseProducer[AsyncioDriver]):

@@ -370,7 +370,8 @@ class ProducerConfig(CommonConfig, kind="producer"):
     buffer_memory: int = setting(
         64 << 20,
         byte_size(1024),
-        "Maximum total size of unacknowledged records, in bytes. `produce` blocks while the buffer is full.",
+        "Maximum total size of unacknowledged records, in bytes. It includes a few kilobytes for each part of a "
+        "table. `produce` blocks while the buffer is full.",
         aliases=["queue.buffering.max.kbytes"],
         convert_alias=_kibibytes,
     )

@@ -224,12 +224,16 @@ class CompletedFetch:
         else:
             decoded.next_offset = entry.last_offset + 1
             decoded.offsets = range(decoded.base_offset, decoded.next_offset)
-            decoded.raw_keys, decoded.raw_values, headers, decoded.timestamps = records
-            decoded.raw_headers = headers or [None] * len(decoded.offsets)
+            decoded.timestamps = records.times
+            decoded.raw_headers = records.headers or [None] * len(decoded.offsets)
             if layout.typed:
                 decoded.values = records.values
+            else:
+                decoded.raw_values = records.values
             if layout.key_column:
                 decoded.keys = records.keys
+            else:
+                decoded.raw_keys = records.keys
         self._decoded = decoded
         return decoded
 

@@ -84,7 +84,7 @@ def divide(data: Any) -> Iterator[Any]:
     """Yields consecutive parts of about `MAX_PART_BYTES` at most. Small or invalid data is the only part."""
     if is_frame(data) and hasattr(data, "__arrow_c_stream__") and not is_pandas(data):
         data = pa.table(data)  # For example, Polars exports its columns without a copy.
-    rows, size = _measure(data)
+    rows, size = estimate_size(data)
     if rows <= 1 or size <= MAX_PART_BYTES:
         yield _detach(data)
         return
@@ -117,7 +117,7 @@ def _detach_column(column: pa.Array | pa.ChunkedArray) -> pa.Array | pa.ChunkedA
     return pa.concat_arrays([column]) if column.get_total_buffer_size() > _MAX_OFFSET else column
 
 
-def _measure(data: Any) -> tuple[int, float]:
+def estimate_size(data: Any) -> tuple[int, float]:
     """Returns the number of rows and their estimated size after the conversion. Both are 0 for invalid data."""
     if isinstance(data, (pa.Table, pa.RecordBatch)):
         # Both bounds take much less time than the estimate. Each row, or else each chunk, can use the same buffers.

@@ -98,6 +98,7 @@ FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested 
 IPC_HEADER_BYTES = 96
 IPC_ENTRY_BYTES = 16
 
+_overhead_of = attrgetter("overhead")
 _records_of = attrgetter("records")
 _size_of = attrgetter("size")
 _is_tombstone = attrgetter("is_tombstone")
@@ -324,6 +325,8 @@ class BatchSlice(msgspec.Struct, eq=False):
         table: An Arrow batch with the records, which the slices of several tables can share.
         first_row: The position of the records in `table`.
         encoded: The finished batch of a large slice, which no other slice joins.
+        overhead: The part of the batch's `overhead` that this slice returns, so that a stalled partition does not keep
+            the share of the others.
         is_done: Whether the records have their outcome.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
@@ -340,6 +343,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     table: pa.RecordBatch | None = None
     first_row: int = 0
     encoded: ProducerBatch | None = None
+    overhead: int = 0
     is_done: bool = False
     base_offset: int = -1
     append_time: int = -1
@@ -372,7 +376,7 @@ class TopicBatch:
         source: The records of a sealed batch. They are kept until the first outcome, to be partitioned again if needed.
         count: The number of records. It is final once the batch has been sealed.
         size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
-        overhead: The further share for the objects that hold the records, which is returned with the last outcome.
+        overhead: The further share for the objects that hold the records. It includes that of the waiting slices.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
         created: The time at which the accumulator accepted the batch.
@@ -639,10 +643,10 @@ def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -
     return copies
 
 
-def _copy_small_slices(pending: deque[TopicBatch]) -> int:
+def _copy_small_slices(pending: deque[TopicBatch]) -> list[BatchSlice]:
     """Copies the small slices of the first pending tables into one Arrow batch for each partition.
 
-    It returns the number of these batches. It can be repeated after an interrupt.
+    It returns the last slice of each of these batches. It can be repeated after an interrupt.
     """
     batches = _joinable_tables(pending)
     slices_by_partition: defaultdict[int, list[BatchSlice]] = defaultdict(list)
@@ -671,7 +675,7 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> int:
             first_row += len(piece.rows)
     for batch in batches:
         batch.uncopied = ()
-    return len(copies)
+    return [slices[-1] for slices in slices_by_partition.values()]
 
 
 def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
@@ -832,10 +836,12 @@ class RecordAccumulator:
         open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
-        if batch.is_table:
-            slice_count = len(batch.slices or ())
-            table_count = max(1, slice_count - len(batch.uncopied))
-            batch.overhead = slice_count * SLICE_OVERHEAD + table_count * topic.table_overhead
+        if slices := batch.slices:
+            # A slice either has its own copy, or shares the table.
+            share = topic.table_overhead // len(slices)
+            for piece in slices:
+                piece.overhead = share if piece.table is None else topic.table_overhead
+            batch.overhead = len(slices) * SLICE_OVERHEAD + sum(map(_overhead_of, slices))
         # These statements contain no call, so a signal handler cannot run between them.
         batch.created = now
         if records is not None:
@@ -848,9 +854,10 @@ class RecordAccumulator:
         topic.pending += (batch,)
         topic.accepted_bytes += batch.size
 
-    def _charge(self, batch: TopicBatch, overhead: int) -> None:
-        """Counts memory that a batch already uses. If that overdraws the buffer, the next batch waits."""
-        batch.overhead += overhead
+    def _charge(self, piece: BatchSlice, overhead: int) -> None:
+        """Counts memory that a slice already uses. If that overdraws the buffer, the next batch waits."""
+        piece.batch.overhead += overhead
+        piece.overhead += overhead
         self.available_memory -= overhead
 
     def reserve(self, batch: TopicBatch, size: int) -> bool:
@@ -890,7 +897,8 @@ class RecordAccumulator:
         if batch.topic_id != topic.info.topic_id:
             batch.partition()
         if batch.uncopied:
-            self._charge(batch, _copy_small_slices(topic.pending) * topic.table_overhead)
+            for piece in _copy_small_slices(topic.pending):
+                self._charge(piece, topic.table_overhead)
         batch.queued = True
         del topic.pending[0]
         for piece in batch.slices or ():
@@ -918,7 +926,8 @@ class RecordAccumulator:
                 piece.is_done = True
                 piece.records = piece.table = piece.encoded = batch.source = None
                 batch.completed += count
-                self.available_memory += piece.size
+                batch.overhead -= piece.overhead
+                self.available_memory += piece.size + piece.overhead
                 if error is not None:
                     self.failed_records += count
                     self._on_failure(batch, piece)

@@ -77,17 +77,26 @@ class SendPolicy:
 
     A batch is sent as soon as none of these rules holds it. `flush` overrides all of them.
 
-    | Rule | It applies if | The batch waits until | The wait also ends if |
-    |---|---|---|---|
-    | Linger | `linger.ms` is set | that time has passed | a batch is full, or a caller waits for memory or a table |
-    | Busy sender | requests are in flight | their responses arrive, or 25 ms | a batch is full, or memory is short |
-    | Tight loop | `produce` follows a send at once | 3 times that send's duration, or 25 ms | as above, or `result` |
-    | Round | the last send was a `Round` | it is acknowledged, or 1 ms for each partition | the next round is full |
-    | Backlog | also half of the buffer is used | the round is acknowledged, or 1 s | as above, or `result` |
-    | Burst | tables keep following a round | the tables pause, or 250 ms | as above, or `result` |
+    | Rule        | It holds                         | Until                        | At most                 | Ends  |
+    | ----------- | -------------------------------- | ---------------------------- | ----------------------- | ----- |
+    | Linger      | the open batch                   | `linger.ms` has passed       |                         | F M   |
+    | Linger      | tables                           | `linger.ms` has passed       |                         | F M R |
+    | Busy sender | the open batch, after its linger | `is_busy` is false           | 25 ms                   | F M   |
+    | Tight loop  | the open batch after a send      | 3 times that send's duration | 25 ms                   | F M R |
+    | Round       | all batches after a round        | the round is acknowledged    | 1 ms for each partition | N     |
+    | Backlog     | those, with a half-full buffer   | the round is acknowledged    | 1 s                     | N R   |
+    | Burst       | rapid tables after a round       | the tables pause             | 250 ms                  | N R   |
 
-    `result` means that a caller waits for one of the topic's pending records. The second and the third rule hold only
-    the open batch, to which `produce` appends. The others hold all pending batches of the topic, in their order.
+    The last column has the events that end a wait early:
+
+    * F: A batch is full.
+    * M: A caller waits for memory.
+    * R: A caller waits for the result of one of the topic's pending batches.
+    * N: The pending batches fill the next round.
+
+    The *open batch* is the one to which `produce` appends. It follows a send in a *tight loop* if the pause before it
+    was shorter than that send. A *round* is a send of at least 64 KiB to at least eight partitions. The batches of a
+    topic keep their order, so a batch that waits also holds the later ones.
 
     A round is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
 
@@ -108,7 +117,8 @@ class SendPolicy:
         # The buffer must have room for one round in flight and for the next one.
         self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
         self._rounds: dict[ProducerTopic, Round] = {}
-        self._send_ended_at = self._futile_wait_at = -math.inf
+        self._send_ended_at = -math.inf
+        self._futile_waits: dict[ProducerTopic, float] = {}  # The end of the last wait that has gathered nothing.
         self._send_durations = (0.0, 0.0)  # They are those of the last two sends.
         # These describe the pending batches of each topic.
         self._lingering_bytes: dict[ProducerTopic, Counter[int]] = {}  # The size of the tables in each partition.
@@ -124,20 +134,20 @@ class SendPolicy:
         until = self._topic_deadline(topic, first.created)
         return max(until, self._open_batch_deadline(first, now)) if first is topic.open_batch else until
 
-    def take_due(self, topic: ProducerTopic, now: float) -> list[TopicBatch]:
-        """Returns the leading pending batches that no rule holds. The caller must enqueue them."""
+    def release_due(self, topic: ProducerTopic, now: float) -> list[TopicBatch]:
+        """Ends the wait of the leading pending batches that no rule holds, and returns them for `enqueue`."""
         if topic.pending and now < self.send_time(topic, now):
             return []
         due = list(topic.pending)
         if len(due) > 1 and due[-1] is topic.open_batch and now < self._open_batch_deadline(due[-1], now):
             due.pop()
         if topic in self._tight_loop_ends and sum(batch.undelivered for batch in due) == 1:
-            self._futile_wait_at = now
+            self._futile_waits[topic] = now
         self._end_wait(topic)
         return due
 
     def is_busy(self, now: float) -> bool:
-        """Returns whether a response will soon give the sender another chance to send."""
+        """Returns whether a response will soon give the sender another chance to send. See `BUSY_REQUESTS`."""
         accumulator = self._accumulator
         if not self._in_flight and not accumulator.ready:
             return False
@@ -184,13 +194,15 @@ class SendPolicy:
         if batch.is_table:
             self._on_table(batch)
             return
-        # `produce` starts a batch behind another one of its own only if that one is full.
-        if len(topic.pending) > 1 and (batch is not topic.open_batch or not topic.pending[-2].is_table):
-            self._urgent.add(topic)
+        if len(topic.pending) > 1:
+            is_full = batch is not topic.open_batch
+            follows_full_batch = not topic.pending[-2].is_table  # Otherwise `produce` would have appended to it.
+            if is_full or follows_full_batch:
+                self._urgent.add(topic)  # A full batch must not wait behind a table that lingers.
         # The shorter of two durations ignores a send during which the process was paused.
         send_s = min(self._send_durations)
         is_tight_loop = batch.created - self._send_ended_at < send_s
-        if is_tight_loop and batch.created - self._futile_wait_at > TIGHT_LOOP_RETRY_S:
+        if is_tight_loop and batch.created - self._futile_waits.get(topic, -math.inf) > TIGHT_LOOP_RETRY_S:
             self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * send_s, MAX_GATHER_S)
 
     def _on_table(self, batch: TopicBatch) -> None:
@@ -242,6 +254,7 @@ class SendPolicy:
     def on_topic_replaced(self, topic: ProducerTopic) -> None:
         """Forgets a deleted topic. Batches that have become pending again have already waited, so they are due."""
         self._rounds.pop(topic, None)
+        self._futile_waits.pop(topic, None)
         self._end_wait(topic)
         if topic.pending:
             self._urgent.add(topic)  # A flush may be waiting for them, so a later table must not make them linger.

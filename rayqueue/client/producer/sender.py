@@ -411,7 +411,7 @@ class Sender:
         accumulator = self._accumulator
         sent: dict[ProducerTopic, list[TopicBatch]] = {}
         for topic in list(accumulator.active_topics):
-            if due := self.policy.take_due(topic, now):
+            if due := self.policy.release_due(topic, now):
                 sent[topic] = due
             for batch in due:
                 try:

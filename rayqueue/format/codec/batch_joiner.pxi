@@ -86,6 +86,8 @@ cdef class JoinedMessage:
         if check_crc and not matches_crc(message, entry):
             decline()
         self.checker.check(message)
+        if self.joiner.timestamp_node >= 0 and self.checker.columns[self.joiner.timestamp_node].validity.size >= 0:
+            decline()  # The append time would have to replace these nulls.
         if entry.attributes & SPARSE_BATCH:
             return check_record_offsets(&self.checker.message, entry)
         return 0 if self.checker.message.rows == entry.record_count else decline()

@@ -278,6 +278,7 @@ cdef class RecordBuffer:
             if self.stores_rows:
                 selected.row_objects.append(self.row_objects[row])
             selected.count += 1
+        selected.row_writer = self.row_writer
         selected.is_sealed = True
         return selected
 

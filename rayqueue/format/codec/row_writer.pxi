@@ -27,8 +27,9 @@ cdef class EncodedRow:
 
     is_tombstone = False
 
-    def __init__(self):
-        raise TypeError("Only a row writer creates an encoded row.")
+    def __cinit__(self, CompiledRowWriter writer not None, dict row not None):
+        self.writer = writer
+        self.put_struct(writer.table.fields, row, True)
 
     def __dealloc__(self):
         free(self.data.data)
@@ -230,11 +231,13 @@ cdef class EncodedRow:
         cdef const uint8_t* at = self.data.data
         cdef uint8_t[8] number
         cdef int position
-        if not 0 <= column < root.child_count or not has_values(&root.children[column]):
+        if not 0 <= column < root.child_count:
+            raise IndexError(f"The row has no column {column}.")
+        cdef const Field* field = &root.children[column]
+        if field.kind not in (KIND_INTEGER, KIND_STRING, KIND_BINARY, KIND_UUID, KIND_JSON, KIND_OPAQUE):
             raise ValueError(f"Column {column} cannot be a key.")
         for position in range(column):
             skip_encoded(&root.children[position], &at)
-        cdef const Field* field = &root.children[column]
         if next_tag(&at) == TAG_NULL:
             return None
         cdef Span content = next_content(field, &at)
@@ -331,13 +334,10 @@ cdef class CompiledRowWriter:
     def encode(self, row):
         if type(row) is not dict:
             return None
-        cdef EncodedRow encoded = EncodedRow.__new__(EncodedRow)
-        encoded.writer = self
         try:
-            encoded.put_struct(self.table.fields, row, True)
+            return EncodedRow.__new__(EncodedRow, self, row)
         except (Declined, ArithmeticError, RecursionError, TypeError, ValueError):
             return None  # `RowValidator` then raises the error, with the name of the field.
-        return encoded
 
 
 def row_writer(layout, schema):

@@ -347,6 +347,18 @@ def test_objects_of_small_tables_count_in_the_buffer() -> None:
     producer.flush()
 
 
+def test_stalled_leader_does_not_keep_the_overhead_of_other_partitions() -> None:
+    def used_memory(frozen: Any) -> float:
+        cluster, producer = connected(48)
+        cluster.frozen.update(frozen)
+        producer.produce_table([b"%d" % number for number in range(300)], VALUE_AS_KEY)
+        producer.advance()
+        metrics = producer.core.sender.metrics()
+        return metrics["buffer-total-bytes"] - metrics["buffer-available-bytes"]
+
+    assert 0 < used_memory(LEADERS[:1]) < 0.6 * used_memory(LEADERS)
+
+
 # Many partitions
 
 MANY_PARTITIONS = 32
