@@ -84,7 +84,7 @@ def random_log(random: Random, rows: pa.RecordBatch, attributes: int):
 def test_random_batches_become_one_batch_with_the_same_records(codec, attributes, soak):
     for seed in range(3 * soak):
         random = seeded_random(seed + attributes)
-        schema, rows = stored_rows(generate_table(random, 6, 30))
+        schema, rows = stored_rows(generate_table(random, 6, 30 if seed else 150))
         data, entries, offsets, times = random_log(random, rows, attributes)
         names = [name for name in schema.declared if name == "id" or random.random() < 0.7]
         decoder = run_decoder(codec, schema, attributes & SPARSE_BATCH, (*names, schema.names.timestamp))

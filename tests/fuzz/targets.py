@@ -24,7 +24,6 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
-    COMPRESSION_MASK,
     CONTROL_BATCH,
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
@@ -256,8 +255,22 @@ def fuzz_stored_batches(data: bytes) -> None:
     messages, entries = _repair_checksums(bytearray(messages), entries)
     twins.check_stored_batches(_exact(messages), entries, offset, max_bytes)
     parsed = parse_entries(entries)
-    if parsed and not any(entry.attributes & COMPRESSION_MASK for entry in parsed):
-        twins.check_runs(UNTYPED_SCHEMA, parsed[0].layout.attributes, None, _exact(messages), entries, count < 128)
+    if not parsed:
+        return
+    attributes = parsed[0].layout.attributes
+    if twins.compiled is not None:
+        joiner = twins.run_decoder(twins.compiled, UNTYPED_SCHEMA, attributes)._joiner
+        joiner.join(_exact(messages), entries, 0, 0, max_bytes, count < 128)
+    # Arrow allocates the size that a compressed buffer declares before it fails, which exceeds the fuzzer's limit.
+    if all(_is_uncompressed(messages[entry.position - parsed[0].position :][: entry.length]) for entry in parsed):
+        twins.check_runs(UNTYPED_SCHEMA, attributes, None, _exact(messages), entries, count < 128)
+
+
+def _is_uncompressed(message: bytes) -> bool:
+    try:
+        return ipc.split_message(pa.py_buffer(message)).codec == "none"
+    except CorruptRecord:
+        return False
 
 
 def _repair_checksums(messages: bytearray, entries: bytes) -> tuple[bytes, bytes]:

@@ -123,7 +123,8 @@ def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.
     if start < 0 or start + length > data.size or header_length > length:
         raise corrupt_batch(entry, "is incomplete")
     message = data.slice(start, length)
-    if check and not ipc.matches_crc(bytes(message[:header_length]), codec.crc_of(message[header_length:]), crc):
+    view = memoryview(message)
+    if check and not ipc.matches_crc(bytes(view[:header_length]), codec.crc_of(view[header_length:]), crc):
         raise corrupt_batch(entry, "does not match its CRC32C")
     return message
 

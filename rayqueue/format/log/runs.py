@@ -62,6 +62,11 @@ MAX_RUN_BYTES = 8 << 20
 # Metadata is most of a small batch. A run has room for the metadata of this many, or else a wide topic would have so
 # few rows in each run that its cost would be quadratic in the number of columns.
 _MIN_RUN_BATCHES = 512
+# Arrow's objects for a batch of one row take kilobytes. Joining them early keeps them in the processor's cache.
+_MAX_UNJOINED_BATCHES = 64
+
+# Whether the selected columns of a batch are small, and those columns.
+_Piece = tuple[bool, pa.RecordBatch]
 
 
 class Run(NamedTuple):
@@ -160,7 +165,8 @@ class RunDecoder:
             max_bytes = max(max_bytes, _MIN_RUN_BATCHES * first.header_length)
         max_bytes = min(max(1, max_bytes), MAX_RUN_BYTES)
         buffer = pa.py_buffer(data)
-        pieces: list[tuple[bool, pa.RecordBatch]] = []  # Each batch follows a flag for whether it is small.
+        earlier_pieces: list[_Piece] = []
+        pieces: list[_Piece] = []
         stop = start
         size = 0
         while stop * ENTRY_SIZE < len(entries) and size < max_bytes:
@@ -168,7 +174,7 @@ class RunDecoder:
             if not continues_run(first, entry):
                 break
             joined = None
-            if self._joiner and entry.length <= self._small_bytes and not entry.attributes & COMPRESSION_MASK:
+            if self._joiner and self._is_stored_small(entry):
                 joined = self._joiner.join(data, entries, start, stop, max_bytes - size, check_crc)
             if joined is not None:
                 message, stop, joined_size = joined
@@ -186,16 +192,21 @@ class RunDecoder:
                     break
                 size += message_size(data, position, entry)
             stop += 1
-        return self._finish(_join_small(pieces), entries, start, stop, size)
+            if len(pieces) >= _MAX_UNJOINED_BATCHES:
+                earlier_pieces += _join_small(pieces)
+                pieces = []
+        batches = [batch for _, batch in _join_small(earlier_pieces + pieces)]
+        return self._finish(batches, entries, start, stop, size)
 
-    def _decode(
-        self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, copies: bool
-    ) -> tuple[bool, pa.RecordBatch]:
-        """Decodes one batch with Arrow. Also returns whether its selected columns are small."""
+    def _is_stored_small(self, entry: IndexEntry) -> bool:
+        return entry.length <= self._small_bytes and not entry.attributes & COMPRESSION_MASK
+
+    def _decode(self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, copies: bool) -> _Piece:
+        """Decodes one batch with Arrow."""
         if copies and position >= 0:
             data, position = _copy(memoryview(data)[position : position + entry.length]), 0
         batch = decode_batch(data, position, entry, self._stored, self._timestamp_column, self._indices, check_crc)
-        if is_small := batch.get_total_buffer_size() <= self._small_bytes:
+        if is_small := self._is_stored_small(entry) or batch.get_total_buffer_size() <= self._small_bytes:
             try:
                 batch.validate(full=True)  # Arrow trusts the offsets when it concatenates.
             except pa.ArrowException as error:
@@ -253,13 +264,15 @@ def read_all(data: Bytes, entries: bytes, schema: LogSchema) -> tuple[pa.RecordB
     return rows, np.concatenate([run.offset_array() for run in runs])
 
 
-def _join_small(pieces: list[tuple[bool, pa.RecordBatch]]) -> list[pa.RecordBatch]:
+def _join_small(pieces: list[_Piece]) -> list[_Piece]:
     """Concatenates adjacent small batches, and omits empty ones."""
-    batches = []
+    joined = []
     for is_small, group in groupby(pieces, itemgetter(0)):
         adjacent = [batch for _, batch in group if batch.num_rows]
-        batches += [pa.concat_batches(adjacent)] if is_small and len(adjacent) > 1 else adjacent
-    return batches
+        if is_small and len(adjacent) > 1:
+            adjacent = [pa.concat_batches(adjacent)]
+        joined += [(is_small, batch) for batch in adjacent]
+    return joined
 
 
 def _copy(data: memoryview) -> pa.Buffer:

@@ -68,7 +68,7 @@ import sys
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -149,6 +149,14 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 # An append to one segment: the segment, the data, the index entries, the new size and the new next offset.
 _Write = tuple[Segment, list[Piece], bytes, int, int]
+
+
+class Usage(NamedTuple):
+    """The number of records and of batches with records in a part of a log, and its size in bytes with the index."""
+
+    records: int
+    batches: int
+    size: int
 
 
 class Log:
@@ -252,8 +260,8 @@ class Log:
     def segment_count(self) -> int:
         return len(self.segments)
 
-    def disk_usage(self, last_marker_offset: int) -> tuple[int, int, int] | None:
-        """Returns the records, the batches and the bytes of the segments after the last marker, with their indexes.
+    def disk_usage(self, last_marker_offset: int) -> Usage | None:
+        """Returns the usage of the segments after the last marker.
 
         It reads no file, because each offset of those segments has a record. That is not true of a sparse segment, so
         the result is None if the log has one.
@@ -266,7 +274,7 @@ class Log:
                 records += segment.next_offset - segment.base_offset
                 batches += segment.batch_count
                 size += segment.size
-        return records, batches, size + batches * ENTRY_SIZE
+        return Usage(records, batches, size + batches * ENTRY_SIZE)
 
     # Errors
 
@@ -935,7 +943,7 @@ class Log:
         timestamps = int64_values(run.batches[0].column(0)) if run.batches else np.empty(0, np.int64)
         return run.offset_array(), timestamps
 
-    def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> tuple[int, list[int]]:
+    def count_skipped(self, start: int, end: int, aborted: AbortedTransactions) -> tuple[int, Usage]:
         """Counts how many offsets from `start` up to `end` belong to batches that are aborted or have no records.
 
         Monitoring repeats this call for long ranges. Each segment therefore remembers the result for whole blocks of
@@ -947,7 +955,7 @@ class Log:
             aborted: The transactions that this reader skips.
 
         Returns:
-            That count, and the three figures of `disk_usage` for the batches in the range. A marker adds only bytes.
+            That count, and the usage of the batches in the range. A marker adds only bytes.
 
         Raises:
             CorruptRecord: An index that had to be read is corrupt.
@@ -972,13 +980,13 @@ class Log:
             return counts, block_end
 
         self.check_open()
-        blocks = [[0, 0, 0, 0]]
+        blocks = [[0, 0, 0, 0]]  # Each has the skipped offsets and the fields of `Usage`.
         while (start := max(start, self.start_offset)) < min(end, self.end_offset):
             with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
                 counts, start = self.with_segment(start, count_block)
                 blocks.append(counts)
         total, *usage = map(sum, zip(*blocks, strict=True))
-        return total, usage
+        return total, Usage(*usage)
 
     def measure(self, start: int, end: int, splits: int, aborted: AbortedTransactions | None = None) -> SplitPoints:
         """Counts the records and bytes from `start` up to `end`, and splits them into about `splits` equal parts.
