@@ -167,3 +167,17 @@ def test_damage_is_found_without_the_crc_after_the_records_before_it(codec, vali
     with pytest.raises(CorruptRecord) as caught:
         decoder.read(data, entries, 1, check_crc=False)
     assert caught.value.offset == 1000
+
+
+@pytest.mark.parametrize("rows", [-1, 1 << 40])
+def test_sparse_batch_with_an_impossible_length_is_corrupt(codec, rows):
+    message, header = single(0, SPARSE_BATCH | LOG_APPEND_TIME)
+    message = with_offsets(message, np.array([0]))
+    message = replace(message, length=rows, nodes=struct.pack("<qq", rows, 0) * (len(message.nodes) // 16))
+    with pytest.raises(CorruptRecord):
+        run_decoder(codec, SCHEMA, SPARSE_BATCH).read(*store((message, header)))
+
+
+def test_append_time_replaces_a_null_with_both_codecs():
+    rows = ROWS.set_column(4, ROWS.field(4), pa.nulls(3, ROWS.field(4).type))
+    assert check_runs(SCHEMA, 0, None, *store((encode_batch(rows), header_of(0, 3, LOG_APPEND_TIME))), True)

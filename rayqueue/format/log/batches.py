@@ -262,6 +262,8 @@ def decode_batch(
         else:
             batch = pa.ipc.read_record_batch(message, schema)
             batch = batch if indices is None else batch.select(indices)
+        if attributes & (SPARSE_BATCH | LOG_APPEND_TIME):
+            batch.validate()  # The offsets and the append times are computed from the number of rows.
     except (pa.ArrowException, OSError, EOFError, StopIteration) as error:  # Zeros look like the end of a stream.
         raise corrupt_batch(entry, f"is not a record batch of the topic's schema ({error})") from error
     if batch.num_rows != entry.record_count and not attributes & (CONTROL_BATCH | SPARSE_BATCH):
