@@ -290,6 +290,7 @@ class ReplicaManager:
                 key = batch.topic_id, batch.partition
                 partition = self.partitions.get(key) or self.get_partition(*key)  # This saves a call for each batch.
                 pending = PendingBatch(request, index, batch, partition.check_write(origin), None)
+                pending.limits_records = index not in within_size_limit
                 inline_bytes += len(data[index])
                 columns = partition.optional_columns(batch, len(data[index])) if batch.schema_version else 0
                 validator = partition.topic.validator
@@ -300,11 +301,10 @@ class ReplicaManager:
                     or (is_compressed and validator.must_decompress(data[index], partition.config, is_converted))
                     or batch.schema_version < partition.topic.schemas.latest
                 ):
-                    pending.limits_records = index not in within_size_limit
                     deferred.append((partition, pending, data[index], columns))
                 else:
                     pending.validated = validator.validate(
-                        batch, data[index], partition.config, wall_ms, columns, is_converted
+                        batch, data[index], partition.config, wall_ms, columns, is_converted, pending.limits_records
                     )
                     context.defer(context.writes, partition.write_pending)
                 partition.pending.append(pending)
