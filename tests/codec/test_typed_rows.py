@@ -5,9 +5,12 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
+from rayqueue.format.batch_header import HAS_KEYS, HAS_RESCUED, HAS_TOMBSTONES
+from rayqueue.server.replication.log_validator import create_checker
 from tests.codec.twins import check_row_reader, compiled, store_rows, stored_rows
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
 from tests.support.generated_values import LEAVES, generate_array, generate_table
+from tests.support.schemas import typed_schema
 from tests.support.seeds import seeded_random
 
 pytestmark = pytest.mark.skipif(compiled is None, reason="The extension is not built.")
@@ -38,3 +41,8 @@ def test_reader_agrees_at_the_limits_of_time(zone):
     for seconds in (-(2**63), first - 1, first, -1, 951_782_400, 1_793_512_800, last, last + 1, 2**63 - 1):
         accepted = is_read(pa.table({"x": pa.array([seconds], pa.timestamp("s", zone))}))
         assert accepted == (first < seconds < last) or seconds in (first, last)
+
+
+@pytest.mark.parametrize("attributes", [HAS_KEYS, HAS_TOMBSTONES, HAS_RESCUED])
+def test_checker_leaves_the_rules_between_columns_to_the_general_validation(attributes):
+    assert create_checker(typed_schema({"id": pa.string()}, "id"), attributes) is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,11 +12,11 @@ import pytest
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, Deserializers
 from rayqueue.client.consumer.core import ConsumerCore
-from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S
+from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S, _pop_joined
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
-from rayqueue.format.batch_header import pack_entry
+from rayqueue.format.batch_header import entry_at, pack_entry
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol import replica
@@ -387,3 +388,13 @@ def test_decoding_stops_before_a_corrupt_batch_and_at_a_new_leader_epoch(size: i
     entries = pack_entry(old.header, 0, len(first), len(old.metadata))
     entries += pack_entry(new.header, len(first), len(second), len(new.metadata))
     assert offsets(CompletedFetch(first + second, entries, 0, True), 0) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("offset", "version", "joined_end"), [(6, 0, 9), (9, 0, 6), (6, 1, 6)])
+def test_buffered_fetches_are_joined_only_without_a_gap_and_with_one_layout(offset: int, version: int, joined_end: int):
+    data, entries = stored(range(offset, offset + 1))
+    entry = entry_at(entries, 0)
+    entry.schema_version = version
+    last = data, pack_entry(entry.header(), 0, entry.length, entry.header_length)
+    fetches = deque(CompletedFetch(*one, BATCH_BYTES, True) for one in (stored(range(1)), stored(range(3, 4)), last))
+    assert _pop_joined(fetches).next_offset == joined_end
