@@ -122,7 +122,7 @@ def run_cpu(session: Session) -> dict[Metric, Figure]:
             system.check_message_count(topic, (calls + 1) * len(table))
         return cpu_us
 
-    with start_rayqueue(session.nodes, 1, uses_sockets=True) as system:
+    with start_rayqueue(session.nodes, 1) as system:
         worker = session.worker(session.nodes[0])
         rounds = session.alternate(
             {
