@@ -37,8 +37,9 @@ def test_conversion_of_many_small_batches_ends_early(start_cluster, monkeypatch,
     connection, context = env.connect_to_leader(topic), env.cluster._replicas[0, 0].manager.context
     seconds = count(int(context.wall_clock()))
     monkeypatch.setattr(context, "wall_clock", lambda: next(seconds))  # Each append time needs its own Kafka batch.
+    value = b'{"a":1,"b":"%s"}' % (b"x" * 10_000)  # A small batch would be stored without compression.
     for _ in range(5):
-        assert connection.produce(topic, build_batch([b'{"a":1}']))["error_code"] == 0
+        assert connection.produce(topic, build_batch([value]))["error_code"] == 0
     assert [offsets(connection, topic, response[0]) for response in expected] == expected
 
 
