@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import functools
 import importlib.util
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from random import Random
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import resolve, to_python, to_storage
@@ -82,6 +85,33 @@ def _outcome(function: Callable[..., Any], *arguments: Any) -> Any:
         return function(*arguments)
     except (CorruptRecord, InvalidRecord, RecordTooLarge, ValueError) as error:
         return type(error)
+
+
+def check_table_copier(codec: Any, rows: pa.RecordBatch, random: Random) -> None:
+    """Distributes and joins random slices of a valid batch, and compares the results with the selected rows."""
+
+    def assert_equal(actual: pa.RecordBatch, parts: list[pa.RecordBatch]) -> None:
+        actual.validate(full=True)
+        for found, wanted in zip(actual.columns, pa.concat_batches(parts).columns, strict=True):
+            # A NaN equals itself only as text.
+            assert found.equals(wanted) or repr(found.to_pylist()) == repr(wanted.to_pylist())
+
+    tables = [rows.slice(random.randrange(len(rows)), random.randint(1, len(rows))) for _ in range(2)] + [rows]
+    assignments = []
+    for table in tables:
+        numbers = sorted(random.sample(range(len(table)), random.randint(1, min(len(table), 300))))
+        forms = [numbers, np.array(numbers), range(0, min(len(table), 300), 2)]
+        assignments.append(list(zip(random.sample(range(4), 3), forms, strict=True)))
+    expected = defaultdict(list)
+    for table, assignment in zip(tables, assignments, strict=True):
+        for partition, numbers in assignment:
+            expected[partition] += [table.slice(number, 1) for number in numbers]
+    copier = codec.table_copier(rows.schema)
+    copies = copier.distribute(tables, assignments)
+    assert copies.keys() == expected.keys()
+    for partition, copy in copies.items():
+        assert_equal(copy, expected[partition])
+    assert_equal(pa.ipc.read_record_batch(copier.write(tables), rows.schema), tables)
 
 
 def check_twins(name: str, *arguments: Any) -> Any:

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import struct
 from collections.abc import Callable, Iterator
+from random import Random
 from typing import NamedTuple
 from unittest import mock
 
@@ -468,6 +469,27 @@ def fuzz_typed_rows(data: bytes) -> None:
         twins.check_row_writer(schema, rows)
 
 
+def fuzz_table_copier(data: bytes) -> None:
+    """Copies a table that passes Arrow's basic checks. If it is invalid, the copier must only stay in its memory."""
+    history, stored, attributes, seed, _, message = _parse_message(data)
+    lengths = memoryview(message.nodes).cast("q")
+    if twins.compiled is None or message.length <= 0 or not 0 <= min(lengths) <= max(lengths) < 1000:
+        return
+    serialized, _ = twins.store((message, _header_for(message, 0, attributes, stored)))
+    try:
+        table = pa.ipc.read_record_batch(pa.py_buffer(_exact(serialized)), stored.stored(attributes))
+        table.validate()
+    except (pa.ArrowException, OSError):
+        return
+    if _leader_accepts(history, stored, attributes, message):
+        twins.check_table_copier(twins.compiled, table, Random(seed))
+        return
+    copier = twins.compiled.table_copier(table.schema)
+    with contextlib.suppress(InvalidRecord, pa.ArrowException):
+        copier.write([table, table])
+        copier.distribute([table], [[(0, range(len(table)))]])
+
+
 # A producer's records
 
 
@@ -522,6 +544,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_record_buffer: _record_buffer_seeds,
     fuzz_joined_batches: _produced_message_seeds,
     fuzz_typed_rows: _produced_message_seeds,
+    fuzz_table_copier: _produced_message_seeds,
 }
 
 

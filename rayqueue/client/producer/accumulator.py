@@ -50,7 +50,6 @@ from typing import Any, Protocol
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
@@ -59,12 +58,22 @@ from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
 from rayqueue.client.producer.expiry import age_limit_ms
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
-from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner, Rows
+from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
-from rayqueue.format.codec import SMALL_BATCH_BYTES, SMALL_BATCH_RECORDS, RecordBuffer, wire_crc, write_buffers
+from rayqueue.format.codec import NAME as CODEC_NAME
+from rayqueue.format.codec import (
+    SMALL_BATCH_BYTES,
+    SMALL_BATCH_RECORDS,
+    RecordBuffer,
+    table_copier,
+    wire_crc,
+    write_buffers,
+)
+from rayqueue.format.codec.plain import TableCopier
+from rayqueue.format.codec.types import Rows, row_array
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.log.projection import projection
@@ -84,10 +93,8 @@ ALL_ROWS = -1
 MAX_TOPIC_BATCH_BYTES = 4 << 20
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024
-# Tables are copied together up to this total size. Copying rows from a larger table misses the processor's cache.
-MAX_JOINED_TABLE_BYTES = 8 << 20
-# Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
-MIN_TAKE_BYTES = 128 * 1024
+# Tables are copied together up to this total size. The plain codec joins them first, and must stay in the CPU's cache.
+MAX_JOINED_TABLE_BYTES = 32 << 20 if CODEC_NAME == "compiled" else 8 << 20
 # Below this average size of a column, copying a whole table costs less than choosing the columns to copy.
 MIN_SHARED_COLUMN_BYTES = 32 * 1024
 # The objects around the values of a small table take more memory than the values. These sizes count in `buffer.memory`.
@@ -98,6 +105,7 @@ FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested 
 IPC_HEADER_BYTES = 96
 IPC_ENTRY_BYTES = 16
 
+_assignment_of = attrgetter("partition", "rows")
 _overhead_of = attrgetter("overhead")
 _records_of = attrgetter("records")
 _size_of = attrgetter("size")
@@ -272,6 +280,10 @@ class ProducerTopic:
         schema = self.schemas.version_of(table)
         return BatchLayout(schema.version, schema.attributes_of(table))
 
+    def copier(self, layout: BatchLayout) -> TableCopier:
+        """Returns the copier for the tables with a layout."""
+        return self.schemas.version(layout.schema_version).conversion(_create_copier, layout.attributes)
+
     def codec_can_write(self, records: RecordBuffer) -> bool:
         """Returns whether `write_buffers` writes a sealed buffer in the current version of the schema."""
         return not self.typed or (self.row_writer is not None and records.row_writer is self.row_writer)
@@ -295,9 +307,10 @@ class ProducerTopic:
             else:
                 part = _read_encoded(records.select(rows), source)
             parts.append(projection(source, 0, schema, tuple(schema.declared)).apply(part))
-        table = _concatenate(parts)
+        table = parts[0]
         if len(parts) > 1:
-            table = _take(table, np.argsort(np.concatenate(list(groups.values()))))
+            order = pa.py_buffer(np.argsort(np.concatenate(list(groups.values()))))
+            table = pa.concat_batches(parts).take(pa.Array.from_buffers(pa.int64(), len(values), [None, order]))
         keys, _, headers, timestamps = records.to_table().columns
         tombstones = boolean_array(np.fromiter(map(_is_tombstone, values), np.bool_, len(values)))
         return schema.build_batch(table.columns, timestamps, keys=keys, headers=headers, tombstones=tombstones)
@@ -512,15 +525,17 @@ class TopicBatch:
         ]
         slices = self.uncopied.copy()
         large = {partition: rows for partition, rows in assigned if len(rows) > max_small_rows}
-        copies = _copy_selections(table, self.size, list(large.values()))
-        for (partition, rows), copy in zip(large.items(), copies, strict=True):
+        copies = dict.fromkeys(large, table)
+        if large and len(assigned) > 1:
+            copies = topic.copier(layout).distribute([table], [large.items()])
+        for partition, rows in large.items():
             start = 0
-            for part in split_by_size(copy, limit):
+            for part in split_by_size(copies[partition], limit):
                 end = start + part.num_rows
                 size = self.size * (end - start) // count
                 piece = BatchSlice(owner, partition, rows[start:end], size, max_joined_size, layout)
                 if topic.codec != "none" and 2 * size > max_joined_size:
-                    piece.encoded = _encode_table([], part, layout, topic.codec)
+                    piece.encoded = _encode_tables(topic, [], [part], layout)
                 else:
                     piece.table = part
                 slices.append(piece)
@@ -541,7 +556,7 @@ class TopicBatch:
             numbers = np.empty(self.count, np.int64)
             positions = np.empty(self.count, np.int64)
             for number, piece in enumerate(slices):
-                rows = _as_array(piece.rows)
+                rows = row_array(piece.rows)
                 numbers[rows] = number
                 positions[rows] = np.arange(len(rows))
             self._locations = numbers, positions
@@ -595,19 +610,8 @@ def _read_encoded(records: RecordBuffer, schema: LogSchema) -> pa.RecordBatch:
     return pa.ipc.read_record_batch(message, schema.stored(optional_columns))
 
 
-def _as_array(rows: Rows) -> Int64Array:
-    if isinstance(rows, range):
-        return np.arange(rows.start, rows.stop, rows.step, dtype=np.int64)
-    return np.asarray(rows, dtype=np.int64)
-
-
-def _take(table: pa.RecordBatch, rows: Rows) -> pa.RecordBatch:
-    indices = pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(_as_array(rows))])
-    return pc.call_function("take", [table, indices])  # The method `take` has a higher fixed cost.
-
-
-def _copy(table: pa.RecordBatch) -> pa.RecordBatch:
-    return pa.concat_batches([table])
+def _create_copier(schema: LogSchema, attributes: int) -> TableCopier:
+    return table_copier(schema.stored(attributes))
 
 
 def _snapshot(table: pa.RecordBatch, size: int) -> pa.RecordBatch:
@@ -615,7 +619,7 @@ def _snapshot(table: pa.RecordBatch, size: int) -> pa.RecordBatch:
     has_small_columns = size < table.num_columns * MIN_SHARED_COLUMN_BYTES
     # The buffers of a slice exceed its size. The margin is for bitmaps without nulls, which `size` omits.
     if has_small_columns or table.get_total_buffer_size() > size + size // 8:
-        return _copy(table)
+        return pa.concat_batches([table])
     columns = [column if _can_be_shared(column) else pa.concat_arrays([column]) for column in table.columns]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
 
@@ -627,55 +631,25 @@ def _can_be_shared(column: pa.Array) -> bool:
     return is_immutable and all(buffer is None or buffer.parent is None for buffer in column.buffers())
 
 
-def _copy_selections(table: pa.RecordBatch, size: int, selections: list[Rows]) -> list[pa.RecordBatch]:
-    """Returns the rows of each selection from a table of `size` bytes. The selections do not overlap.
-
-    The results share no memory, so that a stalled partition does not keep the memory of the others.
-    """
-    if len(selections) < 2 or size > len(selections) * MIN_TAKE_BYTES:
-        return [table if len(rows) == table.num_rows else _take(table, rows) for rows in selections]
-    ordered = _take(table, np.concatenate([_as_array(rows) for rows in selections]))
-    copies = []
-    start = 0
-    for rows in selections:
-        copies.append(_copy(ordered.slice(start, len(rows))))
-        start += len(rows)
-    return copies
-
-
 def _copy_small_slices(pending: deque[TopicBatch]) -> list[BatchSlice]:
     """Copies the small slices of the first pending tables into one Arrow batch for each partition.
 
     It returns the last slice of each of these batches. It can be repeated after an interrupt.
     """
     batches = _joinable_tables(pending)
-    slices_by_partition: defaultdict[int, list[BatchSlice]] = defaultdict(list)
-    starts: dict[TopicBatch | None, int] = {}
-    row_count = 0
+    copier = batches[0].topic.copier(batches[0].uncopied[0].layout)
+    assignments = [map(_assignment_of, batch.uncopied) for batch in batches]
+    copies = copier.distribute([batch.source for batch in batches], assignments)
+    last_slices: dict[int, BatchSlice] = {}
     for batch in batches:
-        starts[batch] = row_count
-        row_count += batch.count
         for piece in batch.uncopied:
-            slices_by_partition[piece.partition].append(piece)
-    table = _concatenate([batch.source for batch in batches])
-    selections: list[Rows] = []
-    for slices in slices_by_partition.values():
-        rows = slices[0].rows
-        if len(batches) > 1:
-            parts = [piece.rows for piece in slices]
-            rows = np.concatenate(parts)
-            rows += np.array([starts[piece.owner()] for piece in slices]).repeat(list(map(len, parts)))
-        selections.append(rows)
-    copies = _copy_selections(table, sum(batch.size for batch in batches), selections)
-    for slices, data in zip(slices_by_partition.values(), copies, strict=True):
-        first_row = 0
-        for piece in slices:
-            piece.table = data
-            piece.first_row = first_row
-            first_row += len(piece.rows)
+            previous = last_slices.get(piece.partition)
+            piece.table = copies[piece.partition]
+            piece.first_row = 0 if previous is None else previous.first_row + len(previous.rows)
+            last_slices[piece.partition] = piece
     for batch in batches:
         batch.uncopied = ()
-    return [slices[-1] for slices in slices_by_partition.values()]
+    return list(last_slices.values())
 
 
 def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
@@ -692,7 +666,7 @@ def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
     return batches
 
 
-def _join_slices(slices: list[BatchSlice]) -> pa.RecordBatch:
+def _tables_of(slices: list[BatchSlice]) -> list[pa.RecordBatch]:
     """Returns the rows of slices that have a `table`. Adjacent rows of a shared batch are taken as a whole."""
     parts = []
     first = slices[0]
@@ -703,21 +677,26 @@ def _join_slices(slices: list[BatchSlice]) -> pa.RecordBatch:
             first = piece
         end = piece.first_row + len(piece.rows)
     parts.append(_row_range(first.table, first.first_row, end))
-    return _concatenate(parts)
+    return parts
 
 
 def _row_range(table: pa.RecordBatch, start: int, end: int) -> pa.RecordBatch:
     return table if end - start == table.num_rows else table.slice(start, end - start)
 
 
-def _concatenate(tables: list[pa.RecordBatch]) -> pa.RecordBatch:
-    return tables[0] if len(tables) == 1 else pa.concat_batches(tables)
-
-
-def _encode_table(slices: list[BatchSlice], table: pa.RecordBatch, layout: BatchLayout, codec: str) -> ProducerBatch:
+def _encode_tables(
+    topic: ProducerTopic, slices: list[BatchSlice], tables: list[pa.RecordBatch], layout: BatchLayout
+) -> ProducerBatch:
+    """Joins tables, and encodes them as one batch with the topic's compression."""
+    table = tables[0]
+    uncompressed = None
+    if len(tables) > 1:
+        uncompressed = topic.copier(layout).write(tables)
+        table = pa.ipc.read_record_batch(uncompressed, table.schema)
+    codec = topic.codec
     message = None if codec == "none" else compress_batch(table, STORED_CODECS[codec])
     if message is None:
-        codec, message = "none", table.serialize()
+        codec, message = "none", uncompressed or topic.copier(layout).write(tables)
     column = table.column(timestamp_position(table.num_columns, layout.attributes))
     times = np.frombuffer(column.buffers()[1], np.int64, table.num_rows, column.offset * 8)
     earliest, latest = times.item(times.argmin()), times.item(times.argmax())  # `min` has a high fixed cost.
@@ -789,7 +768,7 @@ class PartitionQueue:
         if first.encoded is not None:
             return msgspec.structs.replace(first.encoded, slices=slices)
         if first.table is not None:
-            return _encode_table(slices, _join_slices(slices), first.layout, topic.codec)
+            return _encode_tables(topic, slices, _tables_of(slices), first.layout)
         record_count = sum(len(piece.rows) for piece in slices)
         batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
         batch.schema_version = first.layout.schema_version
@@ -797,7 +776,7 @@ class PartitionQueue:
             return batch
         layout = BatchLayout(batch.schema_version, batch.attributes)
         table = pa.ipc.read_record_batch(batch.message, topic.schemas.stored(layout))
-        return _encode_table(slices, table, layout, topic.codec)
+        return _encode_tables(topic, slices, [table], layout)
 
 
 class RecordAccumulator:

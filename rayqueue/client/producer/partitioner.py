@@ -24,11 +24,10 @@ import pyarrow as pa
 
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.codec import murmur2_column, partition_of
+from rayqueue.format.codec.types import Rows
 from rayqueue.format.schema.column_types import value_offsets
 
 Int64Array = npt.NDArray[np.int64]
-# The numbers of the rows that go to one partition, in ascending order.
-Rows = range | list[int] | Int64Array
 
 UNASSIGNED = -1
 

@@ -6,7 +6,7 @@ documents the function. Both return the same bytes and raise the same errors, so
 extension work together. Some classes handle only the usual input, and their twin is the general code that defines the
 result: `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`,
 `RowValidator` for `RowWriter`, Arrow's validation for `BatchChecker`, and the server's general path for
-`ProduceRequest`.
+`ProduceRequest`. The two implementations of `TableCopier` return the same values, but not the same bytes.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
@@ -69,6 +69,7 @@ batch_checker = _selected(plain.batch_checker)
 row_writer = _selected(plain.row_writer)
 count_intact_batches = _selected(plain.count_intact_batches)
 batch_joiner = _selected(plain.batch_joiner)
+table_copier = _selected(plain.table_copier)
 row_reader = _selected(plain.row_reader)
 from_kafka = _selected(plain.from_kafka)
 to_kafka = _selected(plain.to_kafka)

@@ -35,6 +35,7 @@ from cpython.datetime cimport (
 from cpython.dict cimport PyDict_GetItemWithError, PyDict_Next
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.object cimport PyCallable_Check, PyObject
+from cpython.pycapsule cimport PyCapsule_GetPointer
 from cpython.sequence cimport PySequence_GetItem
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from libc.math cimport INFINITY, NAN, isinf, isnan
@@ -46,11 +47,11 @@ from decimal import Decimal
 from uuid import UUID
 
 import pyarrow
-from numpy import ndarray
+from numpy import dtype, ndarray
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import batch_header, ipc
-from rayqueue.format.codec import types
+from rayqueue.format.codec import layouts, types
 from rayqueue.format.codec.types import ArrowBatch, KafkaBatch, KafkaRun, Records
 
 
@@ -61,6 +62,7 @@ cdef extern from "portable.h" nogil:
     void mark_unused "ASAN_POISON_MEMORY_REGION"(const uint8_t* start, size_t size)
     void mark_used "ASAN_UNPOISON_MEMORY_REGION"(const uint8_t* start, size_t size)
     uint32_t crc32c_extend(uint32_t crc, const uint8_t* data, size_t size)
+    int count_bits "__builtin_popcount"(unsigned int bits)
     bint parse_double(const uint8_t* start, const uint8_t* end, double* result)
     int format_double(char* text, double value)
     int format_float(char* text, float value)
@@ -79,6 +81,7 @@ include "calendar.pxi"
 include "fields.pxi"
 include "arrow_checker.pxi"
 include "batch_joiner.pxi"
+include "table_copier.pxi"
 include "row_reader.pxi"
 include "row_writer.pxi"
 include "record_buffer.pxi"

@@ -7,9 +7,7 @@ cdef int64_t MAX_VALUES_WITHOUT_BYTES = ipc.MAX_VALUES_WITHOUT_BYTES
 
 
 cdef inline int64_t offset_at(const Column* column, int64_t index) noexcept nogil:
-    if column.offset_width == 4:
-        return load_int32(column.offsets.data + 4 * index)
-    return load_int64(column.offsets.data + 8 * index)
+    return load_offset(column.offsets.data, column.offset_width, index)
 
 
 cdef int check_null_count(const Column* column, int64_t null_count) except -1 nogil:

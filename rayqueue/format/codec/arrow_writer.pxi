@@ -100,16 +100,31 @@ cdef struct BodyWriter:
     int64_t size
 
 
-cdef void write_buffer(BodyWriter* writer, int64_t leading_zeros, const Buffer* content) noexcept nogil:
-    cdef int64_t size = leading_zeros + content.size
-    cdef uint8_t* start = writer.body + writer.size
-    memset(start, 0, leading_zeros)
-    memcpy(start + leading_zeros, span_of(content).data, content.size)
-    memset(start + size, 0, padded(size) - size)
-    store_int64(writer.next_buffer, writer.size)
-    store_int64(writer.next_buffer + 8, size)
-    writer.next_buffer += 16
+cdef BodyWriter start_body(uint8_t* message, int64_t node_count, int64_t buffer_count) noexcept nogil:
+    """Writes the number of buffers into the metadata, and returns the writer for the first buffer."""
+    cdef uint8_t* buffers = message + NODES_AT + 16 * node_count + 8
+    store_int32(buffers - 8, 0)
+    store_int32(buffers - 4, <int32_t>buffer_count)
+    return BodyWriter(buffers, message + metadata_size(node_count, buffer_count), 0)
+
+
+cdef uint8_t* place_buffer(BodyWriter* writer, int64_t size, int64_t leading_zeros) noexcept nogil:
+    """Adds a buffer that the caller fills, and returns its address. A writer without a body only counts the size."""
+    cdef uint8_t* start = NULL
+    if writer.body != NULL:
+        start = writer.body + writer.size
+        memset(start, 0, leading_zeros)
+        memset(start + size, 0, padded(size) - size)
+        store_int64(writer.next_buffer, writer.size)
+        store_int64(writer.next_buffer + 8, size)
+        writer.next_buffer += 16
     writer.size += padded(size)
+    return start
+
+
+cdef void write_buffer(BodyWriter* writer, int64_t leading_zeros, const Buffer* content) noexcept nogil:
+    cdef uint8_t* start = place_buffer(writer, leading_zeros + content.size, leading_zeros)
+    memcpy(start + leading_zeros, span_of(content).data, content.size)
 
 
 cdef class MessageBuilder:
@@ -168,12 +183,10 @@ cdef class MessageBuilder:
     cdef uint32_t _write(self, uint8_t* message, int64_t rows) noexcept nogil:
         cdef int64_t body_at = metadata_size(self.node_count, self.buffer_count)
         cdef uint8_t* node = message + NODES_AT
-        cdef BodyWriter writer = BodyWriter(node + 16 * self.node_count + 8, message + body_at, 0)
+        cdef BodyWriter writer = start_body(message, self.node_count, self.buffer_count)
         cdef const ColumnBuilder* column
         cdef int index
         write_fixed_metadata(message, rows, self.node_count, self.buffer_count, self.body_size)
-        store_int32(writer.next_buffer - 8, 0)
-        store_int32(writer.next_buffer - 4, <int32_t>self.buffer_count)
         for index in range(self.column_count):
             column = &self.columns[index]
             if column.is_omitted:

@@ -179,6 +179,10 @@ cdef inline int64_t load_int64(const uint8_t* at) noexcept nogil:
     return value
 
 
+cdef inline int64_t load_offset(const uint8_t* offsets, int width, int64_t index) noexcept nogil:
+    return load_int32(offsets + 4 * index) if width == 4 else load_int64(offsets + 8 * index)
+
+
 cdef inline void store_int32(uint8_t* at, int32_t value) noexcept nogil:
     memcpy(at, &value, 4)
 

@@ -10,7 +10,8 @@ cdef uint32_t hash_key(Span key) noexcept nogil:
         state = (state * factor) ^ ((word ^ word >> 24) * factor)
     if key.size % 4:
         word = 0
-        memcpy(&word, key.data + 4 * words, key.size % 4)
+        for index in range(key.size % 4):  # A call of `memcpy` would take longer than the rest of a short key.
+            word |= <uint32_t>key.data[4 * words + index] << 8 * index
         state = (state ^ word) * factor
     state = (state ^ state >> 13) * factor
     return state ^ state >> 15

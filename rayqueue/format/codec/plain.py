@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, repeat
 from operator import is_not
@@ -35,6 +36,7 @@ import google_crc32c
 import msgspec
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
@@ -66,7 +68,9 @@ from rayqueue.format.codec.types import (
     Records,
     RowLayout,
     RowReader,
+    Rows,
     RowWriter,
+    row_array,
     run_key,
 )
 from rayqueue.format.ipc import Bytes
@@ -468,6 +472,63 @@ def batch_joiner(
 def row_reader(layout: RowLayout) -> RowReader | None:
     """Returns the reader for a layout. It is None without the extension, and for nanoseconds or `OPAQUE` values."""
     return None
+
+
+class TableCopier:
+    """Copies the rows of a producer's tables, which all have one stored schema. It is thread-safe.
+
+    The results of both implementations have the same values, but their bytes can differ.
+    """
+
+    # Below this size for each partition, one call of Arrow's `take` and a second copy cost less than a call for each.
+    MIN_TAKE_BYTES = 128 * 1024
+
+    def distribute(
+        self, tables: Sequence[pa.RecordBatch], assignments: Sequence[Iterable[tuple[int, Rows]]]
+    ) -> dict[int, pa.RecordBatch]:
+        """Returns one batch for each partition, with its rows from all tables in order.
+
+        The batches share no memory, so that a stalled partition does not keep the memory of the others.
+
+        Args:
+            tables: At least one table.
+            assignments: For each table, at least one partition with its rows.
+        """
+        selections: defaultdict[int, list[Any]] = defaultdict(list)
+        start = 0
+        for table, assignment in zip(tables, assignments, strict=True):
+            for partition, rows in assignment:
+                selections[partition].append(row_array(rows) + start)
+            start += table.num_rows
+        joined = _concatenate(tables)
+        if joined.get_total_buffer_size() > len(selections) * self.MIN_TAKE_BYTES:
+            return {partition: _take(joined, parts) for partition, parts in selections.items()}
+        ordered = _take(joined, [part for parts in selections.values() for part in parts])
+        copies = {}
+        start = 0
+        for partition, parts in selections.items():
+            copies[partition] = pa.concat_batches([ordered.slice(start, sum(map(len, parts)))])
+            start += copies[partition].num_rows
+        return copies
+
+    def write(self, tables: Sequence[pa.RecordBatch]) -> pa.Buffer:
+        """Returns one uncompressed message with all rows of at least one table."""
+        return _concatenate(tables).serialize()
+
+
+def table_copier(schema: pa.Schema) -> TableCopier:
+    """Returns the copier for a stored schema."""
+    return TableCopier()
+
+
+def _concatenate(tables: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    return tables[0] if len(tables) == 1 else pa.concat_batches(tables)
+
+
+def _take(table: pa.RecordBatch, parts: list[Any]) -> pa.RecordBatch:
+    rows = np.concatenate(parts)
+    indices = pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(rows)])
+    return pc.call_function("take", [table, indices])  # The method `take` has a higher fixed cost.
 
 
 def _view(data: Bytes) -> memoryview:

@@ -7,12 +7,16 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import msgspec
+import numpy as np
 
 from rayqueue.format.batch_header import LOG_APPEND_TIME, IndexEntry
 from rayqueue.format.ipc import Bytes, IpcMessage
+from rayqueue.format.schema.column_types import Int64Array
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS
 
 HeaderPairs: TypeAlias = Sequence[tuple[str, bytes | None]]
+# The numbers of the rows that go to one partition, in ascending order.
+Rows: TypeAlias = range | list[int] | Int64Array
 
 # The limit for the records and the headers of one Kafka batch together. Each of them can become a few Python objects.
 MAX_ITEMS_PER_BATCH = 1_000_000
@@ -24,6 +28,13 @@ KAFKA_CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 RECORD_OVERHEAD = 32
 # The timestamps that are valid, and that are too large to be seconds which a caller has mistaken for milliseconds.
 USUAL_TIMESTAMPS = range(10**10, MAX_TIMESTAMP_MS + 1)
+
+
+def row_array(rows: Rows) -> Int64Array:
+    """Returns row numbers as an array."""
+    if isinstance(rows, range):
+        return np.arange(rows.start, rows.stop, rows.step, dtype=np.int64)
+    return np.asarray(rows, dtype=np.int64)
 
 
 class Records(NamedTuple):

@@ -1,0 +1,350 @@
+# Copying rows of Arrow batches directly into messages.
+#
+# The batches are read through Arrow's C data interface. A first pass measures each message, and a second one fills it.
+# Both passes run the same functions, which write only if the column has its buffers.
+#
+# The interface has no sizes of buffers. When Arrow creates a batch, it checks them against the length and the last
+# offset of each array, so those are the limits here. The leader checks the offsets inside a range of rows.
+
+# The leading fields of the interface's `ArrowArray`.
+cdef struct ExportedArray:
+    int64_t length
+    int64_t null_count
+    int64_t offset
+    int64_t buffer_count
+    int64_t child_count
+    const uint8_t** buffers
+    const ExportedArray** children
+
+
+# One field node of a message. The buffers are NULL during the first pass.
+cdef struct CopiedColumn:
+    int64_t length
+    int64_t null_count
+    int64_t end  # The last offset.
+    int64_t measured_end
+    uint8_t* validity  # It stays NULL if the column has no nulls.
+    uint8_t* offsets
+    uint8_t* values
+
+
+# Rows of one batch that go to one message.
+cdef struct Selection:
+    const ExportedArray* table
+    CopiedColumn* columns
+    const uint8_t* rows  # The row numbers as int64, or NULL for all rows.
+    int64_t count
+
+
+# Ranges of an array. Their positions are relative to `base`.
+cdef struct Ranges:
+    const Bounds* items
+    int64_t count
+    int64_t base
+    int64_t length  # The total of all ranges.
+
+
+cdef inline void copy_bytes(uint8_t* target, const uint8_t* source, int64_t size) noexcept nogil:
+    """Is `memcpy` without a call for the size of a usual value. The two copies of a constant size can overlap."""
+    if 8 <= size <= 16:
+        memcpy(target, source, 8)
+        memcpy(target + size - 8, source + size - 8, 8)
+    elif 4 <= size < 8:
+        memcpy(target, source, 4)
+        memcpy(target + size - 4, source + size - 4, 4)
+    elif size:
+        memcpy(target, source, size)
+
+
+cdef int64_t copy_bits(uint8_t* target, int64_t at, const uint8_t* source, Ranges ranges) noexcept nogil:
+    """Copies bits into a zeroed bitmap, or only reads them if `target` is NULL. Returns how many of them are set.
+
+    A `source` of NULL has all bits set.
+    """
+    cdef int64_t index, start, end, size, set_bits = 0
+    cdef unsigned int bits
+    for index in range(ranges.count):
+        start, end = ranges.base + ranges.items[index].start, ranges.base + ranges.items[index].end
+        while start < end:
+            size = min(end - start, 8 - max(start & 7, at & 7))  # These bits are within one byte on both sides.
+            bits = (0xFF if source == NULL else source[start >> 3] >> (start & 7)) & ((1 << size) - 1)
+            if target != NULL:
+                target[at >> 3] |= bits << (at & 7)
+            set_bits += bits if size == 1 else count_bits(bits)
+            start += size
+            at += size
+    return set_bits
+
+
+cdef void copy_values(uint8_t* target, const uint8_t* source, Ranges ranges, int64_t width) noexcept nogil:
+    cdef int64_t index, size
+    for index in range(ranges.count):
+        size = (ranges.items[index].end - ranges.items[index].start) * width
+        copy_bytes(target, source + (ranges.base + ranges.items[index].start) * width, size)
+        target += size
+
+
+cdef int64_t copy_offsets(
+    CopiedColumn* column, const ExportedArray* array, int width, Ranges ranges, Bounds* contents
+) except -1 nogil:
+    """Copies offsets, fills `contents` with the ranges of their bytes or items, and returns the total of those."""
+    cdef const uint8_t* source = array.buffers[1] + ranges.base * width
+    cdef uint8_t* target = column.offsets
+    cdef int64_t limit = load_offset(array.buffers[1], width, array.offset + array.length)
+    cdef int64_t index, row, first, last, end = column.end
+    cdef Bounds rows
+    if target != NULL:
+        target += (column.length + 1) * width
+    if array.child_count:
+        limit = min(limit, array.children[0].length)
+    for index in range(ranges.count):
+        rows = ranges.items[index]
+        first, last = load_offset(source, width, rows.start), load_offset(source, width, rows.end)
+        if not 0 <= first <= last <= limit:
+            fail_invalid("A column of the table has invalid offsets. Table.validate(full=True) shows the damage.")
+        if last - first > (INT32_MAX if width == 4 else MAX_NODE_LENGTH) - end:
+            fail_too_large("A column of the batch has 2 GiB or more. Send less at once.")
+        if target != NULL and width == 4:
+            for row in range(rows.start + 1, rows.end + 1):
+                store_int32(target, <int32_t>(load_int32(source + 4 * row) + (end - first)))
+                target += 4
+        elif target != NULL:
+            for row in range(rows.start + 1, rows.end + 1):
+                store_int64(target, wrapping_add(load_int64(source + 8 * row), end - first))
+                target += 8
+        contents[index] = Bounds(first, last)
+        end += last - first
+    if target != NULL and end > column.measured_end:
+        fail_changed_table()
+    return end - column.end
+
+
+cdef int fail_changed_table() except -1 nogil:
+    return fail_invalid("The memory of the table was changed while the producer copied it.")
+
+
+cdef enum:
+    MAX_RANGES = 128  # Each level of a nested column has this many on the stack.
+
+
+cdef int copy_field(
+    CopiedColumn* columns, const Field* field, const ExportedArray* array, Ranges ranges
+) except -1 nogil:
+    """Appends at most `MAX_RANGES` ranges of a field and of its children."""
+    cdef CopiedColumn* column = &columns[field.node]
+    cdef Bounds[MAX_RANGES] bounds
+    cdef Ranges contents = Ranges(&bounds[0], ranges.count, 0, 0)
+    cdef int64_t index
+    if ranges.length == 0:  # An empty array need not have buffers.
+        return 0
+    ranges.base += array.offset
+    if field.kind == KIND_NULL or array.null_count == array.length:
+        column.null_count += ranges.length
+    elif array.null_count:
+        column.null_count += ranges.length - copy_bits(column.validity, column.length, array.buffers[0], ranges)
+    elif column.validity != NULL:
+        copy_bits(column.validity, column.length, NULL, ranges)
+
+    if field.offset_width:
+        contents.length = copy_offsets(column, array, field.offset_width, ranges, bounds)
+        if column.values != NULL and contents.length:
+            copy_values(column.values + column.end, array.buffers[2], contents, 1)
+        column.end += contents.length
+    elif field.kind == KIND_LIST:
+        for index in range(ranges.count):
+            bounds[index].start = ranges.items[index].start * field.list_size
+            bounds[index].end = ranges.items[index].end * field.list_size
+        contents.base = ranges.base * field.list_size
+        contents.length = ranges.length * field.list_size
+    elif field.kind == KIND_STRUCT:
+        contents = ranges
+    elif column.values != NULL and field.kind == KIND_BOOLEAN:
+        copy_bits(column.values, column.length, array.buffers[1], ranges)
+    elif column.values != NULL and field.value_width:
+        copy_values(column.values + column.length * field.value_width, array.buffers[1], ranges, field.value_width)
+    column.length += ranges.length
+    for index in range(field.child_count):
+        copy_field(columns, &field.children[index], array.children[index], contents)
+    return 0
+
+
+cdef int copy_selection(const Field* root, const Selection* selection) except -1 nogil:
+    cdef const ExportedArray* table = selection.table
+    cdef Bounds[MAX_RANGES] bounds
+    cdef Ranges ranges = Ranges(&bounds[0], 1, table.offset, table.length)
+    cdef int64_t index, row, done = 0
+    bounds[0] = Bounds(0, table.length)
+    while done < selection.count:
+        if selection.rows != NULL:
+            ranges.count = ranges.length = min(selection.count - done, <int64_t>MAX_RANGES)
+            for index in range(ranges.count):
+                row = load_int64(selection.rows + 8 * (done + index))
+                if not 0 <= row < table.length:
+                    fail_invalid("The table lacks a selected row.")
+                bounds[index] = Bounds(row, row + 1)
+        for index in range(root.child_count):
+            copy_field(selection.columns, &root.children[index], table.children[index], ranges)
+        done += ranges.length
+    return 0
+
+
+cdef void place_children(BodyWriter* writer, CopiedColumn* columns, const Field* parent) noexcept nogil:
+    """Adds the buffers of the measured fields below a parent, in the order of a message."""
+    cdef const Field* field
+    cdef CopiedColumn* column
+    cdef int64_t index, bitmap_size
+    for index in range(parent.child_count):
+        field = &parent.children[index]
+        column = &columns[field.node]
+        bitmap_size = (column.length + 7) // 8
+        if field.kind == KIND_NULL:
+            continue
+        if column.null_count:
+            column.validity = place_buffer(writer, bitmap_size, bitmap_size)
+        else:
+            place_buffer(writer, 0, 0)
+        if field.offset_width:
+            column.offsets = place_buffer(writer, (column.length + 1) * field.offset_width, field.offset_width)
+        if field.kind == KIND_BOOLEAN:
+            column.values = place_buffer(writer, bitmap_size, bitmap_size)
+        elif has_values(field) and field.offset_width:
+            column.values = place_buffer(writer, column.end, 0)
+        elif has_values(field):
+            column.values = place_buffer(writer, column.length * field.value_width, 0)
+        place_children(writer, columns, field)
+
+
+@cython.final
+cdef class CopiedMessage:
+    """One message that a `CopyOperation` writes."""
+
+    cdef CopiedColumn* columns
+    cdef int64_t rows
+    cdef object data
+
+    def __cinit__(self, int node_count):
+        self.columns = <CopiedColumn*>calloc(node_count + 1, sizeof(CopiedColumn))
+        if self.columns == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        free(self.columns)
+
+    cdef int64_t allocate(self, FieldTable table) except -1:
+        """Writes the metadata of the measured columns, prepares them for the second pass, and returns the size."""
+        cdef BodyWriter writer = BodyWriter(NULL, NULL, 0)
+        cdef int64_t index, body_at = metadata_size(table.node_count, table.buffer_count)
+        place_children(&writer, self.columns, table.fields)
+        self.data = pyarrow.allocate_buffer(body_at + writer.size)  # Unlike `malloc`, Arrow reuses large blocks.
+        cdef uint8_t* message = <uint8_t*><size_t>self.data.address
+        write_fixed_metadata(message, self.rows, table.node_count, table.buffer_count, writer.size)
+        writer = start_body(message, table.node_count, table.buffer_count)
+        place_children(&writer, self.columns, table.fields)
+        cdef CopiedColumn* column
+        for index in range(table.node_count):
+            column = &self.columns[index]
+            store_int64(message + NODES_AT + 16 * index, column.length)
+            store_int64(message + NODES_AT + 16 * index + 8, column.null_count)
+            column.measured_end = column.end
+            column.length = column.null_count = column.end = 0
+        return body_at + writer.size
+
+
+@cython.final
+cdef class CopyOperation:
+    """The state of one call of a `CompiledTableCopier`."""
+
+    cdef CompiledTableCopier copier
+    cdef Buffer selections
+    cdef dict messages
+    cdef list owners  # The objects to which the selections point.
+
+    def __cinit__(self, CompiledTableCopier copier):
+        self.copier = copier
+        self.messages = {}
+        self.owners = []
+
+    def __dealloc__(self):
+        free(self.selections.data)
+
+    cdef const ExportedArray* export(self, table) except NULL:
+        if not self.copier.schema.equals(table.schema):
+            raise ValueError("The table has another schema than the copier.")
+        capsule = table.__arrow_c_array__()[1]
+        self.owners.append(capsule)
+        return <const ExportedArray*>PyCapsule_GetPointer(capsule, "arrow_array")
+
+    cdef int select(self, const ExportedArray* table, partition, rows) except -1:
+        """Adds some rows of a table, or all of them for None, to the message of a partition."""
+        cdef CopiedMessage message = self.messages.get(partition)
+        if message is None:
+            message = self.messages[partition] = CopiedMessage(self.copier.table.node_count)
+        cdef Selection selection = Selection(table, message.columns, NULL, table.length)
+        cdef bytes numbers
+        if rows is not None:
+            is_array = type(rows) is ndarray and rows.dtype is INT64
+            numbers = (rows if is_array else types.row_array(rows)).tobytes()
+            self.owners.append(numbers)
+            selection.rows = numbers
+            selection.count = len(numbers) // 8
+        message.rows += selection.count
+        return append(&self.selections, &selection, sizeof(Selection))
+
+    cdef dict finish(self):
+        """Returns the message of each partition."""
+        cdef CopiedMessage message
+        cdef int64_t index, size = 0
+        self._run_pass()
+        for message in self.messages.values():
+            size += message.allocate(self.copier.table)
+        if size < 8 * MIN_BYTES_WITHOUT_GIL:  # Copying is much faster than parsing.
+            self._run_pass()
+        else:
+            with nogil:
+                self._run_pass()
+        for message in self.messages.values():
+            for index in range(self.copier.table.node_count):
+                if message.columns[index].end != message.columns[index].measured_end:
+                    fail_changed_table()  # The message would contain uninitialized memory.
+        return {partition: (<CopiedMessage>copied).data for partition, copied in self.messages.items()}
+
+    cdef int _run_pass(self) except -1 nogil:
+        # The selections of a table are adjacent, so the table stays in the processor's cache while they are copied.
+        cdef int64_t index
+        for index in range(self.selections.size // <int64_t>sizeof(Selection)):
+            copy_selection(self.copier.table.fields, <const Selection*>self.selections.data + index)
+        return 0
+
+
+cdef object INT64 = dtype("int64")
+
+
+cdef class CompiledTableCopier:
+    """Is the twin of `plain.TableCopier`."""
+
+    cdef object schema
+    cdef FieldTable table
+
+    def __cinit__(self, schema):
+        self.schema = schema
+        self.table = FieldTable(layouts.describe_row(map(layouts.describe_field, schema)))
+
+    def distribute(self, tables, assignments):
+        cdef CopyOperation operation = CopyOperation(self)
+        cdef const ExportedArray* exported
+        for table, assignment in zip(tables, assignments, strict=True):
+            exported = operation.export(table)
+            for partition, rows in assignment:
+                operation.select(exported, partition, rows)
+        read = pyarrow.ipc.read_record_batch
+        return {partition: read(message, self.schema) for partition, message in operation.finish().items()}
+
+    def write(self, tables):
+        cdef CopyOperation operation = CopyOperation(self)
+        for table in tables:
+            operation.select(operation.export(table), 0, None)
+        return operation.finish()[0]
+
+
+def table_copier(schema):
+    return CompiledTableCopier(schema)

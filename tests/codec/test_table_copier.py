@@ -1,0 +1,60 @@
+"""The copier distributes the rows of tables to partitions and joins them, with the extension and without it."""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from rayqueue.errors import InvalidRecord, RecordTooLarge
+from tests.codec.twins import check_table_copier, compiled, stored_rows
+from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
+from tests.support.generated_values import generate_table
+from tests.support.seeds import seeded_random
+
+needs_extension = pytest.mark.skipif(compiled is None, reason="The extension is not built.")
+
+
+def test_every_stored_type_is_copied(codec):
+    samples = (SUPPORTED | UNUSUAL).items()
+    table = pa.table({f"{name} {place}": one for name, sample in samples for place, one in nested(sample).items()})
+    check_table_copier(codec, stored_rows(table)[1], seeded_random(0))
+
+
+def test_random_tables_keep_their_values(codec, soak):
+    for seed in range(6 * soak):
+        random = seeded_random(seed)
+        check_table_copier(codec, stored_rows(generate_table(random, 6, 30 if seed else 300))[1], random)
+
+
+def test_children_with_their_own_offsets_are_copied(codec):
+    items = pa.array([None if number % 7 == 0 else number % 3 == 0 for number in range(100)])
+    columns = {
+        "struct": pa.StructArray.from_arrays([items[3:28]], ["a"])[5:],
+        "pairs": pa.FixedSizeListArray.from_arrays(items[5:49], 2)[2:],
+        "list": pa.ListArray.from_arrays(np.arange(4, 70, 3, np.int32), items[9:])[1:],
+    }
+    check_table_copier(codec, pa.record_batch(columns), seeded_random(0))
+
+
+@needs_extension
+@pytest.mark.parametrize("offset", [-1, 5, 2**31 - 1])
+def test_offset_outside_its_column_is_rejected(offset):
+    offsets = pa.py_buffer(np.array([0, offset, 4], np.int32))
+    table = pa.record_batch({"a": pa.Array.from_buffers(pa.binary(), 2, [None, offsets, pa.py_buffer(b"abcd")])})
+    for row in (0, 1, 2):
+        with pytest.raises(InvalidRecord):
+            compiled.table_copier(table.schema).distribute([table], [[(0, [row])]])
+
+
+@needs_extension
+def test_offsets_that_would_overflow_are_rejected():
+    table = pa.record_batch({"a": [bytes(1 << 20)]})
+    with pytest.raises(RecordTooLarge):
+        compiled.table_copier(table.schema).write([table] * 2048)
+
+
+@needs_extension
+def test_table_with_another_schema_is_rejected():
+    with pytest.raises(ValueError, match="schema"):
+        compiled.table_copier(pa.schema({"a": pa.int64()})).write([pa.record_batch({"a": [True]})])
