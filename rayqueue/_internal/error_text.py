@@ -35,9 +35,19 @@ def causes(error: BaseException) -> Iterator[BaseException]:
         cause = getattr(cause, "cause", None) or cause.__cause__
 
 
+def _describe(error: BaseException) -> traceback.TracebackException:
+    try:
+        return traceback.TracebackException.from_exception(error, compact=True, lookup_lines=False)
+    except (
+        Exception
+    ):  # Python reads optional attributes of the error and its causes, and a user's class can raise there.
+        texts = [argument for argument in error.args if isinstance(argument, str)]
+        return traceback.TracebackException(type(error), Exception(*texts), error.__traceback__)
+
+
 def summary(error: BaseException) -> str:
     """Returns the type of an error and the start of its message, in one line that fits into a status."""
-    text = traceback.format_exception_only(error)[0].removeprefix("rayqueue.errors.")
+    text = next(_describe(error).format_exception_only()).removeprefix("rayqueue.errors.")
     # The error can come from the user's code, so its message may not be valid Unicode.
     return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")
 
@@ -52,7 +62,7 @@ def with_traceback(error: BaseException) -> str:
 
     The text is valid Unicode even if the error's message is not.
     """
-    text = "".join(traceback.format_exception(error)).rstrip().encode(errors="backslashreplace").decode()
+    text = "".join(_describe(error).format()).rstrip().encode(errors="backslashreplace").decode()
     # A state machine creates errors without raising them, and its output must not depend on the clock.
     return text if error.__traceback__ is None else f"Raised at {current_time()}\n{text}"
 

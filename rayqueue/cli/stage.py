@@ -118,6 +118,7 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     """
     with connection.admin() as admin:
         stage = admin.describe_stage(name)
+        stages = admin.list_stages() if stage.waiting_for else []  # The advice depends on the stage that it waits for.
         group = admin.describe_group(stage.group_id)
     if as_json:
         output.write_json({**stage.to_dict(), "members": group.to_dict()["members"]})
@@ -136,7 +137,7 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
         output.write("\nLast error:")
         for line in stage.error.rstrip().split("\n"):
             output.write(f"  {printable(line)}")
-    _print_advice(stage, group, shlex.quote(name))
+    _print_advice(stage, group, shlex.quote(name), stages)
 
 
 def _print_fields(stage: StageStatus) -> None:
@@ -192,14 +193,14 @@ def _print_workers(stage: StageStatus, group: GroupDescription) -> None:
     output.table(("WORKER", "HOST", "RAY-ACTOR", "LAG", "PARTITIONS"), rows, right=("LAG",))
 
 
-def _print_advice(stage: StageStatus, group: GroupDescription, argument: str) -> None:
+def _print_advice(stage: StageStatus, group: GroupDescription, argument: str, stages: list[StageStatus]) -> None:
     """Print the finding and the notes of `rayqueue status`, without the reason and the error that are shown above."""
     from rayqueue.client.admin.group_findings import stage_finding, stage_problem
     from rayqueue.health.stages import stage_notes
 
     stage = replace(stage, reason="", error="")
     if problem := stage_problem(stage, group):
-        output.write(f"\n{stage_finding(stage, group, problem, argument)}")
+        output.write(f"\n{stage_finding(stage, group, problem, argument, stages)}")
     for note in stage_notes(stage, argument):
         output.write(f"\n{note}")
 

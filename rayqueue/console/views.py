@@ -679,7 +679,7 @@ async def describe_stage(request: web.Request) -> web.Response:
     return json_response(
         {
             **_summarize_stage(sample, stage),
-            "finding": stage_finding(stage, group.description, problem, argument) if problem else None,
+            "finding": stage_finding(stage, group.description, problem, argument, sample.stages) if problem else None,
             "notes": stage_notes(stage, argument),
             "lag_s": group.lag_s,
             "produce_rate": group.produce_rate,

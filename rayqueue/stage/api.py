@@ -152,7 +152,7 @@ def map_topic(
             `timestamp`, and then the columns of the input topic.
         concurrency: The number of workers, or the lowest and the highest number. The stage then adds workers while it
             lags, and removes them when they are idle. With `(0, n)`, an idle stage has no worker.
-        downscale_delay: The time for which the stage keeps a worker that it does not need.
+        downscale_delay: The time for which the stage keeps a worker that has no input, or no room for its results.
         ordered_calls: Whether the function receives the records of each partition in order. One partition then keeps at
             most one worker busy. With `False`, idle workers also run the batches of other workers' partitions. The
             results are written in order in both cases.
@@ -171,13 +171,15 @@ def map_topic(
         retry_delay: The time before the first retry. It doubles with each further one, up to 10 seconds.
         retry_exceptions: The exceptions that show an outage of a service, also as the cause of another exception. The
             default also covers the `OperationalError` of database drivers. The stage retries for as long as it takes,
-            unless other records succeed in the meantime. The HTTP statuses 408, 429, 502, 503 and 504 always count.
+            unless other records succeed in the meantime. The codes with which HTTP, gRPC and the SDKs of the cloud
+            providers report an unavailable or overloaded service always count.
         retry_timeout: A record fails if its calls have raised one of `retry_exceptions` for this time while other
             records succeeded. Until then it delays the later results of its partition. Pass 0 if dead addresses are
             normal. A shard that is down then loses its records to the dead-letter topic too.
         max_consecutive_failures: A deployment that has had no successful call fails after this many records. So does
             any deployment after that many records in a row that are undecodable or kill their workers. `None` sets no
             limit, and also gives up the records instead of failing the stage after 15 minutes of unknown errors.
+            Only `None` lets a new version give up more than ten records for their errors before its first success.
             A named stage also counts the successes of its earlier deployments with the same code and arguments.
         batch_timeout: The time after which a call gets its worker replaced. A record fails if that happens four times.
             `None` sets no limit.

@@ -86,7 +86,7 @@ class CallFailed:
         report: The text for a dead letter.
         advice: What the user must do about a failure of the deployment.
         signature: The kind of the error, without the details that differ between records.
-        retry_after_s: None unless a rate limit has rejected the call. It is 0 if the service has named no time.
+        retry_after_s: The pause that a service has asked for, or None. It is 0 for a rate limit that names no time.
     """
 
     cause: Cause

@@ -239,11 +239,10 @@ class FailurePolicy:
             return Verdict.BACK_OFF
         if self._may_give_up(report):
             return self._give_up(report)
-        if not self._expects_recovery:
-            return Verdict.NEVER_WORKED if self._count_failed(report) >= self._max_failures else Verdict.CONTINUE
-        if report.has_other_records and len(report.suspects) < PLAUSIBLE_BAD_RECORDS:
-            return Verdict.CONTINUE
-        return Verdict.BACK_OFF
+        if not self._expects_recovery and self._count_failed(report) >= self._max_failures:
+            return Verdict.NEVER_WORKED
+        seems_like_outage = self._expects_recovery and len(report.suspects) >= PLAUSIBLE_BAD_RECORDS
+        return Verdict.CONTINUE if report.has_other_records and not seems_like_outage else Verdict.BACK_OFF
 
     @property
     def _expects_recovery(self) -> bool:
@@ -256,10 +255,13 @@ class FailurePolicy:
         """Returns whether the suspects may be given up without the proof of a success."""
         if report.has_other_records:
             return False
+        failed = self._count_failed(report)
         if not self._expects_recovery:
-            return self._count_failed(report) < self._max_failures
+            # A new version can meet an outage too. Without a dead-letter topic, it fails and keeps the records.
+            limits_letters = self._has_letter_topic and self._max_failures < math.inf
+            return failed < self._max_failures and (failed <= MAX_UNPROVEN_LETTERS or not limits_letters)
         # Without a dead-letter topic, the record would end the stage, and a short outage would then need a person.
-        return self._count_failed(report) <= (MAX_UNPROVEN_LETTERS if self._has_letter_topic else 0)
+        return failed <= (MAX_UNPROVEN_LETTERS if self._has_letter_topic else 0)
 
     def _note_failure(self, now_s: float) -> None:
         # The stage was paused or has waited for a service, so the earlier failures are another incident.

@@ -65,7 +65,7 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
     for group in groups:
         stage = stages.get(group.group)
         if stage is not None and (problem := stage_problem(stage, group)):
-            findings.append(stage_finding(stage, group, problem, command_argument(stage, listed)))
+            findings.append(stage_finding(stage, group, problem, command_argument(stage, listed), listed))
         elif group.members:
             findings += _member_findings(group)
         else:
@@ -115,9 +115,31 @@ def _holding_advice(stage: StageStatus, argument: str) -> str:
     )
 
 
-def _blocked_advice(wait: RoomWait) -> str:
+def _sharing_advice(reader: StageStatus, stages: Sequence[StageStatus]) -> str:
+    """Returns the way out for a stage that lacks resources, which the stages that wait for it may be holding."""
+    chain = [reader]
+    for awaited in chain:
+        chain += [stage for stage in stages if stage.waiting_for == awaited.label and stage not in chain]
+    commands = [
+        f"'rayqueue stage scale {command_argument(stage, stages)} 0 {stage.concurrency[1]}'"
+        for stage in chain
+        if stage.kind == "topic" and stage.concurrency and stage.concurrency[0]
+    ]
+    cause = f"The stage {reader.label!r} lacks the resources for a worker."
+    if not commands:
+        return f"{cause} The stages that wait for it free theirs after their downscale_delay."
+    return (
+        f"{cause} If the stages that wait for it hold them, this wait cannot end by itself. Add a node, or run "
+        f"{' and '.join(commands)} to let the stages take turns."
+    )
+
+
+def _blocked_advice(wait: RoomWait, stages: Sequence[StageStatus]) -> str:
     remedies = []
-    if wait.name and not wait.is_stage_running:
+    reader = next((stage for stage in stages if stage.group_id == wait.group_id), None)
+    if reader is not None and reader.state == "waiting":
+        remedies.append(_sharing_advice(reader, stages))
+    elif wait.name and not wait.is_stage_running:
         remedies.append(
             f"The stage {wait.name!r} is not running. Resume or deploy it, or run 'rayqueue stage delete "
             f"{shlex.quote(wait.name)}' if you no longer need it."
@@ -133,8 +155,10 @@ def _blocked_advice(wait: RoomWait) -> str:
     return f"{' '.join(remedies)} The waiting stage resumes automatically when there is room."
 
 
-def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, argument: str) -> Finding:
-    """Describes the result of `stage_problem`. `argument` is the result of `command_argument`."""
+def stage_finding(
+    stage: StageStatus, group: GroupDescription, problem: str, argument: str, stages: Sequence[StageStatus]
+) -> Finding:
+    """Describes the result of `stage_problem`. `argument` is the result of `command_argument` for `stages`."""
     owner = f"Stage {stage.label!r}"
     if stage.label != stage.group_id:
         owner += f" of group {stage.group_id!r}"
@@ -144,7 +168,7 @@ def stage_finding(stage: StageStatus, group: GroupDescription, problem: str, arg
     if problem == BLOCKED:
         assert group.stored_stage is not None and group.stored_stage.wait is not None
         description = f"{owner} has no room for its output. {stage.wait_reason}"
-        return Finding("stages", printable(description), printable(_blocked_advice(group.stored_stage.wait)))
+        return Finding("stages", printable(description), printable(_blocked_advice(group.stored_stage.wait, stages)))
     description, advice = _STAGE_TEXTS[problem]
     overtaken = _overtaken_offsets(stage, group)
     description = description.format(partitions=_names(overtaken), missed=sum(map(count_missed, overtaken)))

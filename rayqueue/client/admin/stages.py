@@ -237,7 +237,8 @@ def _with_backlog(status: StageStatus, stage: DescribedStage) -> StageStatus:
     status = replace(status, catch_up_seconds=catch_up_s, holds_source=stage.holds_source, held_bytes=held_bytes)
     # A worker asks for room even if it has nothing to write.
     has_input = status.lag != 0 or status.is_resending
-    if stage.wait is None or not has_input or not status.workers:
+    is_running = status.workers or status.state == "running"  # The stage may have scaled to zero during the wait.
+    if stage.wait is None or not has_input or not is_running:
         return status
     if not stage.wait.is_stage_running:  # Its earlier rate shows nothing about the end of this wait.
         status = replace(status, catch_up_seconds=None)

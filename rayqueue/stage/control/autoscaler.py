@@ -1,7 +1,7 @@
 """Decides how many workers a stage runs, and which ones it keeps. It does no I/O."""
 
 # Decision: A stage without workers keeps the state `running`. Its supervisor starts one when the stage has lag or
-#   resent letters.
+#   resent letters, and its targets have room.
 # Reason: The lag covers new records and rewinds, and excludes markers and aborted records. Clients and alerts need no
 #   new state.
 # Cost: An idle stage sends a few requests per second. A source cannot scale to zero, because only a worker finds its
@@ -77,17 +77,20 @@ class Autoscaler:
         """
         is_lag_hidden = _has_lasted(self._unknown_lag, stage.lag is None, now_s, UNKNOWN_LAG_DELAY_S)
         has_input = bool(stage.lag) or stage.is_resending or is_lag_hidden
-        if has_input and not self.target:
+        # Input that waits for room is no demand. The stage that must make the room may need the same GPU.
+        has_demand = has_input and not stage.wait_reason
+        if has_demand and not self.target:
             self.target = 1
-            self.reason = "The stage has input again."
+            self.reason = "The stage has input, and room for its results."
         if stage.lag is None:
             return
         ready = len(utilizations)
         busy = round(sum(utilizations), 3)  # The utilization of an idle worker has a rounding error.
         # The time to catch up is unknown until the first slow call has ended.
-        has_backlog = stage.lag > ready and (stage.catch_up_seconds is None or stage.catch_up_seconds > BACKLOG_S)
-        # Further workers help neither with a service that fails or limits its rate, nor with a target that is full.
-        is_throttled = stage.state != "running" or bool(stage.wait_reason)
+        is_far_behind = stage.catch_up_seconds is None or stage.catch_up_seconds > BACKLOG_S
+        has_backlog = has_demand and stage.lag > ready and is_far_behind
+        # Further workers do not help with a service that fails or limits its rate.
+        is_throttled = stage.state != "running"
         # While a worker is still loading its model, its effect on the lag is unknown, so the stage adds no other.
         is_busy = ready >= self.target and busy >= SCALE_UP_UTILIZATION * ready
         if _has_lasted(self._overload, has_backlog and is_busy and not is_throttled, now_s, SCALE_UP_DELAY_S):
@@ -97,7 +100,7 @@ class Autoscaler:
 
         needed = max(self._minimum, math.ceil(busy / SCALE_DOWN_UTILIZATION))
         # A fast function can finish all records between two observations, which then never show a lag.
-        if has_input or stage.records_in != self._processed:
+        if has_demand or stage.records_in != self._processed:
             needed = max(needed, 1)
         self._processed = stage.records_in
         # A rebalance or the loss of a node leaves workers idle that the backlog needs afterwards.

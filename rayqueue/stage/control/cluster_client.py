@@ -15,6 +15,7 @@ from rayqueue.errors import GroupNotFound, RayQueueError, StageNotFound
 from rayqueue.health.stages import StageStatus
 from rayqueue.operations import ledgers
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest
 from rayqueue.protocol.stages import (
     MAX_TRACEBACK_CHARACTERS,
     Deployment,
@@ -85,6 +86,12 @@ class StageClient:
         return self._driver.run(
             self._driver.metadata.with_default_timeout(stages.update_stage(self._admin, request), timeout)
         )
+
+    def check_room(self, spec: StageSpec, timeout: float) -> None:
+        """Asks for room as a worker does. If there is none, the stage's descriptions show that for a few seconds."""
+        request = CheckRoomRequest(spec.group_id, spec.source, list(spec.targets))
+        call = self._admin.call_group(spec.group_id, CHECK_ROOM, request)
+        self._driver.run(self._driver.metadata.with_default_timeout(call, timeout))
 
     def current_deployment_id(self, group_id: str) -> str:
         """Returns the id of the deployment in the entry of a stage, or "" if the group has no entry."""

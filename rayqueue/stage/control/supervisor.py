@@ -161,6 +161,17 @@ class _ClusterView:
             self.backlog_rate.observe(time.monotonic(), self.stage)
         return self.stage
 
+    async def check_room(self) -> None:
+        """Updates the `wait_reason` of a stage that has input, but no worker that would ask for room."""
+        has_input = self.stage is not None and (self.stage.lag != 0 or self.stage.is_resending)
+        if not has_input or not self._spec.targets:
+            return
+        try:
+            await asyncio.to_thread((await self._connect()).check_room, self._spec, CLUSTER_TIMEOUT_S)
+        except RayQueueError as error:  # The wait expires, and the worker that then starts reports the error.
+            log.debug("Failed to check the room of the stage %r: %s", self._spec.label, error)
+        await self.describe()
+
     async def _connect(self) -> StageClient:
         async with self._connecting:
             if self._client is None:
@@ -706,6 +717,8 @@ class Supervisor:
         interval_s = DESCRIBE_INTERVAL_S if autoscaler.is_fixed and cluster.partitions else CHECK_INTERVAL_S
         if time.monotonic() - cluster.described_s >= interval_s:
             await cluster.describe()
+        if not autoscaler.target:
+            await cluster.check_room()
         if cluster.stage is not None and self._spec.targets:
             self._log_change("Room", cluster.stage.wait_reason or "It does not wait for room.")
         # The first worker stays until it has constructed the class, even if the stage has no input.

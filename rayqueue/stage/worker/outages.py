@@ -29,7 +29,7 @@ from rayqueue.stage.timer import Timer
 
 # The worker slows down during an outage after this many records have failed alone.
 RECORDS_BEFORE_PROBING = 10
-# The first pause after the HTTP status 429. A longer `Retry-After` takes precedence, up to the second value.
+# The first pause after a rate limit. A longer `Retry-After` takes precedence, up to the second value.
 MIN_RATE_LIMIT_DELAY_S = 0.25
 MAX_RETRY_AFTER_S = 300.0
 
@@ -93,7 +93,7 @@ class OutageDetector:
 
 
 class RateLimiter:
-    """Pauses all calls of a worker after the HTTP status 429, and then raises their number as TCP does (RFC 5681).
+    """Pauses all calls of a worker when a service asks for that, and then raises their number as TCP does (RFC 5681).
 
     Attributes:
         pause: No call starts while it runs.

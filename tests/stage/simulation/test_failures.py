@@ -296,6 +296,25 @@ def test_version_that_never_succeeds_fails_in_its_second_process_without_letters
     assert 1 <= stage.supervisor.replacements <= stage.spec.max_workers
 
 
+@pytest.mark.parametrize("count", [11, 99])
+def test_new_version_gives_up_at_most_ten_records_during_an_outage(deploy: Deploy, count: int) -> None:
+    stage = deploy()
+    stage.reject_calls(SERVER_ERROR, 120)
+    stage.add(count)
+    stage.run(110)
+    assert SERVER_ERROR.reason in stage.problem()
+    stage.finish(60, letters=None)
+    assert len(stage.checker.letters) <= MAX_UNPROVEN_LETTERS
+
+
+@pytest.mark.parametrize(("topic", "within_s"), [(None, 30), ("letters", MAX_FAILING_S + 60)])
+def test_broken_version_with_little_input_fails_without_letters(deploy: Deploy, topic: str, within_s: float) -> None:
+    stage = deploy(dead_letter_topic=topic)
+    stage.add(50, Kind.BAD)
+    stage.run(within_s)
+    assert stage.supervisor.failure is not None and not stage.checker.letters
+
+
 def test_stage_without_a_limit_passes_any_number_of_bad_records(deploy: Deploy) -> None:
     stage = deploy(max_consecutive_failures=None)
     stage.finish(60, stage.add(150, Kind.BAD))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import errno
 import http.client
 import http.server
@@ -11,8 +12,10 @@ import sqlite3
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from email.utils import formatdate
 from types import SimpleNamespace
+from typing import Any
 
 import aiohttp
 import pytest
@@ -113,7 +116,7 @@ def test_http_status_decides_the_cause(url: str, client: str) -> None:
         status: failure_of(CLIENTS[client], f"{url}/{status}") for status in (400, 408, 429, 500, 502, 503, 504)
     }
     assert [status for status, failure in failures.items() if failure.cause is Cause.RECORD] == [400, 500]
-    assert (failures[429].retry_after_s, failures[503].retry_after_s) == (7, None)
+    assert [failure.retry_after_s for failure in failures.values()] == [None, 7, 7, None, 7, 7, 7]
     assert failures[400].signature != failures[500].signature
 
 
@@ -136,3 +139,81 @@ def test_retry_after_can_be_a_date_or_invalid(header: str, seconds: int, monkeyp
 def test_signature_has_the_origin_of_an_error_but_not_its_values() -> None:
     assert failure_of(int, "a").signature == failure_of(int, "b").signature
     assert failure_of(int, "a").signature != failure_of(lambda text: int(text) + 1, "a").signature
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_grpc_code_decides_the_cause(is_async: bool) -> None:
+    grpc = pytest.importorskip("grpc")
+
+    def reject(request: bytes, context: Any) -> None:
+        code, _, delay_ms = request.decode().partition(" ")
+        context.set_trailing_metadata([("grpc-retry-pushback-ms", delay_ms)] if delay_ms else [])
+        context.abort(grpc.StatusCode[code], "The model rejects the call.")
+
+    handler = grpc.method_handlers_generic_handler("Model", {"Infer": grpc.unary_unary_rpc_method_handler(reject)})
+    server = grpc.server(ThreadPoolExecutor(1), [handler], options=[("grpc.max_receive_message_length", 100)])
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", [("grpc.enable_http_proxy", 0)]
+
+    async def call(request: str) -> None:
+        if is_async:
+            async with grpc.aio.insecure_channel(*address) as channel:
+                await channel.unary_unary("/Model/Infer")(request.encode())
+        else:
+            with grpc.insecure_channel(*address) as channel:
+                channel.unary_unary("/Model/Infer")(request.encode())
+
+    def outcome(request: str) -> tuple[Cause, float | None]:
+        failure = failure_of(lambda text: asyncio.run(call(text)), request)
+        return failure.cause, failure.retry_after_s
+
+    server.start()
+    try:
+        assert outcome("DEADLINE_EXCEEDED") == (Cause.ENVIRONMENT, None)
+        assert outcome("UNAVAILABLE 1500") == (Cause.ENVIRONMENT, 1.5)
+        assert outcome("RESOURCE_EXHAUSTED") == (Cause.ENVIRONMENT, 0)
+        assert outcome("INVALID_ARGUMENT 1500") == outcome("too large" * 100) == (Cause.RECORD, None)
+    finally:
+        server.stop(0).wait()
+    assert outcome("OK") == (Cause.ENVIRONMENT, None)
+
+
+def aws_error(code: str, status: int = 400, **fields: object) -> dict[str, object]:
+    return {"response": {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}, **fields}}
+
+
+AzureCode = enum.Enum("AzureCode", {"OPERATION_TIMED_OUT": "OperationTimedOut"}, type=str)
+
+
+@pytest.mark.parametrize(
+    ("attributes", "cause", "retry_after_s"),
+    [
+        (aws_error("ThrottlingException"), Cause.ENVIRONMENT, 0),
+        (aws_error("ValidationException"), Cause.RECORD, None),
+        (aws_error("ModelError", 424, OriginalStatusCode=503), Cause.ENVIRONMENT, None),
+        ({"code": http.HTTPStatus.FORBIDDEN, "errors": [{"reason": "rateLimitExceeded"}]}, Cause.ENVIRONMENT, 0),
+        ({"code": http.HTTPStatus.FORBIDDEN, "errors": [{"reason": "accessDenied"}]}, Cause.RECORD, None),
+        ({"code": http.HTTPStatus.TOO_MANY_REQUESTS, "details": [{"retryDelay": "34s"}]}, Cause.ENVIRONMENT, 34),
+        ({"status_code": 500, "error_code": AzureCode.OPERATION_TIMED_OUT}, Cause.ENVIRONMENT, None),
+        ({"status_code": 529, "headers": {"Retry-After-Ms": "250"}}, Cause.ENVIRONMENT, 0.25),
+        ({"status": lambda: "StatusCode.UNAVAILABLE"}, Cause.ENVIRONMENT, None),  # Triton's client has this form.
+    ],
+)
+def test_code_of_an_sdk_decides_the_cause(attributes: dict[str, object], cause: Cause, retry_after_s: float) -> None:
+    error = RuntimeError()
+    vars(error).update(attributes)
+    failure = classify(error, DEFAULT)
+    assert (failure.cause, failure.retry_after_s) == (cause, retry_after_s)
+
+
+@pytest.mark.parametrize(("base", "cause"), [(OSError, Cause.RECORD), (ConnectionError, Cause.ENVIRONMENT)])
+def test_error_whose_attributes_raise_is_an_ordinary_error(base: type[Exception], cause: Cause) -> None:
+    def refuse(*_: object) -> None:
+        raise KeyError
+
+    members = {"__getattr__": refuse, "__str__": refuse, "code": refuse, "errno": property(refuse)}
+
+    def fail(text: str) -> None:
+        raise type("Awkward", (base,), members)(text)
+
+    failure = failure_of(fail, "no response")
+    assert failure.cause is cause and "Awkward" in failure.reason and "in fail" in failure.traceback

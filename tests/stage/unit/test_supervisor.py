@@ -199,6 +199,28 @@ def test_stage_without_input_scales_to_zero_only_after_a_worker_has_constructed_
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
 
 
+def test_stage_without_workers_asks_for_room_before_it_starts_one(
+    cluster: FakeCluster, workers: FakeWorkers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals: list[str] = []
+
+    def find(*_: object) -> StageStatus:
+        wait_reason = refusals.pop() if refusals else ""  # The cluster shows a wait only shortly after a request.
+        return StageStatus("", "group", "source", "target", "running", lag=1000, wait_reason=wait_reason)
+
+    async def fill_target(_: Supervisor) -> None:
+        await until(lambda: workers.were_stopped)
+        workers.end()
+        monkeypatch.setattr(cluster, "check_room", lambda *_: refusals.append("No room."), raising=False)
+        monkeypatch.setattr(cluster, "find", find)
+        await pass_rounds(cluster)
+        assert len(workers.runs) == 1
+        monkeypatch.setattr(cluster, "check_room", lambda *_: None)
+        await until(lambda: len(workers.runs) == 2)
+
+    deploy(replace(SPEC, min_workers=0, downscale_delay=0), fill_target)
+
+
 def test_busy_stage_grows_only_after_its_rate_limit_has_ended(
     cluster: FakeCluster, workers: FakeWorkers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
