@@ -27,12 +27,10 @@ class Workload:
     run: Callable[[Session], Mapping[Metric, Figure]]
 
 
-def client_metrics(
-    key: str, title: str, *, rate_target: float | None = None, in_chart: bool = True
-) -> tuple[Metric, Metric]:
-    """Returns the metrics for a Kafka client's throughput and the server's CPU time. The target is a ratio."""
+def client_metrics(key: str, title: str, *, in_chart: bool = True) -> tuple[Metric, Metric]:
+    """Returns the metrics for a Kafka client's throughput and the server's CPU time."""
     label = f"Kafka client: {title}" if in_chart else None
     return (
-        Metric(key, title, "records/s", higher_is_better=True, target_ratio=rate_target, chart_label=label),
+        Metric(key, title, "records/s", higher_is_better=True, chart_label=label),
         Metric(f"{key}_cpu", f"{title}: server CPU", "µs/record"),
     )

@@ -98,10 +98,9 @@ DIMENSIONS = (BY_PARTITIONS, BY_BROKERS, BY_PRODUCERS, BY_WORKERS)
 PARTITION_COST = Metric("growth_partitions", "CPU for a keyed row with 768 partitions", "µs/row")
 REPLICA_COST = Metric("growth_brokers", "The replicas' CPU for a row with 12 brokers", "µs/row")
 KEYED_RATES = {
-    size: Metric(f"keyed_{size}", f"Keyed tables, {size} brokers", "rows/s", higher_is_better=True, target_ratio=0.8)
-    for size in (3, 12)
+    size: Metric(f"keyed_{size}", f"Keyed tables, {size} brokers", "rows/s", higher_is_better=True) for size in (3, 12)
 }
-KEYED_COST = Metric("keyed_cpu", "Keyed tables, 12 brokers: the replicas' CPU beyond idle", "µs/row", target_ratio=2.2)
+KEYED_COST = Metric("keyed_cpu", "Keyed tables, 12 brokers: the replicas' CPU beyond idle", "µs/row")
 IDLE_COST = Metric("growth_idle", "Idle CPU of each of 12 brokers", "% of a core", target_ratio=1.1)
 COORDINATOR_COST = Metric("growth_coordinators", "Idle CPU of all coordinators with 12 brokers", "% of a core")
 

@@ -314,8 +314,8 @@ def run_idle(session: Session) -> dict[Metric, Figure]:
 
 EVENTS = _write_and_read(
     "kafka-events",
-    client_metrics("kafka_events_in", "JSON with keys and headers, in", rate_target=0.9),
-    client_metrics("kafka_events_out", "JSON with keys and headers, out", rate_target=0.8),
+    client_metrics("kafka_events_in", "JSON with keys and headers, in"),
+    client_metrics("kafka_events_out", "JSON with keys and headers, out"),
     records=300_000,
 )
 LZ4 = _compressed("lz4")

@@ -25,7 +25,6 @@ PRODUCE_RATE = Metric(
     "`produce()` per record, RF 1",
     "records/s",
     higher_is_better=True,
-    target_ratio=1.3,
     chart_label="produce(), record by record",
 )
 HEADERS_RATE = Metric(

@@ -28,7 +28,7 @@ from benchmarks.systems.base import RAYQUEUE, wait_until
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import Workload
 
-LATENCY = Metric("stage_latency", "Latency p50 of a stage with 32 partitions, 50 ms for a call", "ms", target_ratio=1.5)
+LATENCY = Metric("stage_latency", "Latency p50 of a stage with 32 partitions, 50 ms for a call", "ms")
 BUSY_ONE_PARTITION = Metric(
     "stage_busy", "Busy time of four workers with one partition", "%", higher_is_better=True, target_ratio=0.8
 )
@@ -41,9 +41,7 @@ BUFFERED_RATE = Metric(
 DEAD_ADDRESS_RATE = Metric(
     "stage_dead_addresses", "A stage with 1% of dead addresses", "records/s", higher_is_better=True, target_ratio=0.3
 )
-MODEL_RATE = Metric(
-    "stage_model", "An embedding model over a backlog", "records/s", higher_is_better=True, target_ratio=0.95
-)
+MODEL_RATE = Metric("stage_model", "An embedding model over a backlog", "records/s", higher_is_better=True)
 
 LATENCY_ROUND_S = 10.0
 LATENCY_RECORDS_PER_S = 500

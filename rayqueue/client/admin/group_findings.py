@@ -129,7 +129,7 @@ def _sharing_advice(reader: StageStatus, stages: Sequence[StageStatus]) -> str:
     if not commands:
         return f"{cause} The stages that wait for it free theirs after their downscale_delay."
     return (
-        f"{cause} If the stages that wait for it hold them, this wait cannot end by itself. Add a node, or run "
+        f"{cause} If its writers hold those resources, this is a deadlock. Add a node, or run "
         f"{' and '.join(commands)} to let the stages take turns."
     )
 
