@@ -135,6 +135,11 @@ def _parse_reader_options(_: click.Context, __: click.Parameter, texts: tuple[st
     help="Write a record for each version of a file, and a tombstone for a deleted one. It needs the format 'binary' "
     "or 'paths'.",
 )
+@click.option(
+    "--allow-overwrites",
+    is_flag=True,
+    help="Read a file as a new one if it no longer begins with its written rows. The earlier rows stay in the topic.",
+)
 @click.option("--follow-links", is_flag=True, help="Also follow the symbolic links that lead out of the directory.")
 @click.option("--poll-interval", type=DurationType(), default=5, show_default=True, help="Time between two listings.")
 @click.option(

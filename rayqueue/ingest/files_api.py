@@ -51,6 +51,7 @@ def ingest_files(
     reader_options: Mapping[str, Any] | None = None,
     include_paths: bool = False,
     track_changes: bool = False,
+    allow_overwrites: bool = False,
     columns: Sequence[str] | None = None,
     add_columns: bool = False,
     poll_interval: Duration = 5,
@@ -92,8 +93,11 @@ def ingest_files(
         include_paths: Whether each row gets the full path of its file, in the column `path`.
         track_changes: Whether each new version of a file is a new record, and a deleted or emptied file is a tombstone.
             It needs the format `"binary"` or `"paths"`, and a compacted target with the key column `path`. If a whole
-            directory is empty or gone, its files are `missing` until you confirm their deletion with
+            mount is empty or gone, its files are `missing` until you confirm their deletion with
             `AdminClient.retry_files`. Later deployments must pass the same value.
+        allow_overwrites: Whether a file that no longer begins with its written rows is read again as a new file. The
+            earlier rows stay, and a touch or an append repeats nothing. Otherwise the status reports such a file as a
+            problem. You cannot combine it with `track_changes`.
         columns: The top-level columns of the files and of their directories to read. The source ignores all others.
         add_columns: Whether to add a column or a nested field that the target lacks, until the topic has had 500
             changes. Otherwise such a field of JSON fails its row, and such a column fails its file.
@@ -132,6 +136,7 @@ def ingest_files(
         reader_options=dict(reader_options or {}),
         include_paths=bool(include_paths),
         track_changes=bool(track_changes),
+        allow_overwrites=bool(allow_overwrites),
         columns=column_names(columns),
         add_columns=bool(add_columns),
         poll_interval=duration_ms(poll_interval, "poll_interval", INT32_MAX) / 1000,
@@ -141,6 +146,8 @@ def ingest_files(
     check_options(format, options.reader_options)
     if options.poll_interval == 0:
         raise ConfigError("poll_interval must be positive.")
+    if track_changes and allow_overwrites:
+        raise ConfigError("track_changes already writes each new version of a file. Omit allow_overwrites.")
     if track_changes and format not in DOCUMENT_SCHEMAS:
         raise ConfigError("track_changes needs one row for each file. Pass format='binary' or format='paths'.")
     return Stage(deploy(prepare_source(spec, options)), spec.connection)

@@ -66,7 +66,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         retries: The `number` of the last `RetryRequest` that has been applied.
         is_settling: Whether the file is unread, and its writer may not have finished it.
         digest: With `track_changes`, a hash of the content of the file's record, or "" if the target has no record.
-        mount: With `track_changes`, the result of `FileStore.mount_of` at the last read.
+        mount: With `track_changes`, the result of `FileStore.mount_of` when the file was last seen.
         has_new_division: Whether release 0.5 or later has numbered all of its rows.
     """
 
@@ -89,6 +89,11 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     def is_absent(self) -> bool:
         """Whether its version stands for a deletion."""
         return self.version in (ABSENT_VERSION, DELETED_VERSION)
+
+    @property
+    def has_mount_from_table(self) -> bool:
+        """Whether `mount` comes from the system's table. Otherwise it is only a path, as in release 0.5."""
+        return bool(self.mount) and not self.mount.startswith("/")
 
     @property
     def awaits_confirmation(self) -> bool:
@@ -114,6 +119,12 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         """Returns the entry of a file that counts as unknown. The format of a ledger has no tombstones."""
         return FileEntry("done", retries=self.retries)
 
+    def rewound(self) -> FileEntry:
+        """Returns the entry of a file whose rows must all be written, whatever the target has of it."""
+        return FileEntry(
+            "waiting", self.version, size=self.size, retries=self.retries, digest=self.digest, mount=self.mount
+        )
+
     def after(self, request: RetryRequest) -> FileEntry:
         """Returns the entry after a request. A request that has been applied before changes nothing."""
         if request.number <= self.retries:
@@ -123,9 +134,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
                 return replace(self, retries=request.number)
             return replace(self, state="waiting", version=DELETED_VERSION, error="", retries=request.number)
         if request.rows == "all":
-            return FileEntry(
-                "waiting", self.version, size=self.size, retries=request.number, digest=self.digest, mount=self.mount
-            )
+            return replace(self.rewound(), retries=request.number)
         retried = replace(self, read_version="", error="", retries=request.number)
         if request.rows == "none":
             return replace(retried, state="done", omits_failed_rows=True)

@@ -28,7 +28,7 @@ from tests.groups.simulation import simulation as groups
 from tests.ingest.simulation import mutants as sources_mutants
 from tests.ingest.simulation import simulation as sources
 from tests.ingest.simulation.documents import Documents
-from tests.ingest.simulation.files import Files
+from tests.ingest.simulation.files import Files, OverwrittenFiles
 from tests.ingest.simulation.kafka import Kafka
 from tests.queues.simulation import mutants as shares_mutants
 from tests.queues.simulation import simulation as shares
@@ -54,6 +54,7 @@ SIMULATIONS: Mapping[str, Any] = {
     "transactions": transactions.Simulation,
     "stages": stages.Simulation,
     "file-sources": partial(sources.Simulation, Files),
+    "overwritten-file-sources": partial(sources.Simulation, OverwrittenFiles),
     "document-sources": partial(sources.Simulation, Documents),
     "kafka-sources": partial(sources.Simulation, Kafka),
     "holds": holds.Simulation,
@@ -72,6 +73,7 @@ MUTANTS: Mapping[str, Mutants] = {
     "transactions": transactions_mutants.MUTANTS,
     "stages": stages_mutants.MUTANTS,
     "file-sources": sources_mutants.FILE_MUTANTS,
+    "overwritten-file-sources": sources_mutants.OVERWRITE_MUTANTS,
     "document-sources": sources_mutants.DOCUMENT_MUTANTS,
     "kafka-sources": sources_mutants.KAFKA_MUTANTS,
     "holds": holds_mutants.HOLD_MUTANTS,

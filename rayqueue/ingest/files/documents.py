@@ -1,14 +1,15 @@
 """Files that are one row each: the format "paths", and the reads and the deletions of `track_changes`.
 
 An absent file looks the same after a deletion and on a missing mount. A deletion therefore needs a *witness*, which is
-another file of the source in or below the same directory. The directory must also be on the mount on which the file
-was read, because writers can put new files into an empty mount point.
+another file of the source in or below the same directory. If the system's table has identified the mount of the file,
+any other file on that mount is a witness too. The directory, or the place where it was, must also still be on that
+mount, because writers can put new files into an empty mount point.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from io import BytesIO
 
 import pyarrow as pa
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.ingest.files.read import Progress
-from rayqueue.ingest.files.stores import FileChanged, FileStore, ListedFile
+from rayqueue.ingest.files.stores import FileChanged, FileStore, ListedFile, StoreError
 from rayqueue.ingest.formats import FileReader, SchemaInference, UnreadableFile
 from rayqueue.ingest.formats.options import ReaderOptions
 from rayqueue.ingest.formats.reader import PATH_COLUMN, record_table
@@ -58,27 +59,52 @@ class PathsReader(FileReader):
 
 
 class Witnesses:
-    """The witness of each directory in one listing. A bucket has no mounts, so it counts as one directory."""
+    """The witness of each directory and of each mount in one listing. A bucket counts as one directory.
 
-    def __init__(self, files: Iterable[ListedFile] = (), is_bucket: bool = False) -> None:
+    `mounts` is the result of `find_mounts`.
+    """
+
+    def __init__(self, files: Iterable[ListedFile], mounts: Mapping[str, str], is_bucket: bool = False) -> None:
         self._is_bucket = is_bucket
-        self._paths: dict[str, str] = {}
+        self._mounts = mounts
+        self._by_directory: dict[str, str] = {}
+        self._by_mount: dict[str, str] = {}
         for file in files:
+            if not file.size:  # An empty file can be the marker of a directory, or a placeholder in a mount point.
+                continue
+            self._by_mount.setdefault(self.mount_of(file.path), file.path)
             directory = file.path
-            # An empty file can be the marker of a directory, or a placeholder in a mount point.
-            while file.size and (directory := directory.rpartition("/")[0]) not in self._paths:
-                self._paths[directory] = file.path
+            while (directory := _directory_of(directory)) not in self._by_directory:
+                self._by_directory[directory] = file.path
 
-    def find(self, path: str) -> str | None:
+    def mount_of(self, path: str) -> str:
+        """Returns the mount of a listed file."""
+        return self._mounts[_directory_of(path)]
+
+    def find(self, path: str, entry: FileEntry) -> str | None:
         """Returns the witness for the deletion of a file, or None."""
-        return self._paths.get("" if self._is_bucket else path.rpartition("/")[0])
+        on_same_mount = self._by_mount.get(entry.mount) if entry.has_mount_from_table else None
+        return self._by_directory.get("" if self._is_bucket else _directory_of(path), on_same_mount)
 
 
-def confirm_deletion(store: FileStore, path: str, witness: str | None, mount: str) -> None:
+def _directory_of(path: str) -> str:
+    return path.rpartition("/")[0]
+
+
+def find_mounts(store: FileStore, files: Iterable[ListedFile], table_before: Mapping[str, str]) -> dict[str, str]:
+    """Returns the mount of each directory with listed files. Raises `StoreError` if one has changed in the listing."""
+    table = store.mount_table()
+    mounts = {directory: store.mount_of(directory, table) for directory in {_directory_of(one.path) for one in files}}
+    if table != table_before and any(store.mount_of(one, table_before) != mounts[one] for one in mounts):
+        raise StoreError("A directory was mounted or unmounted during the listing")
+    return mounts
+
+
+def confirm_deletion(store: FileStore, path: str, witness: str | None, entry: FileEntry) -> None:
     """Returns only if direct lookups show that a file is absent while its witness exists.
 
     Raises:
-        NotDeleted: The file exists, or its directory is no longer on the mount `mount`.
+        NotDeleted: The file exists, or its directory is no longer on the entry's mount.
         FileChanged: The witness has vanished too, so another listing must decide.
         StoreError: A lookup has failed.
     """
@@ -86,8 +112,9 @@ def confirm_deletion(store: FileStore, path: str, witness: str | None, mount: st
         raise NotDeleted
     if witness is None or store.look_up(witness) is None:
         raise FileChanged
+    table = store.mount_table() if entry.has_mount_from_table else {}
     # The mount may have returned since the first lookup.
-    if store.mount_of(path) != mount or store.look_up(path) is not None:
+    if store.mount_of(_directory_of(path), table) != entry.mount or store.look_up(path) is not None:
         raise NotDeleted
 
 

@@ -129,7 +129,7 @@ class _Replay:
             raise RowsChanged(
                 f"The target has {self._entry.committed_rows:,} of its rows, but the file no longer has the same rows "
                 "in the same positions. Retry it with rows='all' to add all of its rows, or with rows='none' to leave "
-                "the target as it is."
+                "the target as it is. A source with allow_overwrites=True reads such a file as a new one."
             )
 
 

@@ -25,6 +25,7 @@ from rayqueue.ingest.files.documents import (
     Witnesses,
     confirm_deletion,
     delete_document,
+    find_mounts,
     read_document,
 )
 from rayqueue.ingest.files.read import (
@@ -94,6 +95,7 @@ class FileOptions:
     unfinished_timeout: float = 60.0
     follow_links: bool = False
     track_changes: bool = False
+    allow_overwrites: bool = False
 
     @property
     def is_bucket(self) -> bool:
@@ -171,7 +173,7 @@ class _Listing(NamedTuple):
     """A listing that runs on its own thread. The result begins with the files of each shard."""
 
     started_s: float
-    result: Future[tuple[dict[Shard, list[ListedFile]], Listing]]
+    result: Future[tuple[dict[Shard, list[ListedFile]], Listing, Witnesses]]
 
 
 class _PendingChunk(NamedTuple):
@@ -198,6 +200,7 @@ class FileSource:
             options.track_changes,
             reads_content=options.format != "paths",
             has_lines=options.has_lines,
+            allows_overwrites=options.allow_overwrites,
         )
         self._listing: _Listing | None = None
         self._progress: Iterator[Progress] = iter(())  # The read of `state.reading`. Dropping it closes the file.
@@ -227,6 +230,13 @@ class FileSource:
                     f"{uri} has kept changing for more than {HANG_S:g} s. The other files do not wait for it. Let its "
                     "writer use a temporary name, or exclude it with a pattern."
                 )
+        if changed := list(self.state.changed_paths):
+            path = min(changed)
+            return (
+                f"{printable(self._options.uri_of(path))} no longer begins with the rows that the target has of it. "
+                "The other files do not wait for it. To read each replaced file as a new one, deploy the source with "
+                f"allow_overwrites=True or --allow-overwrites. To omit this version, run {self._omit_command(path)}."
+            )
         return ""
 
     def _omit_command(self, path: str) -> str:
@@ -245,11 +255,12 @@ class FileSource:
     def begin_poll(self, number: int) -> None:
         self._listing = _Listing(time.monotonic(), start_thread(self._list_files, self.state.begin_listing(number)))
 
-    def _list_files(self, shards: list[Shard]) -> tuple[dict[Shard, list[ListedFile]], Listing]:
+    def _list_files(self, shards: list[Shard]) -> tuple[dict[Shard, list[ListedFile]], Listing, Witnesses]:
         """Runs on the thread of a listing."""
         found: dict[Shard, list[ListedFile]] = {shard: [] for shard in shards}
         # With `track_changes`, the witness of a deletion can belong to another worker.
         needs_all = self._options.track_changes or len(shards) == self._options.shards
+        mount_table = self._store.mount_table() if self._options.track_changes else {}
         listing = self._selection.list_files(self._store, lambda path: needs_all or self._shard_of(path) in found)
         for file in listing.files:
             if (shard := self._shard_of(file.path)) in found:
@@ -257,7 +268,10 @@ class FileSource:
         for directory, error in (listing.unlisted | listing.tables).items():
             if (shard := self._shard_of(directory or "./")) in found:
                 found[shard].append(ListedFile(directory or "./", "unlisted", 0, error=error_text(printable(error))))
-        return found, listing
+        if not self._options.track_changes:
+            return found, listing, Witnesses([], {})
+        mounts = find_mounts(self._store, listing.files, mount_table)
+        return found, listing, Witnesses(listing.files, mounts, self._options.is_bucket)
 
     def _shard_of(self, path: str) -> Shard:
         return shard_of(path, self._options.shards)
@@ -273,7 +287,7 @@ class FileSource:
             return
         self._listing = None
         try:
-            found, result = listing.result.result()
+            found, result, self.state.witnesses = listing.result.result()
         except StoreError as error:
             if not self.state.listing_error:
                 log.warning("The source %r tries again. %s.", self._spec.label, error)
@@ -285,8 +299,6 @@ class FileSource:
                 log.warning("The source %r ignores %r. %s", self._spec.label, path, result.ignored[path])
             self._ignored = result.ignored
             self.state.ignored_files = Counter(map(self._shard_of, result.ignored))
-            if self._options.track_changes:
-                self.state.witnesses = Witnesses(result.files, self._options.is_bucket)
             for missing in self.state.on_listed(found, now_s, tuple(result.unlisted)):
                 self._add_letter(step, missing, missing.entry.error)
 
@@ -337,6 +349,8 @@ class FileSource:
             self.state.on_not_deleted(file)
         except RowsChanged as error:
             self.state.on_rows_changed(file, str(error))
+            if self.state.reading is file:  # It counts as a new file.
+                self._progress = self._read_file(file)
         except (UnreadableFile, SchemaMismatch) as error:
             if isinstance(error, TruncatedFile) and self._is_reading_recent_file:
                 self.state.on_unfinished(file)
@@ -364,7 +378,9 @@ class FileSource:
             return
         upcoming = self.state.queue.upcoming(PREFETCHED_FILES)
         with closing(self._options.open_content(self._store, listed, upcoming)) as content:
-            if not listed.size and not file.entry.rows:  # This also covers the markers of directories in a bucket.
+            # This also covers the markers of directories in a bucket. An emptied file keeps its position, because its
+            # writer may be about to write the same rows again.
+            if not listed.size and (self._options.allow_overwrites or not file.entry.rows):
                 return
             if listed.is_growing:
                 listed = replace(listed, size=size_of_complete_lines(content, listed))
@@ -386,16 +402,14 @@ class FileSource:
                 return
             uri = self._options.uri_of(listed.path)
             if self._options.track_changes:
-                yield read_document(
-                    replace(file.entry, mount=self._store.mount_of(file.path)), reader, self._target, uri
-                )
+                yield read_document(file.entry, reader, self._target, uri)
             else:
                 yield from read_file(file.entry, reader, self._target, uri)
 
     def _delete(self, file: WaitingFile, listed: ListedFile) -> Progress:
         """Returns the tombstone of a file that is absent or has become empty."""
         if listed.version == ABSENT_VERSION:
-            confirm_deletion(self._store, file.path, self.state.witnesses.find(file.path), file.entry.mount)
+            confirm_deletion(self._store, file.path, self.state.witnesses.find(file.path, file.entry), file.entry)
         elif not file.entry.is_absent:
             # A listing also has the size 0 for a file that it cannot access. Azure lists its versions without quotes.
             if (self._store.look_up(file.path) or "").strip('"') != listed.version.strip('"'):

@@ -8,8 +8,9 @@ A file is identified by its path alone, so neither names nor times need to be in
 | missing | It becomes waiting, also with the same version. | Nothing changes. |
 | done, failed, changed | It becomes waiting, and keeps its position. | Nothing changes. |
 
-A file becomes changed if a read finds that the rows in the target are no longer its beginning. A directory that
-cannot be read has a failed entry for as long as the listings report it.
+A file becomes changed if a read finds that the rows in the target are no longer its beginning. With
+`allow_overwrites`, its position returns to the start instead. A directory that cannot be read has a failed entry for as
+long as the listings report it.
 
 With `track_changes`, the absence of a file that has a record is another version. It settles and waits like any other,
 and its read writes the tombstone. Without a witness, the file becomes missing instead. It then stays so until it
@@ -20,12 +21,11 @@ returns or a user decides, because a later witness may be a new file in an empty
 # Reason: The writer may still rename the file, and the new path would repeat those rows.
 # Cost: A complete CSV file without a last line break waits for `unfinished_timeout`.
 #
-# Decision: With `track_changes`, the files of an empty or vanished directory are `missing`. A bucket counts as one
-#   directory.
+# Decision: With `track_changes`, the files of an empty or vanished directory are deleted only if their mount still has
+#   a file of the source. Otherwise they are `missing`. A bucket counts as one directory.
 # Reason: Any directory can be a mount point or lie below one. A wrong tombstone reaches every database behind the
 #   topic.
-# Cost: Deleting or renaming a whole directory takes one command. The source reads returned files again to compare their
-#   content.
+# Cost: Emptying a whole mount takes one command. The source reads returned files again to compare their content.
 
 from __future__ import annotations
 
@@ -89,6 +89,8 @@ class WaitingFile:
     Attributes:
         first_poll: The number of the first poll that must wait for it.
         listed: The version to read, or None until the next listing.
+        listed_in: The number of the poll that has found that version.
+        read_through: The number of the last poll whose complete lines have been read while the file was growing, or 0.
         failures: The number of reads that the store has failed.
         is_continued: Whether the target already had rows of it when it began to wait.
         modified_s: The time at which the listed version was written.
@@ -99,6 +101,8 @@ class WaitingFile:
     path: str
     first_poll: int
     listed: ListedFile | None = None
+    listed_in: int = 0
+    read_through: int = 0
     failures: int = 0
     is_continued: bool = False
     modified_s: float = 0.0
@@ -119,7 +123,7 @@ class _FileShard:
 
     Attributes:
         entries: The entries after the steps so far and the changes in `unsaved`, by path.
-        waiting: The waiting files, in the order of `first_poll`.
+        waiting: The waiting files, in the order in which they began to wait.
         unsaved: The paths whose entries no step contains yet.
         directories: The paths of the entries that stand for a directory that cannot be read.
         next_read_s: The earliest time for another read of each file that has recently been continued.
@@ -202,6 +206,7 @@ class FileSourceState:
         tracks_changes: Whether a deleted file gets a tombstone.
         reads_content: Whether the cost of a read depends on the size of its file.
         has_lines: Returns whether a path is that of a file of lines.
+        allows_overwrites: Whether a file that no longer begins with its committed rows counts as a new one.
 
     Attributes:
         poll: The number of the last poll that has begun.
@@ -212,6 +217,7 @@ class FileSourceState:
         reading: The file that is being read, or None. A new version, a request or a release cancels the read.
         read_errors: Why the store has failed the last read of each file.
         changing_since_s: The time since which each file keeps changing, in the order of the times.
+        changed_paths: The files in the state "changed".
     """
 
     def __init__(
@@ -221,6 +227,7 @@ class FileSourceState:
         tracks_changes: bool = False,
         reads_content: bool = True,
         has_lines: Callable[[str], bool] = bool,
+        allows_overwrites: bool = False,
     ) -> None:
         self.poll = 0
         self.listing_error = ""
@@ -228,7 +235,9 @@ class FileSourceState:
         self.reading: WaitingFile | None = None
         self.read_errors: dict[WaitingFile, str] = {}
         self.changing_since_s: dict[WaitingFile, float] = {}
-        self.witnesses = Witnesses()
+        self.changed_paths: set[str] = set()
+        self.witnesses = Witnesses([], {})
+        self._allows_overwrites = allows_overwrites
         self._tracks_changes = tracks_changes
         self._reads_content = reads_content
         self._matches = matches
@@ -268,10 +277,12 @@ class FileSourceState:
             elif not (entry.committed_rows or entry.digest) and not self._matches(path):
                 # The user has excluded the file. Without a version, it is read if a later pattern includes it.
                 self._set_entry(files, path, entry.forgotten())
-            elif entry.read_version:  # Release 0.4 has reported a change without comparing the rows.
+            elif entry.read_version or (entry.state == "changed" and self._allows_overwrites):
+                # Release 0.4 has reported a change without comparing the rows, or the option is new.
                 self._set_entry(files, path, replace(entry, state="waiting", read_version="", error=""))
 
     def release(self, shard: Shard) -> None:
+        self.changed_paths.difference_update(self._shards[shard].entries)
         for file in self._shards.pop(shard).waiting.values():
             self._forget(file)
 
@@ -293,6 +304,10 @@ class FileSourceState:
         files.count(entry, 1)
         files.entries[path] = entry
         files.unsaved.add(path)
+        if entry.state == "changed":
+            self.changed_paths.add(path)
+        else:
+            self.changed_paths.discard(path)
         if entry.state != "waiting":
             if path in files.waiting:
                 self._forget(files.waiting.pop(path))
@@ -308,6 +323,8 @@ class FileSourceState:
     def _note_change(self, file: WaitingFile, now_s: float) -> None:
         self._forget_version(file)
         self.changing_since_s.setdefault(file, now_s)
+        # The writer has continued, so the end that a read of the growing file has omitted was no complete row.
+        file.first_poll = max(file.first_poll, file.read_through + 1)
 
     def _forget_version(self, file: WaitingFile) -> None:
         """Takes a file out of the queue, and ends its read."""
@@ -318,8 +335,7 @@ class FileSourceState:
 
     def is_caught_up(self, shard: Shard, poll: int) -> bool:
         files = self._shards[shard]
-        oldest = next(iter(files.waiting.values()), None)
-        return files.listed_in >= poll and (oldest is None or oldest.first_poll > poll)
+        return files.listed_in >= poll and all(file.first_poll > poll for file in files.waiting.values())
 
     def backlog(self, shard: Shard) -> Backlog:
         files = self._shards[shard]
@@ -358,7 +374,7 @@ class FileSourceState:
 
     def on_root_absent(self) -> None:
         """Reports all documents as missing. A writer can create the root again, and its files must be no witnesses."""
-        self.witnesses = Witnesses()
+        self.witnesses = Witnesses([], {})
         for files in self._shards.values():
             self._find_absent(files, [], ())
 
@@ -378,6 +394,8 @@ class FileSourceState:
             if self._shards.get(files.number) is files:
                 absent = self._find_absent(files, found[files.number], unlisted) if self._tracks_changes else []
                 listed_waiting |= self._apply_listing(files, found[files.number] + absent)
+                if self._tracks_changes:
+                    self._update_mounts(files, found[files.number])
                 files.listed_in = self.poll
                 files.next_read_s = {path: due_s for path, due_s in files.next_read_s.items() if due_s > now_s}
                 for file in files.waiting.values():
@@ -404,12 +422,20 @@ class FileSourceState:
                     self._set_entry(files, path, entry.forgotten())
             elif entry.state != "waiting" and (entry.is_absent or not entry.version or not self._matches(path)):
                 continue  # The absence has been reported, or the user has excluded the file.
-            elif entry.version and self._matches(path) and self.witnesses.find(path):
+            elif entry.version and self._matches(path) and self.witnesses.find(path, entry):
                 # Some editors remove a file for a moment while they save it.
                 absent.append(ListedFile(path, ABSENT_VERSION, 0, stores.SETTLE_S))
             else:
                 self._set_entry(files, path, _unconfirmed(entry))
         return absent
+
+    def _update_mounts(self, files: _FileShard, found: list[ListedFile]) -> None:
+        """Stores the mounts of the listed files. A file can move to another mount and keep its version."""
+        for path in (listed.path for listed in found if not listed.error):
+            entry, mount = files.entries[path], self.witnesses.mount_of(path)
+            # An entry of release 0.5 stays as it is until its file is read again.
+            if entry.mount != mount and (entry.has_mount_from_table or entry.state == "waiting"):
+                self._set_entry(files, path, replace(entry, mount=mount))
 
     def _on_vanished(self, file: WaitingFile, now_s: float) -> None:
         is_overdue = file.settled_s is not None and now_s > file.settled_s + NOTICE_S
@@ -455,6 +481,7 @@ class FileSourceState:
         if has_no_pause and listed.settle_s and self._has_lines(file.path):
             listed = replace(listed, is_growing=True, settle_s=0.0)
         file.listed = listed
+        file.listed_in = self.poll
         file.modified_s = now_s - listed.age_s
         file.settled_s = now_s + listed.settle_s
         if file.path in file.shard.next_read_s:
@@ -498,8 +525,11 @@ class FileSourceState:
         self._end_read(file, "done", file.entry.error if file.entry.failed_rows else "")
 
     def on_rows_changed(self, file: WaitingFile, error: str) -> None:
-        """Reports a file that no longer begins with the rows in the target."""
-        self._end_read(file, "changed", error)
+        """Handles a file that no longer begins with the rows in the target. If it stays `reading`, read it again."""
+        if self._allows_overwrites:
+            self._set_entry(file.shard, file.path, file.entry.rewound())
+        else:
+            self._end_read(file, "changed", error)
 
     def _end_read(self, file: WaitingFile, state: FileState, error: str) -> None:
         if self._reads_content and file.is_continued and file.settled_s is not None:
@@ -507,6 +537,7 @@ class FileSourceState:
         if file.is_growing and state == "done":
             # The read has omitted the file's end, so the file waits for the next listing.
             self._forget(file)
+            file.read_through = file.listed_in
             self._list_again_s = file.settled_s
         else:
             self._update(file, state=state, error=error, is_settling=False)

@@ -6,10 +6,12 @@ import errno
 import io
 import math
 import os
+import re
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any, BinaryIO, Protocol
 
 import msgspec
@@ -29,6 +31,9 @@ PREFETCHED_FILES = 16
 PREFETCHED_BYTES = 48 << 20
 BLOCK_BYTES = 4 << 20
 REQUEST_TIMEOUT_S = 60.0
+# A file that becomes longer during a read has only grown if this many bytes before its listed end are unchanged.
+COMPARED_BYTES = 4096
+MOUNT_TABLE = Path("/proc/self/mountinfo")
 
 # A name has been deleted or replaced during the listing, or is a link that leads nowhere.
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -97,8 +102,14 @@ class FileStore(Protocol):
     def look_up(self, path: str) -> str | None:
         """Returns the version of a file, or None if nothing has that name. Raises `StoreError`."""
 
-    def mount_of(self, path: str) -> str:
-        """Returns the mount point of a file's directory, without a final slash. The file need not exist."""
+    def mount_table(self) -> Mapping[str, str]:
+        """Returns the identity of the mount at each mount point. The result is empty if the system has no table."""
+
+    def mount_of(self, directory: str, table: Mapping[str, str]) -> str:
+        """Returns the identity of a directory's mount. The directory need not exist.
+
+        With an empty table, it returns the mount point without a final slash, and can miss a bind mount.
+        """
 
     def close(self) -> None:
         """Ends the downloads."""
@@ -178,16 +189,34 @@ class DirectoryFiles:
     def look_up(self, path: str) -> str | None:
         path = os.path.join(self._root, path)
         # A link that leads nowhere still exists, because its destination may be on a missing mount.
+        if not os.path.lexists(path) and any(map(_is_dangling_link, Path(path).parents)):
+            return "unknown"
         for stat in (os.stat, os.lstat):
             with suppress(FileChanged), _file_errors(path):
                 return _version_of(stat(path))
         return None
 
-    def mount_of(self, path: str) -> str:
-        directory = os.path.realpath(os.path.join(self._root, os.path.dirname(path)))
-        while directory != "/" and not os.path.ismount(directory):
+    def mount_table(self) -> Mapping[str, str]:
+        try:
+            lines = MOUNT_TABLE.read_bytes().split(b"\n")
+        except (FileNotFoundError, PermissionError):
+            return {}
+        except OSError as error:
+            raise StoreError(f"Failed to read {MOUNT_TABLE}: {error.strerror}") from error
+        table = {}
+        for line in filter(None, lines):
+            fields = os.fsdecode(line).split(" ")
+            root, point, kind = fields[3], fields[4], fields[fields.index("-") + 1]
+            path = re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), point)
+            # The ids of the mount and of its device would differ after a remount, and on another node.
+            table[path] = f"{kind} {root} {point}"
+        return table
+
+    def mount_of(self, directory: str, table: Mapping[str, str]) -> str:
+        directory = os.path.realpath(os.path.join(self._root, directory))
+        while directory != "/" and not (directory in table if table else os.path.ismount(directory)):
             directory = os.path.dirname(directory)
-        return printable(directory.rstrip("/"))
+        return printable(table.get(directory, directory.rstrip("/")))
 
     def _is_outside(self, real_path: str) -> bool:
         return not self._follow_links and not f"{real_path}/".startswith(os.path.join(self._real_root, ""))
@@ -200,16 +229,28 @@ class DirectoryFiles:
         if self._is_outside(_real_path(descriptor, path)):
             os.close(descriptor)
             raise FileChanged
+        first_tail: bytes | None = None
+
+        def read_tail() -> bytes:
+            return os.pread(descriptor, min(file.size, COMPARED_BYTES), max(0, file.size - COMPARED_BYTES))
 
         def read_range(start: int, end: int) -> bytes:
+            nonlocal first_tail
             with _file_errors(path):
+                if file.is_growing and first_tail is None:
+                    first_tail = read_tail()
                 data = os.pread(descriptor, end - start, start)
                 status = os.fstat(descriptor)
-                if _version_of(status) != file.version and not (file.is_growing and status.st_size > file.size):
+                has_only_grown = file.is_growing and status.st_size > file.size and read_tail() == first_tail
+                if _version_of(status) != file.version and not has_only_grown:
                     raise FileChanged
             return data
 
         return _open_ranges(file.size, read_range, lambda: os.close(descriptor))
+
+
+def _is_dangling_link(path: Path) -> bool:
+    return os.path.islink(path) and not os.path.exists(path)
 
 
 def _real_path(descriptor: int, path: str) -> str:
@@ -287,7 +328,10 @@ class BucketFiles:
             return self._store.head(path)["e_tag"] or ""
         return None
 
-    def mount_of(self, path: str) -> str:
+    def mount_table(self) -> Mapping[str, str]:
+        return {}
+
+    def mount_of(self, directory: str, table: Mapping[str, str]) -> str:
         return ""
 
     def _read_ahead(self, files: list[ListedFile], first: int) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -21,7 +21,8 @@ from tests.ingest.simulation.cluster import Cluster
 from tests.ingest.simulation.world import Row, Target, World
 from tests.simulation.framework import Injected
 
-PATHS = ("a", "b", "c", "d/a", "d/b", "d/c", "e/a")
+PATHS = ("a", "b", "c", "d/a", "d/b", "d/m/a", "d/m/x/a", "e/a", "e/x/m/a")
+MOUNT_POINTS = ("", "d/", "d/m/", "e/", "e/x/m/")
 
 
 class Documents:
@@ -38,6 +39,8 @@ class Documents:
         self._changed_at = dict.fromkeys(PATHS, 0)
         self._removed_at = dict.fromkeys(PATHS, 0)
         self._requests = dict.fromkeys(PATHS, 0)
+        self._mount_points = world.random.sample(MOUNT_POINTS, 3)
+        self._has_table = world.random.random() < 0.8
         self._unmounted: list[str] = []
         self._target: dict[str, Row] = {}
         checker.add_row = self._add_record
@@ -66,8 +69,13 @@ class Documents:
             raise StoreError("The lookup has failed")
         return str(self._changed_at[path]) if self._is_visible(path) else None
 
-    def mount_of(self, path: str) -> str:
-        return ""
+    def mount_table(self) -> Mapping[str, str]:
+        mounted = [point for point in self._mount_points if not point.startswith(tuple(self._unmounted))]
+        return {"": "ext4 / /", **{point: f"nfs / /docs/{point}" for point in mounted}} if self._has_table else {}
+
+    def mount_of(self, directory: str, table: Mapping[str, str]) -> str:
+        """Without the table, it misses every mount, as if all were bind mounts."""
+        return table[max(filter(f"{directory}/".startswith, table), key=len)] if table else ""
 
     def open(self, file: ListedFile, upcoming: object = None) -> io.BytesIO:
         if self.look_up(file.path) != file.version:
@@ -94,7 +102,7 @@ class Documents:
         return {"missing mount": self._unmount, **self._world.faults("partial listings")}
 
     def _unmount(self) -> Injected:
-        directory = self._world.random.choice(("", "d/", "e/"))
+        directory = self._world.random.choice(self._mount_points)
         self._unmounted.append(directory)
         return Injected(f"unmounted {directory!r}", partial(self._unmounted.remove, directory))
 

@@ -82,6 +82,7 @@ class Files:
     """Implements the simulation's `Origin`, and `FileStore`."""
 
     name = "file-sources"
+    allows_overwrites = False
 
     def __init__(self, world: World, cluster: Cluster, checker: Checker) -> None:
         self._world = world
@@ -98,7 +99,9 @@ class Files:
         ]
 
     def open_source(self) -> source.FileSource:
-        options = source.FileOptions("store", "text", "**", {}, False, False, 0.0, self._world.shards)
+        options = source.FileOptions(
+            "store", "text", "**", {}, False, False, 0.0, self._world.shards, allow_overwrites=self.allows_overwrites
+        )
         return source.FileSource(self._world.spec, options, self, Target(self._world, "record"))
 
     # The store
@@ -198,6 +201,9 @@ class Files:
         for file in self._files.values():
             entry = self._entry(file) or FileEntry("waiting")
             written = [checker.rows[origin] for origin in file.origins if checker.rows[origin]]
+            if self.allows_overwrites:  # The entry counts only the rows of the last version that has been read.
+                written = written[-1:] if entry.committed_rows else []
+                assert entry.state != "changed", f"unread version: {file.path}"
             assert len(written) <= 1, f"mixed versions: {file.path}"
             counted = [number for number in range(entry.rows) if number not in entry.failed_rows]
             assert sorted(written[0] if written else []) == counted, f"wrong entry: {file.path} has {written}, {entry}"
@@ -230,3 +236,28 @@ class Files:
 
     def unfinished(self) -> list[object]:
         return [(file.path, self._entry(file)) for file in self._files.values() if not self._is_finished(file)]
+
+
+class OverwrittenFiles(Files):
+    """Files of a source with `allow_overwrites`. Their writers replace them all the time, also during a read."""
+
+    name = "overwritten-file-sources"
+    allows_overwrites = True
+
+    def produce(self) -> None:
+        if len(self._files) < 2:
+            super().produce()
+        else:
+            self._with_recent_file(self._replace)
+
+    def open(self, file: ListedFile, upcoming: Iterable[ListedFile] = ()) -> _OpenFile:
+        if self._world.strikes("replacements during reads"):
+            self._world.within(0.05, self._replace, self._files[file.path])
+        return super().open(file, upcoming)
+
+    def faults(self) -> dict[str, Callable[[], Injected | None]]:
+        return {**super().faults(), **self._world.faults("replacements during reads")}
+
+    def _replace(self, file: File) -> Injected:
+        file.rows = [b""] * self._world.random.randint(1, 12)  # The new version can be shorter or longer.
+        return super()._replace(file)

@@ -10,9 +10,11 @@ from rayqueue.ingest.files.state import FileSourceState
 from rayqueue.ingest.kafka.state import KafkaSourceState
 from rayqueue.ingest.ledger_state import LedgerState
 from rayqueue.ingest.source import Step
+from rayqueue.protocol.ledger import FileEntry
 from rayqueue.stage.checkpoint import CommitOutcome
 from rayqueue.stage.worker.state_machine import WorkerStateMachine
 from tests.ingest.simulation.cluster import Cluster, Consumer
+from tests.ingest.simulation.documents import Documents
 from tests.simulation.framework import Mutants
 from tests.stage.simulation.mutants import keep_work_after_loss, with_outcome
 
@@ -45,6 +47,10 @@ def resend_without_waiting(state: KafkaSourceState, *args: Any) -> None:
     state.resending.is_committing = False
 
 
+def read_from_the_start(entry: FileEntry, *args: Any) -> Any:
+    return read.read_file(entry.rewound(), *args)
+
+
 _LEDGER_MUTANTS: Mutants = {
     "the ledger is read uncommitted": (Consumer, "configure", read_uncommitted),
     "loading ends at the last stable offset": (Cluster, "list_offsets", list_stable_offsets),
@@ -64,7 +70,12 @@ FILE_MUTANTS: Mutants = {
     "an old listing applies to a returned shard": (FileSourceState, "on_listed", apply_listing_to_returned_shards),
     "a poll does not wait for its files": (FileSourceState, "is_caught_up", lambda *_: True),
 }
-DOCUMENT_MUTANTS: Mutants = {"a deletion needs no lookup": (source, "confirm_deletion", lambda *_: None)}
+OVERWRITE_MUTANTS: Mutants = {"an interrupted version is read as a new one": (source, "read_file", read_from_the_start)}
+DOCUMENT_MUTANTS: Mutants = {
+    "a deletion needs no lookup": (source, "confirm_deletion", lambda *_: None),
+    "a witness can be on another mount": (Documents, "mount_of", lambda *_: "ext4 / /"),
+    "a parent is a witness without the table": (FileEntry, "has_mount_from_table", True),
+}
 KAFKA_MUTANTS: Mutants = {
     **_LEDGER_MUTANTS,
     "the topic id is ignored": (KafkaSourceState, "check_topic_id", lambda *_: None),

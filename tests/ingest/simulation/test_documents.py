@@ -5,6 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+import subprocess
+from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 
@@ -66,7 +68,20 @@ def world():
 
 
 @pytest.fixture
-def mirror(world, tmp_path):
+def set_mounts(tmp_path, monkeypatch):
+    """A function that replaces the system's table with one that has some directories as bind mounts."""
+
+    def set_mounts(*directories, number=2, origin="/volume"):
+        lines = [f"{number} 1 8:{number} {origin} {path} rw shared:1 - ext4 /dev/sda rw\n" for path in directories]
+        stores.MOUNT_TABLE.write_text("".join(lines) + "1 0 8:1 / / rw - ext4 /dev/sda rw\n")
+
+    monkeypatch.setattr(stores, "MOUNT_TABLE", tmp_path / "mountinfo")
+    set_mounts()
+    return set_mounts
+
+
+@pytest.fixture
+def mirror(world, tmp_path, set_mounts):
     mirror = Mirror(world, tmp_path / "docs")
     for path in ("a", "d/b", "d/c"):
         write(mirror.root / path, path[-1])
@@ -105,8 +120,11 @@ def test_unfit_version_keeps_the_record_until_the_deletion(mirror):
 
 @pytest.mark.parametrize("directory", ["", "d"])
 @pytest.mark.parametrize("leaves_mount_point", [False, True])
-def test_directory_that_is_away_for_a_minute_deletes_nothing(mirror, tmp_path, directory, leaves_mount_point):
+def test_mount_that_is_away_for_a_minute_deletes_nothing(mirror, set_mounts, tmp_path, directory, leaves_mount_point):
     path = mirror.root / directory
+    set_mounts(path)  # The files have moved to this mount since their read, and have kept their versions.
+    assert mirror.run(1) == []
+    set_mounts()
     path.rename(tmp_path / "away")
     if leaves_mount_point:
         write(path / "NOT_MOUNTED", "")
@@ -116,7 +134,83 @@ def test_directory_that_is_away_for_a_minute_deletes_nothing(mirror, tmp_path, d
     assert (mirror.run(), mirror.state("d/b")) == ([], "done")
 
 
+def test_renamed_or_emptied_folder_needs_no_confirmation_even_after_a_remount(mirror, set_mounts):
+    (mirror.root / "d").rename(mirror.root / "e")
+    assert mirror.run() == ["-d/b", "-d/c", "b", "c"]
+    set_mounts(mirror.root)
+    assert mirror.run(1) == []
+    set_mounts(mirror.root, number=3)
+    (mirror.root / "e/b").unlink()
+    (mirror.root / "e/c").unlink()
+    assert mirror.run() == ["-e/b", "-e/c"]
+    (mirror.root / "a").unlink()
+    assert (mirror.run(), mirror.state("a")) == ([], "missing")
+
+
+@contextmanager
+def bind_mount(origin, point):
+    if subprocess.run(["mount", "--bind", origin, point], check=False).returncode:
+        pytest.skip("This system permits no bind mount.")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", point], check=True)
+
+
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("mount"), reason="A bind mount needs root.")
+def test_missing_bind_mount_deletes_nothing(world, tmp_path):
+    for path in ("docs/a", "volume/b", "volume/e/c"):
+        write(tmp_path / path, path[-1])
+    point = tmp_path / "docs/d/my share"
+    point.mkdir(parents=True)
+    mirror = Mirror(world, tmp_path / "docs")
+    mirror.deploy()
+    with bind_mount(tmp_path / "volume", point):
+        assert mirror.run() == ["a", "b", "c"]
+    write(point / "new", "new")
+    assert (mirror.run(), mirror.source.state.backlog(0).failed_files) == (["new"], 2)
+    with bind_mount(tmp_path / "volume", point):
+        assert mirror.run() == []
+        shutil.rmtree(point / "e")
+        assert mirror.run() == ["-d/my share/e/c"]
+
+
+def test_mount_that_vanishes_during_a_listing_deletes_nothing(mirror, set_mounts, monkeypatch):
+    def list_and_unmount(*arguments, list_files=mirror.store.list_files):
+        yield from list_files(*arguments)
+        set_mounts()
+        shutil.rmtree(mirror.root / "d")
+
+    set_mounts(mirror.root / "d")
+    assert mirror.run(1) == []
+    with monkeypatch.context() as patch:
+        patch.setattr(mirror.store, "list_files", list_and_unmount)
+        assert mirror.run(1) == []
+    assert (mirror.run(), mirror.state("d/b")) == ([], "missing")
+
+
+@pytest.mark.parametrize("destination", ["nowhere", "d"])
+def test_dangling_link_to_a_directory_deletes_nothing(mirror, destination):
+    write(mirror.root / "d/e/f", "f")
+    assert mirror.run() == ["f"]
+    shutil.rmtree(mirror.root / "d")
+    (mirror.root / "d").symlink_to(destination)
+    assert (mirror.run(), mirror.state("d/b"), mirror.state("d/e/f")) == ([], "missing", "missing")
+
+
+def test_entry_of_release_0_5_needs_a_witness_in_its_directory(mirror):
+    for key, value in mirror.ledger.items():
+        mirror.ledger[key] = msgspec.json.encode(msgspec.json.decode(value) | {"mount": mirror.store.mount_of("", {})})
+    mirror.deploy()
+    (mirror.root / "d/b").unlink()
+    assert mirror.run() == ["-d/b"]
+    (mirror.root / "d/c").unlink()
+    assert (mirror.run(), mirror.state("d/c")) == ([], "missing")
+
+
 def test_only_a_confirmation_deletes_a_missing_file(mirror):
+    stores.MOUNT_TABLE.unlink()
+    assert mirror.run(1) == []
     shutil.rmtree(mirror.root / "d")
     assert mirror.run() == []
     write(mirror.root / "d/new", "new")
@@ -136,7 +230,16 @@ def test_only_a_confirmation_deletes_a_missing_file(mirror):
     assert mirror.run() == []
 
 
+def test_file_of_another_volume_at_the_same_mount_point_is_no_witness(mirror, set_mounts):
+    set_mounts(mirror.root / "d")
+    assert mirror.run(1) == []
+    set_mounts(mirror.root / "d", origin="/other")
+    (mirror.root / "d/b").unlink()
+    assert (mirror.run(), mirror.state("d/b")) == ([], "missing")
+
+
 def test_new_file_in_an_empty_mount_point_is_no_witness(mirror, monkeypatch):
+    stores.MOUNT_TABLE.unlink()
     with monkeypatch.context() as mounted:
         mounted.setattr(os.path, "ismount", lambda path: path.endswith("/d"))
         write(mirror.root / "d/b", "b2")

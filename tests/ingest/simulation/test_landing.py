@@ -136,6 +136,37 @@ def test_file_that_never_pauses_is_read_up_to_its_last_line_break(landing, tmp_p
     assert (landing.run(130), landing.rows) == ((0, 0), [b"2500"] * 71)
 
 
+def test_poll_waits_only_for_the_lines_that_a_growing_file_had(landing, tmp_path):
+    with open(tmp_path / "a.log", "wb", buffering=0) as file:
+        file.write(b"1\n")  # The file has n lines at poll n.
+        for _ in range(2):
+            before = len(landing.rows)
+            landing.run(70, lambda: file.write(b"1\n"))
+            assert len(landing.rows) > before
+            assert landing.source.state.is_caught_up(0, len(landing.rows))
+            assert not landing.source.state.is_caught_up(0, len(landing.rows) + 1)
+
+
+def test_poll_waits_for_the_last_line_of_a_file_that_has_stopped_growing(landing, tmp_path):
+    with open(tmp_path / "a.log", "wb", buffering=0) as file:
+        for _ in range(70):
+            if not landing.rows:
+                file.write(b"\n1")
+            landing.run(1)
+    assert landing.rows and not landing.source.state.is_caught_up(0, 1)
+    assert landing.run(60) == (0, 0)
+
+
+def test_read_of_a_growing_file_ends_if_a_longer_version_overwrites_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(stores, "SMALL_FILE_BYTES", 0)
+    write(tmp_path / "a.log", "1\n2\n3\n")
+    with DirectoryFiles(str(tmp_path)).open(ListedFile("a.log", "earlier", 4, is_growing=True)) as content:
+        assert content.read(2) == b"1\n"
+        write(tmp_path / "a.log", "7\n8\n9\n")
+        with pytest.raises(FileChanged):
+            content.read(2)
+
+
 # Listings
 
 

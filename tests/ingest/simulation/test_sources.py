@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from tests.ingest.simulation.documents import Documents
-from tests.ingest.simulation.files import Files
+from tests.ingest.simulation.files import Files, OverwrittenFiles
 from tests.ingest.simulation.kafka import Kafka
-from tests.ingest.simulation.mutants import DOCUMENT_MUTANTS, FILE_MUTANTS, KAFKA_MUTANTS
+from tests.ingest.simulation.mutants import DOCUMENT_MUTANTS, FILE_MUTANTS, KAFKA_MUTANTS, OVERWRITE_MUTANTS
 from tests.ingest.simulation.simulation import Simulation
 from tests.simulation.framework import planted, slow_but
 from tests.simulation.pinned_seeds import FindSeed
@@ -35,15 +35,22 @@ EXPECTED = {
     ),
     "a poll does not wait for its files": (Files, "early catch-up", ["failed polls", "failed reads"]),
     "a deletion needs no lookup": (Documents, "wrong deletion", ["partial listings", "missing mount"]),
+    "a witness can be on another mount": (Documents, "wrong deletion", ["missing mount"]),
+    "a parent is a witness without the table": (Documents, "wrong deletion", ["missing mount"]),
+    "an interrupted version is read as a new one": (
+        OverwrittenFiles,
+        "duplicate",
+        ["crash", "replacements during reads"],
+    ),
     "the topic id is ignored": (Kafka, "foreign row", ["other topic"]),
     "a fetch outlives its shard": (Kafka, "duplicate", ["rebalance", "slow polls"]),
     "letters are resent before the last ones are committed": (Kafka, "duplicate", ["unfit rows", "repair", "stop"]),
     "a poll does not wait for its records": (Kafka, "early catch-up", ["failed polls", "failed reads"]),
 }
-MUTANTS = {**FILE_MUTANTS, **DOCUMENT_MUTANTS, **KAFKA_MUTANTS}
+MUTANTS = {**FILE_MUTANTS, **OVERWRITE_MUTANTS, **DOCUMENT_MUTANTS, **KAFKA_MUTANTS}
 
 
-@pytest.mark.parametrize("origin", [Files, Documents, Kafka])
+@pytest.mark.parametrize("origin", [Files, OverwrittenFiles, Documents, Kafka])
 @pytest.mark.parametrize("first", slow_but([0], range(0, 60, SEEDS_PER_TEST)))
 def test_rows_are_exact_and_the_source_finishes(origin: Any, first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):

@@ -222,7 +222,7 @@ def test_retry_adds_rows_that_fit_after_a_change_of_the_topic(env: Env, tmp_path
 def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Path, rows: Any, expected: Any) -> None:
     write(tmp_path / "a.csv", csv([1, 2]))
     source = numbers_source(env, tmp_path)
-    with source.running():
+    with source.running() as worker:
         source.catch_up()
         write(tmp_path / "a.csv", csv([7, 8, 9]))
         assert source.catch_up().failed_files == 1
@@ -231,10 +231,33 @@ def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Pat
         source.catch_up()
         assert source.states() == {"a.csv": "changed"}
         assert source.column() == [1, 2]
+        assert "allow_overwrites" in worker.report().problem
         env.admin.retry_files(source.name, rows=rows)
         source.catch_up()
+        assert not worker.report().problem
     assert source.run_once().failed_files == 0  # A restart does not apply the request again.
     assert source.column() == expected
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
+def test_allow_overwrites_reads_only_a_replaced_file_again(env: Env, tmp_path: Path, name: str) -> None:
+    def export(*numbers: int) -> None:
+        content = csv(numbers) if name == "a.csv" else parquet(n=numbers)
+        write(tmp_path / name, content if numbers else "")
+
+    export(1, 2)
+    source = numbers_source(env, tmp_path)
+    with source.running():
+        source.catch_up()
+        export(3)
+        assert source.catch_up().failed_files == 1
+    source = source.with_options(allow_overwrites=True)
+    with source.running() as worker:
+        assert (source.catch_up().records_out, worker.report().problem) == (3, "")
+        for numbers in [(3,), (), (3, 4), (3, 5, 6)]:
+            export(*numbers)
+            assert source.catch_up().failed_files == 0
+    assert source.column() == [1, 2, 3, 4, 3, 5, 6]
 
 
 def test_omission_covers_only_the_rows_that_have_failed(env: Env, tmp_path: Path) -> None:

@@ -31,6 +31,7 @@ def test_versions_are_records_and_deletions_are_tombstones(env: Env, tmp_path: P
     source.run_once()
     (tmp_path / "deleted").unlink()
     (tmp_path / "sub/last").unlink()
+    (tmp_path / "sub/last").symlink_to("nowhere")
     write(tmp_path / "edited", "new")
     write(tmp_path / "emptied", "")
     assert source.run_once().failed_files == 1
@@ -80,3 +81,5 @@ def test_deployment_that_cannot_track_changes_is_rejected(env: Env, tmp_path: Pa
             file_source(env, tmp_path, first.target, name=first.name, format="binary", track_changes=not tracks)
     with pytest.raises(ConfigError):
         rayqueue.ingest_files(tmp_path, "rows", format="csv", track_changes=True, bootstrap_servers=env.servers)
+    with pytest.raises(ConfigError):
+        rayqueue.ingest_files(tmp_path, "rows", allow_overwrites=True, bootstrap_servers=env.servers, **TRACKED)
