@@ -401,7 +401,7 @@ def retry(
     with connection.admin() as admin:
         retried = admin.retry_files(name, paths or None, rows)
         stage = admin.describe_stage(name)
-    if retried and stage.state != "running":
+    if retried and stage.state not in ("running", "retrying"):
         output.info(f"The source's state is {stage.state!r}. The request is stored, and waits until the source runs.")
     if as_json:
         output.write_json({"retried": retried})

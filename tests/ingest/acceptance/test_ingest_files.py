@@ -10,6 +10,7 @@ import pytest
 
 import rayqueue
 from rayqueue import aio, errors
+from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import Env, unique_name
 
@@ -53,8 +54,16 @@ def test_source_is_replaced_stopped_and_deleted_like_a_stage(env: Env, tmp_path:
     deploy(env, tmp_path, target, add_columns=True, concurrency=2, **options)
     assert rayqueue.get_stage(name).wait(TIMEOUT, until_caught_up=True).records_out == 4
     assert sorted(values(env, target, "code")) == ["007", "008", "009", "010"]
+
+    (tmp_path / "a.csv").write_text("code;km\n011;5\n")
+    assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 1
+    wait_until(lambda: "allow_overwrites" in env.admin.describe_stage(name).reason, TIMEOUT, "the report of the file")
+    assert "allow_overwrites=True" in cli("status", status=FAILURE).stdout
+    deploy(env, tmp_path, target, allow_overwrites=True, **options)
+    assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 0
+    assert "allow_overwrites" not in env.admin.describe_stage(name).reason
     stopped = source.stop()
-    assert (stopped.state, stopped.source, stopped.records_out) == ("stopped", str(tmp_path), 4)
+    assert (stopped.state, stopped.source, stopped.records_out) == ("stopped", str(tmp_path), 5)
 
     async def list_done() -> list[str]:
         async with aio.AdminClient(env.servers) as admin:
