@@ -39,6 +39,7 @@ from rayqueue.errors import (
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment, TopicDescription
+    from rayqueue.health.stages import StageStatus
     from rayqueue.types import TopicPartition
 
 REASSIGNMENT_POLL_S = 0.5
@@ -207,13 +208,17 @@ def create(
 
 @topic_commands.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
+@click.option(
+    "--all", "shows_all", is_flag=True, help="Also list the settings that have their defaults, as --json does."
+)
 @json_option
 @connection_options
-def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOptions) -> None:
-    """Show the partitions, columns and settings of topics.
+def describe(names: tuple[str, ...], shows_all: bool, as_json: bool, connection: ConnectionOptions) -> None:
+    """Show the partitions, columns, stages and settings of topics.
 
     ISR lists the in-sync replicas. START is the first available offset, and END is the offset of the next record. With
-    --json, the result is an object for one topic and a list for several.
+    --json, the result is an object for one topic and a list for several. The stages are omitted while a partition is
+    offline.
 
     The rows per batch and the bytes per record are averages for one replica, with its indexes. They are omitted if the
     brokers' disks have no records of the topic, or if it has been compacted.
@@ -224,12 +229,21 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
         rayqueue topic describe clicks
         rayqueue topic describe clicks --json | jq .records
     """
+    from rayqueue.health.stages import topic_uses
+
     with connection.admin() as admin:
         topics = admin.describe_topics(names)
         configs = {name: admin.describe_topic_config(name).values() for name in names}
+        # In an outage, the groups are often offline too, and the search for the stages would wait for its timeout.
+        is_online = all(partition.leader >= 0 for topic in topics for partition in topic.partitions)
+        stages = _find_stages(admin) if is_online else None
     if as_json:
         results = [
-            {**topic.to_dict(), "configs": {entry.name: entry.to_dict() for entry in configs[topic.name]}}
+            {
+                **topic.to_dict(),
+                "configs": {entry.name: entry.to_dict() for entry in configs[topic.name]},
+                "held_by": stages and [one.label for one in stages if one.holds_source and one.source == topic.name],
+            }
             for topic in topics
         ]
         output.write_json(results[0] if len(results) == 1 else results)
@@ -239,10 +253,14 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
             output.write("")
         _print_topic(topic)
         output.write("")
-        rows = [
-            (e.name, "never" if e.value == str(INT64_MAX) else e.value or None, e.source) for e in configs[topic.name]
-        ]
-        output.table(("SETTING", "VALUE", "SOURCE"), rows)
+        if uses := topic_uses(stages or [], topic.name):
+            output.write("\n".join(uses) + "\n")
+        shown = [entry for entry in configs[topic.name] if shows_all or not entry.is_default]
+        if shown:
+            rows = [(e.name, "never" if e.value == str(INT64_MAX) else e.value or None, e.source) for e in shown]
+            output.table(("SETTING", "VALUE", "SOURCE"), rows)
+        if not shows_all:
+            output.write(f"All {'other ' if shown else ''}settings have their defaults. Pass --all to list them.")
 
 
 def _print_topic(topic: TopicDescription) -> None:
@@ -346,14 +364,18 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         output.write_json({"deleted": list(names)})
 
 
+def _find_stages(admin: AdminClient) -> list[StageStatus] | None:
+    try:
+        return admin.list_stages()
+    except RayQueueError as error:  # The commands must work during an outage, for example to free a full disk.
+        output.info(f"Warning: Failed to find the stages that use the topics. {error}")
+        return None
+
+
 def _print_stage_uses(admin: AdminClient, names: Iterable[str]) -> None:
     from rayqueue.health.stages import topic_uses
 
-    try:
-        stages = admin.list_stages()
-    except RayQueueError as error:  # A deletion must remain possible, for example to free a full disk.
-        output.info(f"Warning: Failed to find the stages that use the topics. {error}")
-        return
+    stages = _find_stages(admin) or []
     for name in names:
         for use in topic_uses(stages, name):
             output.info(use)

@@ -39,7 +39,7 @@ from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requi
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.format.schema.type_text import parse_schema
-from rayqueue.health.stages import StageStatus, command_argument, find_stage, stage_notes, topic_uses
+from rayqueue.health.stages import PAUSED_STATES, StageStatus, command_argument, find_stage, stage_notes, topic_uses
 from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
 from rayqueue.metadata.state import ClusterState
 from rayqueue.operations.dead_letters import read_dead_letters
@@ -108,6 +108,12 @@ async def describe_overview(request: web.Request) -> web.Response:
             "upgrade_advice": sample.status.upgrade_advice,
             "rejections": sample.status.rejections,
             "backup": sample.status.backup,
+            "waiting_stages": [
+                {"group_id": one.group_id, "label": one.label, "state": one.state, "letters": one.waiting_dead_letters}
+                for one in sample.stages
+                if one.waiting_dead_letters or one.state in PAUSED_STATES
+            ],
+            "queue_letters": {name: queue.dead_letters for name, queue in sample.queues.items() if queue.dead_letters},
             "restarts": sample.status.restarts,
             "rates": sample.rates and sample.rates._asdict(),
             "lag": sample.lag,

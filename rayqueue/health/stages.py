@@ -257,7 +257,8 @@ def topic_uses(stages: Sequence[StageStatus], topic: str) -> list[str]:
     uses = []
     for stage in stages:
         if topic == stage.source:
-            uses.append(f"Stage {stage.label!r} reads {topic}.")
+            hold = " It holds its unprocessed records, so retention keeps them." if stage.holds_source else ""
+            uses.append(f"Stage {stage.label!r} reads {topic}.{hold}")
         if topic == stage.ledger:
             uses.append(f"Stage {stage.label!r} stores its position in {topic}.")
         if topic in stage.targets:

@@ -54,6 +54,16 @@ def test_deletion_shows_the_held_records_before_its_confirmation(env: Env, comma
     assert stage.described().holds_source
 
 
+def test_description_of_a_topic_names_the_stages_that_hold_it(env: Env) -> None:
+    topic = env.topic()
+    stage = IdleStage(env, topic)
+    IdleStage(env, topic, name="")
+    cli = Cli(env.servers)
+    (line,) = [line for line in cli("topic", "describe", topic).stdout.splitlines() if " holds " in line]
+    assert stage.name in line
+    assert cli.json("topic", "describe", topic)["held_by"] == [stage.name]
+
+
 def test_overtaken_stage_reports_what_it_has_missed(env: Env) -> None:
     topic = env.topic(config=BUFFER)
     stage = IdleStage(env, topic, name="")

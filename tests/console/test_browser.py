@@ -17,7 +17,7 @@ from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import stages
 from rayqueue.protocol.health import OUT_OF_MEMORY, Restart
 from rayqueue.protocol.ledger import FileEntry
-from rayqueue.protocol.stages import StageActivity, StageReport, join_targets
+from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, join_targets
 from rayqueue.testing import InProcessCluster
 from tests.console.proxy import PREFIX, reverse_proxy
 from tests.console.stored_source import StoredSource
@@ -804,10 +804,10 @@ def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_
         env.fill("chunks", 5)
         settings = {"bootstrap_servers": env.servers}
         StoredStage(settings, "parse", *topics[0:2])
-        StoredStage(settings, "split", *topics[1:3])
+        split = StoredStage(settings, "split", *topics[1:3])
         StoredStage(settings, "embed", *topics[2:4], dead_letter_topic="dlq.embed").give_up(3)
         StoredStage(settings, "classify", *topics[3:5])
-        page = open_page(cluster, viewport={"width": 1440, "height": 900})
+        page = open_page(cluster, viewport={"width": 1366 - 15, "height": 768})  # A scroll bar takes 15 pixels.
         page.goto("/pipeline")
         expect(page.locator(".vertex")).to_have_count(10)
         expect(vertex(page, "embed").locator(".waiting")).to_have_text("3 letters")
@@ -816,6 +816,18 @@ def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_
         assert page.locator(".graph, .vertex strong").evaluate_all(
             "all => all.every(e => e.scrollWidth <= e.clientWidth && e.scrollHeight <= e.clientHeight)"
         )
+
+        page.get_by_role("link", name="Overview").click()
+        reminders = page.locator(".reminder")
+        expect(reminders).to_have_text(["Waiting dead letters: 3 in stage embed"])
+        split.update(report=StageReport("paused"), follows_control=True)
+        split.update(change=ControlChange("pages", is_paused=True))
+        queue = rayqueue.Queue(name="jobs", **settings)
+        queue.put("a")
+        reject(queue, 1)
+        expect(reminders).to_contain_text(["3 in stage embed, 1 in queue jobs", "Paused stages: split"])
+        reminders.get_by_role("link", name="split").click()
+        expect(page.get_by_role("heading", level=1)).to_have_text("split")
         page.close()
 
 

@@ -80,7 +80,10 @@ def test_topic_lifecycle(cli, env):
     cli("topic", "alter-config", name, "retention.ms=1d", "--reset", "retention_ms", status=USAGE_ERROR)
 
     cli("topic", "add-partitions", name, 3)
-    assert "per batch" not in cli("topic", "describe", name).stdout
+    printed = cli("topic", "describe", name).stdout
+    assert "per batch" not in printed
+    assert "segment.ms" in printed and "retention.bytes" not in printed
+    assert "retention.bytes" in cli("topic", "describe", name, "--all").stdout
     env.fill_batches(name, 4, partition=2)
     described = cli.json("topic", "describe", name)
     assert [p["end_offset"] for p in described["partitions"]] == [0, 0, 4]

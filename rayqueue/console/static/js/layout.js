@@ -2,15 +2,15 @@
 //
 // A graph has `nodes` and `edges`. An edge has the nodes `from` and `to`. All lengths are in pixels.
 
-// A window of 1,440 pixels with a scroll bar has this room for a graph. The nodes of a longer graph get narrower, down
+// A window of 1,366 pixels with a scroll bar has this room for a graph. The nodes of a longer graph get narrower, down
 // to the width at which four stages and their five topics fit.
-const PREFERRED_WIDTH = 1158;
+const PREFERRED_WIDTH = 1084;
 const MAX_NODE_WIDTH = 180;
-const MIN_NODE_WIDTH = 106;
+const MIN_NODE_WIDTH = 100;
 const NODE_HEIGHT = 124;
 // In a narrower node, the name and the figures can each take a further line.
 const NARROW_NODE_HEIGHT = 156;
-const COLUMN_GAP = 20;
+const COLUMN_GAP = 18;
 const ROW_GAP = 14;
 // The margin has room for the turns of an edge that leads back to the first column or from the last one.
 const MARGIN = 20;

@@ -6,10 +6,11 @@ import { h, patch } from "../dom.js";
 import * as format from "../format.js";
 import { rejectionsCard } from "../rejections.js";
 import { restartsCard } from "../restarts.js";
-import { groupUrl, topicUrl } from "../router.js";
+import { groupUrl, queueUrl, stageUrl, topicUrl } from "../router.js";
 
 const ROLES = { leader: "Leader", follower: "Follower", lagging: "Out of sync", offline: "No leader" };
 const TONES = { info: "neutral", warning: "warning", error: "bad" };
+const MAX_LINKS = 8;
 
 export function overviewPage(signal) {
   const [summary, map, timeline] = [h("div.stack"), h("div.map"), h("div")];
@@ -20,7 +21,8 @@ export function overviewPage(signal) {
   );
 
   function render(data) {
-    patch(summary, health(data), stats(data), restartsCard(data.restarts), rejectionsCard(data.rejections));
+    const notices = [health(data), deadLetters(data), pausedStages(data)];
+    patch(summary, ...notices, stats(data), restartsCard(data.restarts), rejectionsCard(data.rejections));
     patch(map, data.nodes.map(node));
     patch(timeline, events(data.events));
     charts.draw(data.history);
@@ -42,6 +44,30 @@ const health = ({ healthy, health, problems, upgrade_advice }) =>
       ),
     upgrade_advice && h("p", upgrade_advice),
   );
+
+/** Returns a notice about work that waits for a person, although the cluster may be healthy. */
+const reminder = (title, items) =>
+  items.length > 0 &&
+  h(
+    "div.notice.warning.reminder",
+    h("strong", `${title}: `),
+    items.slice(0, MAX_LINKS).map((item, index) => [index > 0 && ", ", item]),
+    items.length > MAX_LINKS && ` and ${format.number(items.length - MAX_LINKS)} more`,
+  );
+
+const stageLink = ({ group_id, label }) => link(stageUrl(group_id), label);
+
+function deadLetters({ waiting_stages, queue_letters }) {
+  const item = (count, kind, owner) => [`${format.number(count)} in ${kind} `, owner];
+  const stages = waiting_stages.filter((stage) => stage.letters > 0);
+  return reminder("Waiting dead letters", [
+    ...stages.map((stage) => item(stage.letters, "stage", stageLink(stage))),
+    ...Object.entries(queue_letters).map(([name, count]) => item(count, "queue", link(queueUrl(name), name))),
+  ]);
+}
+
+const pausedStages = ({ waiting_stages }) =>
+  reminder("Paused stages", waiting_stages.filter(({ state }) => ["pausing", "paused"].includes(state)).map(stageLink));
 
 const stats = (data) =>
   h(
