@@ -362,7 +362,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             if is_fresh and state.restore.owner:
                 await self._spread_restored_leaders()
             elif is_fresh and state.backup.uri:
-                await self._backup_manager().create(timeout_s)
+                await self._backup_manager().create(timeout_s, keeps=False)
 
         self.call_coroutine(complete, 2 * timeout_s + RESTORED_ISR_WAIT_S)
 
@@ -881,7 +881,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 "automatically once all replicas are in sync."
             )
         if self._backups is not None:
-            problems += self._backups.location_problems()
+            problems += self._backups.location_problems() + self._backups.manager.history_problems()
         return ControllerReport(
             epoch=controller.epoch,
             metadata_index=controller.end,
@@ -959,7 +959,8 @@ class _ActiveBackups:
         self._coordinator = coordinator
         self._node = node
         self._peers = peers
-        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS + 1, "backup")  # One thread remains for the rounds.
+        # One thread remains for the rounds, and one for the check of the tiered files.
+        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS + 2, "backup")
         self._checked_settings: SettingsRecord | None = None
         self._misplaced: asyncio.Future[list[str]] | None = None
         self.manager = BackupManager(self)

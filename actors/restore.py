@@ -31,7 +31,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 
-from rayqueue._internal.clock import utc_text, wall_ms
+from rayqueue._internal.clock import iso_text, utc_text, wall_ms
 from rayqueue._internal.files import OsFiles, replace_file, storage_errors
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
@@ -198,9 +198,16 @@ class ClusterRestore:
                 self._download(claimed, image.state)  # The former owner may have added a backup.
             records, warnings = salvage.leave_out(image.state, self._damaged)
             image.state.replay_all(records)
-        if self._at_ms is not None and (unlimited := restore.without_expiry(image.state)):
-            image.state.replay_all(unlimited)
-            warnings.append("The topics of this copy have retention.ms=-1, so that their records do not expire now.")
+        if self._at_ms is not None:
+            instant = claimed.entry.backups[0]
+            warnings.append(
+                f"This copy shows backup {instant.number} of {iso_text(instant.taken_ms)}, which is the newest instant "
+                f"up to {iso_text(self._at_ms)}. It lacks any later writes. 'rayqueue backup describe {chosen.uri}' "
+                "lists all instants."
+            )
+            if unlimited := restore.without_expiry(image.state):
+                image.state.replay_all(unlimited)
+                warnings.append("The topics of this copy have retention.ms=-1, so their records do not expire now.")
         self._build_logs(claimed, image.state)
         if self._mode not in COPY_MODES:
             self._take_tiered_topics(claimed, image.state)

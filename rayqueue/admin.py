@@ -225,13 +225,15 @@ class AdminClient:
     def create_backup(self, timeout: Duration = restores.BACKUP_TIMEOUT_S) -> BackupStatus:
         """Takes a backup now, and returns when the store has every write that was acknowledged before the call.
 
-        Later backups can replace this one, because `backup.retention.ms` keeps about one instant for each hour.
+        The backup stays for `backup.retention.ms`. Of many in one hour, the first three and the last three stay.
+        The call also looks for the tiered files that a restore needs, if their store responds within the timeout.
 
         Args:
             timeout: The maximum time to wait, in seconds. The backup continues after it.
 
         Raises:
             ConfigError: The cluster has no `backup.uri`, or the store denies the access.
+            CorruptRemoteObject: The backup was taken, but it needs a tiered file that is lost.
             RemoteStorageError: The backup has not finished in time. The message names the cause.
             RemoteLogFenced: Another cluster has restored the backup, or the disks are older than it.
         """

@@ -372,6 +372,7 @@ def start(
             changes the backup. `"salvage"` creates such a copy without the damaged topics, and logs their names.
             Existing disks always take precedence, so pass `min_nodes` if nodes can be late.
         restore_at: Makes a copy show the backup's newest instant up to this time. A naive datetime is in local time.
+            The start logs the chosen instant as a warning.
         stay: Whether a Ray instance that this call starts keeps running after this process exits, until `shutdown`.
         preferred_port: The port that the first broker of a new cluster uses if it is free, such as 9092. With 0, or if
             it is in use, the broker picks a free port. The broker setting `port` takes precedence.

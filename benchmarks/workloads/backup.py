@@ -25,6 +25,7 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.tiering import write_tables
 from rayqueue.cli.perf.latency import percentiles_ms
 from rayqueue.format.tiered.store import DirectoryStore
+from rayqueue.server.backup.ownership import Ownership
 from rayqueue.testing import InProcessCluster
 
 PRODUCE_RATE = Metric(
@@ -142,6 +143,7 @@ def run_requests(session: Session) -> dict[Metric, Figure]:
         admin = stack.enter_context(rayqueue.AdminClient(cluster.bootstrap_servers))
         producer = stack.enter_context(rayqueue.Producer(bootstrap_servers=cluster.bootstrap_servers))
         admin.create_topic("events", partitions=partitions, replication_factor=1)
+        stack.enter_context(patch.object(Ownership, "keep_newest"))  # The requests stand for periodic backups.
         spies = []
         for name in ("create", "read", "list_objects", "delete"):
             spy = patch.object(DirectoryStore, name, autospec=True, side_effect=getattr(DirectoryStore, name))

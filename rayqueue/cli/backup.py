@@ -42,7 +42,8 @@ def backup_commands() -> None:
 def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None:
     """Take a backup now, and wait until it has every acknowledged write.
 
-    The store keeps one instant for each hour, so later backups can replace this one.
+    The backup stays for backup.retention.ms. Of many in one hour, the first three and the last three
+    stay. The command fails if a restore would need a tiered file that is lost.
 
     Examples:
 
@@ -79,7 +80,8 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
 
     store = _open_store(uri, connection)
     entry = newest_entry(store)
-    notes = dict.fromkeys(entry.history.before_deletions, "before the deletion of a topic")
+    notes = dict.fromkeys(store.requests().values(), "requested")
+    notes.update(dict.fromkeys(entry.history.before_deletions, "before the deletion of a topic"))
     notes.update(dict.fromkeys(entry.history.clean_ends, "clean end"))
     if as_json:
         backups = [

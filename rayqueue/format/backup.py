@@ -7,6 +7,7 @@
         backups/<sequence>.json                  `BackupEntry`: the owner, the retained backups and the clean mark
         objects/<sequence>-<random id>.index     `BackupIndex`: the metadata, and the pieces of each partition
         objects/<sequence>-<random id>.data      pieces of any partitions, one after the other
+        requested/<sequence>                     an empty mark: a user has requested the backup with this number
 
 A piece of a log is a series of slices. Each slice has two 32-bit lengths, the index entries of some batches, and their
 messages as the segment had them.
@@ -16,6 +17,7 @@ Source: Litestream's snapshots and increments.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import struct
@@ -29,12 +31,13 @@ from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, Unsupported
 from rayqueue.format.batch_header import parse_entries
 from rayqueue.format.ipc import Bytes, LogBatch
 from rayqueue.format.tiered.manifests import VERSION, Journal, own_objects
-from rayqueue.format.tiered.store import DirectoryStore, ObjectMissing, ObjectStore, open_store
+from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
 
 RETAINED_BACKUPS = 2
 SLICE_HEADER = struct.Struct("<II")
 
 _OBJECT_NAME = re.compile(r"(?P<sequence>\d{20})-[0-9a-f]{16}\.(data|index)")
+_REQUEST_NAME = re.compile(r"(?P<sequence>\d{20})")
 
 PartitionKey = tuple[bytes, int]
 
@@ -201,6 +204,11 @@ def object_name(sequence: int, random_id: int, suffix: str) -> str:
     return f"{sequence:020d}-{random_id:016x}.{suffix}"
 
 
+def request_key(number: int) -> str:
+    """Returns the key of the mark that a user has requested a backup."""
+    return f"requested/{number:020d}"
+
+
 def sequence_of(name: str) -> int:
     """Returns the number in the name of an object. It is 0 for an invalid name, which is therefore never garbage."""
     match = _OBJECT_NAME.fullmatch(name)
@@ -280,6 +288,15 @@ class BackupStore:
     def delete(self, name: str) -> None:
         """Deletes an object if it exists."""
         self.store.delete(f"objects/{name}")
+
+    def requests(self) -> dict[str, int]:
+        """Returns the key of each mark of a requested backup, with the number of that backup."""
+        return {f"requested/{name}": number for name, number in own_objects(self.store, "requested", _REQUEST_NAME)}
+
+    def add_request(self, number: int) -> None:
+        """Marks a backup as requested."""
+        with contextlib.suppress(ObjectExists):  # In an idle cluster, one backup serves several requests.
+            self.store.create(request_key(number), b"")
 
     def read(self, extents: list[Extent]) -> list[bytes]:
         """Returns extents of one object, with one request. Raises `CorruptRemoteObject` if any of them is damaged."""

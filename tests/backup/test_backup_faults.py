@@ -197,7 +197,7 @@ def test_backup_of_a_newer_release_is_left_alone(site: Site) -> None:
 
 def test_copy_moves_on_when_the_owner_deletes_the_backup_that_it_is_reading(site: Site) -> None:
     download = restore._download_objects
-    with site.cluster() as original, admin_of(original) as admin:
+    with site.cluster(config={"backup.retention.ms": 0}) as original, admin_of(original) as admin:
         write(original, b"old")
         admin.create_backup()
         (old_object,) = site.store.glob("objects/*.data")

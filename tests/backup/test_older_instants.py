@@ -6,11 +6,13 @@ import re
 import shlex
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 import rayqueue
 from rayqueue import errors
+from rayqueue._internal.clock import iso_text
 from rayqueue.cli.offsets import parse_datetime
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.format.backup import BackupStore
@@ -30,6 +32,12 @@ pytestmark = pytest.mark.timeout(120)
 @pytest.fixture
 def site(tmp_path: Path) -> TieredSite:
     return TieredSite(tmp_path)
+
+
+@pytest.fixture
+def as_periodic_backups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets later backups replace the requested ones."""
+    monkeypatch.setattr("rayqueue.server.backup.ownership.Ownership.keep_newest", AsyncMock())
 
 
 def replace_newest_backups(cluster: InProcessCluster) -> None:
@@ -54,6 +62,7 @@ def damage(site: TieredSite, topic: str) -> None:
 # Older instants
 
 
+@pytest.mark.usefixtures("as_periodic_backups")
 def test_deleted_topic_returns_in_a_copy_while_the_cluster_runs(site: TieredSite) -> None:
     with site.cluster() as cluster, admin_of(cluster) as admin:
         write(cluster, b"a", b"b")
@@ -70,6 +79,27 @@ def test_deleted_topic_returns_in_a_copy_while_the_cluster_runs(site: TieredSite
                 assert rescuer.describe_topic("events").configs["retention.ms"] == "-1"
         with pytest.raises(errors.ConfigError, match="restore_at"):
             site.cluster(copy.data_dir, restore="copy", restore_at=before).start()
+
+
+def test_requested_backup_outlasts_a_restart_and_a_copy_names_it(
+    site: TieredSite, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = BackupStore.open(str(site.store))
+    with site.cluster() as cluster:
+        write(cluster, b"a")
+        back_up(cluster)
+        before = datetime.now(UTC)
+        (number,) = store.requests().values()  # The first backup of a cluster has no mark.
+        write(cluster, b"mistake")
+        cluster.stop()
+        cluster.start()
+        replace_newest_backups(cluster)
+
+    assert re.search(rf"^{number} .*requested", Cli("")("backup", "describe", site.store).stdout, re.MULTILINE)
+    with site.cluster(restore="copy", restore_at=before) as copy:
+        assert read(copy) == [b"a"]
+    taken = next(iso_text(backup.taken_ms) for backup in store.newest().instants if backup.number == number)
+    assert any(taken in record.message for record in caplog.records if record.levelname == "WARNING")
 
 
 @pytest.mark.slow
@@ -120,6 +150,7 @@ def test_start_without_a_backup_names_the_location(site: TieredSite, caplog: pyt
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("as_periodic_backups")
 def test_copy_of_a_running_cluster_keeps_its_history_after_its_instant_is_replaced(site: TieredSite) -> None:
     with site.run() as original:
         create(original, TIERED, 0, 1)
@@ -133,6 +164,7 @@ def test_copy_of_a_running_cluster_keeps_its_history_after_its_instant_is_replac
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("as_periodic_backups")
 def test_older_instant_keeps_only_its_tiered_files(site: TieredSite, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayqueue.server.backup.ownership.count_recent", lambda *_: 2)  # As if hours were passing.
     with site.run() as monday:

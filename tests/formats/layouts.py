@@ -247,6 +247,7 @@ def _object_store() -> Layouts:
     yield f"{label}: index of a backup with the times of segments", f"level 4: {index}"
     yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
     yield f"{label}: object of a backup", backup.object_name(2, 255, "data")
+    yield f"{label}: mark of a requested backup", backup.request_key(2)
     yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")
     yield from _constants("Iceberg", iceberg_table, ".*_PROPERTY")
     yield "Iceberg: format version", iceberg_table._TABLE_PROPERTIES["format-version"]

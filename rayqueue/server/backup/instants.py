@@ -14,26 +14,30 @@ from msgspec import UNSET
 from rayqueue.format.backup import Backup, BackupEntry, History, sequence_of
 
 HOUR_MS = 3_600_000
-# The instants before this many of an hour's first and last deletions stay. An application with temporary topics would
-# otherwise keep every instant.
-KEPT_DELETIONS = 3
+# This many of an hour's first and last deletions keep an instant, and as many of its requests. An application with
+# temporary topics, or one that requests a backup after each job, would otherwise keep every instant.
+KEPT_AT_EACH_END = 3
 
 
-def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) -> History:
+def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int, requested: Iterable[int]) -> History:
     """Returns the part of a history that stays.
 
-    Within the window, that is the last instant of each hour, each clean end, and the instant before the deletion of a
-    topic. The newest instant before the window stays too, because it shows the cluster at the window's start.
+    Within the window, that is the last instant of each hour, each clean end, the requested backups, and the instant
+    before the deletion of a topic. The newest instant before the window stays too, because it shows the cluster at the
+    window's start.
 
     Args:
         newest: The instants that stay in any case.
         candidates: The other instants.
         window_start_ms: The time up to which a copy must be able to go back.
+        requested: The numbers of the backups that users have requested.
     """
     # The numbers give the order, because the clock may have been set back.
     instants = sorted({*newest, *candidates.older}, key=lambda backup: backup.number)
     last_of_hour = {}
     deletions_by_hour: dict[int, list[Backup]] = {}
+    requests_by_hour: dict[int, list[Backup]] = {}
+    requested = set(requested)
     before_window = None
     kept = set(newest)
     for backup in instants:
@@ -46,8 +50,10 @@ def retain(newest: Sequence[Backup], candidates: History, window_start_ms: int) 
             kept.add(backup)
         elif backup.number in candidates.before_deletions:
             deletions_by_hour.setdefault(hour, []).append(backup)
-    for deletions in deletions_by_hour.values():
-        kept.update(deletions[:KEPT_DELETIONS], deletions[-KEPT_DELETIONS:])
+        if backup.number in requested:
+            requests_by_hour.setdefault(hour, []).append(backup)
+    for backups in (*deletions_by_hour.values(), *requests_by_hour.values()):
+        kept.update(backups[:KEPT_AT_EACH_END], backups[-KEPT_AT_EACH_END:])
     kept.update(last_of_hour.values())
     if before_window is not None:
         kept.add(before_window)

@@ -38,6 +38,7 @@ from rayqueue.protocol import backup as rpc
 from rayqueue.protocol.health import BackupReport
 from rayqueue.server.backup import pieces
 from rayqueue.server.backup.cut import BackupServices, Cut, CutTaker, gather_all
+from rayqueue.server.backup.history_check import HistoryCheck
 from rayqueue.server.backup.ownership import Ownership
 
 log = logging.getLogger(__name__)
@@ -112,11 +113,13 @@ class BackupManager:
         self._services = services
         self._loop = asyncio.get_running_loop()
         self._cuts = CutTaker(services)
+        self._history = HistoryCheck(services)
         self._ownership: Ownership | None = None
         self._progress = _Progress(self._record.uri, self._loop.time())
         self._shutdown: _Shutdown | None = None
         self._requested = 0  # The number of calls of `create`.
         self._served = 0  # The number of those that a backup has satisfied.
+        self._last_keeping = 0  # The number of the last call whose backup must stay.
         self._waiters = 0
         self._failing_actors: set[ActorKey] = set()  # Those whose last upload has failed.
         self._deletion: asyncio.Task[None] | None = None
@@ -159,6 +162,10 @@ class BackupManager:
             report.cause = self._cause()
         return report
 
+    def history_problems(self) -> list[str]:
+        """Returns the known losses of tiered objects that would make a restore fail."""
+        return self._history.problems if self._record.uri else []
+
     def _is_overdue(self) -> bool:
         if self._record.fenced or isinstance(self._progress.error, _PERMANENT_ERRORS):
             return True
@@ -169,16 +176,25 @@ class BackupManager:
 
     # Requests
 
-    async def create(self, timeout_s: float) -> BackupReport:
+    async def create(self, timeout_s: float, keeps: bool = True) -> BackupReport:
         """Returns when the store has every write that was acknowledged before the call.
+
+        With `keeps`, that backup stays as a requested one.
 
         Raises:
             ConfigError: The cluster has no `backup.uri`.
+            CorruptRemoteObject: The backup needs a tiered object that is lost.
             RayQueueError: See `_wait`.
         """
         self._requested += 1
         number = self._requested
+        if keeps:
+            self._last_keeping = number
+        deadline_s = self._loop.time() + timeout_s
         await self._wait(lambda: self._served >= number, timeout_s, "The backup has not finished.")
+        await self._history.wait(deadline_s - self._loop.time())
+        if problems := self.history_problems():
+            raise CorruptRemoteObject(" ".join(problems))
         report = self.report()
         if report is None:
             raise ConfigError("The cluster has no backup. Run 'rayqueue config set backup.uri=URI' first.")
@@ -247,6 +263,7 @@ class BackupManager:
         finally:
             if self._deletion is not None:
                 self._deletion.cancel()
+            self._history.cancel()
             self._is_stopped = True
             self._changed.notify()
 
@@ -353,6 +370,7 @@ class BackupManager:
         """Takes a cut, and commits it unless the store already has its content."""
         requested = self._requested
         is_requested = requested > self._served
+        keeps = self._last_keeping > self._served
         seal = ownership.record.seal
         if is_requested or seal:
             ownership.request_listing()
@@ -380,6 +398,9 @@ class BackupManager:
         progress.held_ms = cut.held_ms
         if self._waiters or seal:  # Otherwise the callers have given up, and the periodic backups continue.
             cut.check_complete()
+        if keeps:
+            await ownership.keep_newest()
+        self._history.on_backup(cut.state, is_requested)
         self._served = requested
 
     async def _has_outdated_backup(self, ownership: Ownership, cut: Cut) -> bool:

@@ -32,6 +32,7 @@ from rayqueue.format.backup import (
     History,
     extents_by_object,
     object_name,
+    request_key,
 )
 from rayqueue.format.tiered.manifests import KEPT_ENTRIES
 from rayqueue.metadata.records import BackupRecord, OlderInstantsRecord, TopicRecord, decode_record
@@ -129,6 +130,7 @@ class Ownership:
         self._tiered: dict[int, TieredNeeds] = {}  # By the number of each instant whose index has been read.
         self._damaged: set[int] = set()  # The instants whose index is not read again before the next listing.
         self._deleted: list[str] = []  # The objects that `_users` must forget.
+        self._requests: dict[str, int] = {}  # See `BackupStore.requests`.
         self._pruned_sequence = 0
 
     @property
@@ -178,6 +180,7 @@ class Ownership:
             )
 
     async def _load(self, entry: BackupEntry) -> None:
+        self._requests = await self._services.run(self._store.requests)
         retained = []
         for backup in entry.backups:
             if (readable := await self._read(backup)) is not None:
@@ -287,6 +290,14 @@ class Ownership:
         if self.record.has_backup:
             await self.record_entry()
 
+    async def keep_newest(self) -> None:
+        """Marks the newest backup as requested, so that later entries keep it."""
+        assert self.entry is not None
+        number = self.entry.backups[0].number
+        self._requests[request_key(number)] = number
+        await self._services.run(self._store.add_request, number)
+        await self.update()  # A successor that is already active may have listed the marks without this one.
+
     def _drop_uncommitted_pieces(self) -> None:
         """Gives up the objects of failed cuts. They had the number of the new entry, so they are garbage now."""
         uploaded = set(extents_by_object(self.logs.values()))
@@ -301,7 +312,7 @@ class Ownership:
         if has_lost_topic:
             history = replace(history, before_deletions=(*history.before_deletions, entry.backups[-1].number))
         window_start_ms = self._services.wall_ms() - state.config.backup_retention_ms
-        return replace(entry, stored_history=retain(entry.backups, history, window_start_ms))
+        return replace(entry, stored_history=retain(entry.backups, history, window_start_ms, self._requests.values()))
 
     async def _append(self, entry: BackupEntry) -> None:
         await self.update(reserved=entry.sequence)
@@ -343,9 +354,10 @@ class Ownership:
         return await self._services.run(self._users.garbage, self.entry.sequence, retained, unread)
 
     async def delete_garbage(self, garbage: list[str]) -> None:
-        """Deletes a result of `find_garbage`, and old entries. Garbage stays garbage, so backups can continue."""
+        """Deletes a result of `find_garbage`, old entries and old marks. Backups can continue meanwhile."""
         assert self.entry is not None
         sequence = self.entry.sequence
+        retained = {backup.number for backup in self.entry.instants}
         failure = None
         for first in range(0, len(garbage), CONCURRENT_DELETIONS):
             deleted_before = len(self._deleted)
@@ -359,6 +371,10 @@ class Ownership:
         if sequence >= self._pruned_sequence + KEPT_ENTRIES:
             await self._services.run(self._store.journal.prune, sequence)
             self._pruned_sequence = sequence
+        for key, number in list(self._requests.items()):
+            if number <= sequence and number not in retained:
+                await self._services.run(self._store.store.delete, key)
+                self._requests.pop(key, None)
         if failure is not None:
             raise failure
 

@@ -51,7 +51,7 @@ from rayqueue.server.backup.relocation import reserve_store, with_original_locat
 from rayqueue.server.backup.restore import ChosenBackup, check_claim
 from rayqueue.server.controller.tiering import pointer_record
 from rayqueue.server.tiering.publisher import first_descriptor
-from rayqueue.server.tiering.restore import check_files
+from rayqueue.server.tiering.restore import check_files, missing_files
 from rayqueue.server.tiering.stored_names import was_created_by
 
 log = logging.getLogger(__name__)
@@ -146,6 +146,46 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
                 f"The history of the tiered topic {topic.name!r} is incomplete. {error} If you cannot put the object "
                 "back, restore='copy' (--restore copy) restores the cluster with read-only tiered topics."
             ) from error
+
+
+def history_problems(state: ClusterState) -> set[str]:
+    """Returns a text with advice for each topic that would fail `check_history`. It reads no data file.
+
+    Raises:
+        RemoteStorageError: A store has failed, or it is not mounted.
+    """
+    problems = set()
+    for remote in state.owned_remote_logs():
+        topic = state.topics_by_id[remote.topic_id]
+        directory = RemoteTopic.open(remote.uri)
+        try:
+            loss = _describe_loss(directory, topic) if _is_still_owned(state, remote, directory) else ""
+        except CorruptRemoteObject as error:
+            loss = f"{error} Put the objects back from a backup of the store, or delete the topic."
+        if loss:
+            problems.add(
+                f"A restore of the backup would fail, because the history of the tiered topic {topic.name!r} is "
+                f"incomplete. {loss} Then run 'rayqueue backup create'."
+            )
+    return problems
+
+
+def _describe_loss(directory: RemoteTopic, topic: Topic) -> str:
+    """Returns what the partitions of a topic lack and how to continue, or "" if they are complete."""
+    try:
+        with StorePool(THREADS, "check") as pool:
+            missing = list(pool.map(partial(missing_files, directory, topic), range(len(topic.partitions))))
+    except CorruptRemoteObject as error:
+        return f"{error} Put the manifest back, or run 'rayqueue topic rebuild-manifests {topic.name}'."
+    ends = {(topic.name, partition): files[-1].end_offset for partition, files in enumerate(missing) if files}
+    if not ends:
+        return ""
+    _, partition = min(ends)
+    key = directory.data_key(partition, missing[partition][0].name)
+    return (
+        f"The object {directory.store.uri}/{key} is missing, and 'rayqueue backup verify' lists all lost files. Put "
+        f"them back, or give up their records and all earlier ones with admin.delete_records({ends})."
+    )
 
 
 def damaged_histories(chosen: ChosenBackup) -> set[PartitionKey]:

@@ -100,9 +100,20 @@ def newest_manifest(topic: RemoteTopic, partition: int) -> Manifest:
 
 def check_files(directory: RemoteTopic, topic: Topic, partition: int) -> None:
     """Raises `CorruptRemoteObject` unless a directory has the manifest and the files that the metadata points to."""
+    if missing := missing_files(directory, topic, partition):
+        key = directory.data_key(partition, missing[0].name)
+        raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
+
+
+def missing_files(directory: RemoteTopic, topic: Topic, partition: int) -> list[DataFile]:
+    """Returns the files that the metadata needs and a directory lacks, in the order of their offsets.
+
+    Raises:
+        CorruptRemoteObject: The manifest is missing or corrupt, or another cluster has written it.
+    """
     pointer = topic.remote_pointer(partition)
     if not pointer.sequence:
-        return
+        return []
     journal = directory.manifests(partition)
     manifest = journal.read(pointer.sequence)
     found = pointer_to(manifest)
@@ -110,10 +121,8 @@ def check_files(directory: RemoteTopic, topic: Topic, partition: int) -> None:
     if (found.size, found.uploaded_ms) != (pointer.size, pointer.uploaded_ms):
         raise CorruptRemoteObject(f"Another cluster has written {directory.store.uri}/{journal.key(pointer.sequence)}.")
     stored = directory.stored_files(partition)
-    for file in manifest.files_between(pointer.start_offset, pointer.end_offset):
-        if file.name not in stored:
-            key = directory.data_key(partition, file.name)
-            raise ObjectMissing(f"The object {directory.store.uri}/{key} is missing.")
+    needed = manifest.files_between(pointer.start_offset, pointer.end_offset)
+    return [file for file in needed if file.name not in stored]
 
 
 def summarize(topic: RemoteTopic) -> StoredTopicInfo | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.backup.acceptance.test_backup import Site
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, numbers, take
 from tests.support.iceberg_support import WITH_TABLE, IncrementalReader, scan, wait_for_table
 from tests.support.tiering_support import (
@@ -65,6 +68,37 @@ def create(env: Env, config: dict[str, Any], *values: int) -> None:
 
 def in_table(env: Env, rows: int) -> list[int]:
     return [int(value) for value in scan(wait_for_table(env, TOPIC, rows))["value"].to_pylist()]
+
+
+# Lost objects
+
+
+@pytest.mark.parametrize("lost", ["data", "manifests", "topic"])
+def test_lost_object_is_reported_until_its_advice_is_followed(site: TieredSite, lost: str) -> None:
+    def reported() -> list[str]:
+        return [text for text in old.admin.describe_health().problems if "rayqueue backup create" in text]
+
+    with site.run(is_lost=True) as old:
+        cli = Cli(old.servers)
+        create(old, TIERED, 0, 1)
+        old.admin.create_backup()
+        directory = directory_of(old, TOPIC) / lost
+        away = directory.rename(site.root / "away")
+        with pytest.raises(errors.CorruptRemoteObject, match=TOPIC):
+            old.admin.create_backup()
+        (problem,) = wait_until(reported, TIMEOUT)
+
+        if lost == "data":
+            old.admin.delete_records(ast.literal_eval(re.search(r"delete_records\(({.*})\)", problem)[1]))
+        elif lost == "manifests":
+            cli(*re.search(r"'rayqueue (topic .*?)'", problem)[1].split())
+        else:
+            away.rename(directory)
+        upload(old, 2)
+        cli("backup", "create")
+        wait_until(lambda: not reported(), TIMEOUT)
+    with site.run(restore="force") as new:
+        assert new.read_numbers(TOPIC) == ([2] if lost == "data" else [0, 1, 2])
 
 
 # Retention

@@ -98,7 +98,8 @@ def test_procedure_of_the_guide_copies_a_running_cluster(site: TieredSite) -> No
             work()
             original.admin.create_backup()
 
-    with run_original(site, is_lost=True) as original:
+    # Without retention, the original deletes the objects of requested backups too.
+    with run_original(site, is_lost=True, config={"backup.retention.ms": 0}) as original:
         cli = Cli(original.cluster.bootstrap_servers)
         create(original, WITH_TABLE, 0)
         work_for_several_rounds()

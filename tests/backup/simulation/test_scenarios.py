@@ -325,6 +325,24 @@ def write_backups(owner: ScriptedCluster, count: int) -> None:
         owner.back_up()
 
 
+def test_marks_of_requests_expire_with_their_backups(owner: ScriptedCluster) -> None:
+    owner.store.add_request(99)  # A successor has written this one.
+    owner.start_manager()
+    write_backups(owner, 3)
+
+    assert set(owner.store.requests().values()) == {99, *(backup.number for backup in owner.entry.backups)}
+
+
+def test_request_fails_if_a_successor_may_have_missed_its_mark(owner: ScriptedCluster) -> None:
+    with owner.paused_before("add_request", owner.manager.create(0.5)) as backup:
+        pass
+    with (
+        patch.object(ScriptedServices, "submit", side_effect=errors.NotController("A successor is active.")),
+        pytest.raises(errors.RemoteStorageError),
+    ):
+        owner.result_of(backup)
+
+
 def test_backups_continue_while_deletions_hang(owner: ScriptedCluster) -> None:
     owner.paused.add("delete")
     write_backups(owner, 4)

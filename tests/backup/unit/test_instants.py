@@ -16,11 +16,16 @@ MINUTE_MS = 60_000
 
 
 def kept_minutes(
-    minutes: Iterable[int], window: int, clean_ends: Collection[int] = (), before_deletions: Collection[int] = ()
+    minutes: Iterable[int],
+    window: int,
+    clean_ends: Collection[int] = (),
+    before_deletions: Collection[int] = (),
+    requested: Collection[int] = (),
 ) -> list[int]:
     """Takes a backup at each of some minutes, and returns the minutes of those that remain."""
     newest: tuple[Backup, ...] = ()
     history = History()
+    requests = []
     for number, minute in enumerate(minutes, 1):
         backup = Backup(number=number, taken_ms=minute * MINUTE_MS, size=0, index=Extent("", 0, 0, 0, 0))
         candidates = History(
@@ -29,7 +34,9 @@ def kept_minutes(
             before_deletions=history.before_deletions + ((number,) if minute in before_deletions else ()),
         )
         newest = (backup, *newest[:1])
-        history = retain(newest, candidates, (minute - window) * MINUTE_MS)
+        if minute in requested:
+            requests.append(number)
+        history = retain(newest, candidates, (minute - window) * MINUTE_MS, requests)
     instants = newest + history.older
     assert {*history.clean_ends, *history.before_deletions} <= {backup.number for backup in instants}
     return [backup.taken_ms // MINUTE_MS for backup in reversed(instants)]
@@ -53,6 +60,16 @@ def test_end_of_the_last_run_stays_after_a_month_without_one() -> None:
 
 def test_temporary_topics_keep_a_bounded_number_of_instants() -> None:
     assert kept_minutes(range(50), window=1440, before_deletions=range(10, 40)) == [10, 11, 12, 37, 38, 39, 48, 49]
+
+
+def test_first_and_last_requests_of_an_hour_stay_until_they_leave_the_window() -> None:
+    kept = kept_minutes(range(111), window=50, requested=[10, *range(70, 90)])
+    assert kept == [59, 70, 71, 72, 87, 88, 89, 109, 110]
+
+
+def test_requests_and_deletions_do_not_displace_each_other() -> None:
+    assert 25 in kept_minutes(range(50), window=1440, before_deletions=range(10, 40), requested=[25])
+    assert 25 in kept_minutes(range(50), window=1440, before_deletions=[25], requested=range(10, 40))
 
 
 def test_clock_that_is_set_back_expires_nothing() -> None:
