@@ -959,7 +959,14 @@ class AdminClient:
         self._check_open()
         return self._operations.run(ledgers.list_files, name, states)
 
-    def retry_files(self, name: str, paths: Iterable[str] | None = None, rows: RetryRows = "missing") -> list[str]:
+    def retry_files(
+        self,
+        name: str,
+        paths: Iterable[str] | None = None,
+        rows: RetryRows = "missing",
+        *,
+        failed_in: str | None = None,
+    ) -> list[str]:
         """Makes a source read files again, and returns their paths. It stores a request, so the source may be stopped.
 
         The request for a file replaces an earlier one that the source has not applied yet.
@@ -975,13 +982,16 @@ class AdminClient:
                 * `"all"`: All rows, including those that the target already has.
                 * `"none"`: No further rows. The file is no longer reported.
                 * `"delete"`: A tombstone. It confirms the deletion of a missing file of a source with `track_changes`.
+            failed_in: A later stage, whose dead letters choose the files instead of `paths`. It needs `rows="all"` and
+                `track_changes`. Each document is written again, or its tombstone if it has been deleted. That includes
+                the documents of the target's other sources. The call then discards those letters.
 
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: The stage does not read files, or does not know one of the paths.
         """
         self._check_open()
-        return self._operations.run(ledgers.retry_files, name, paths, rows)
+        return self._operations.run(ledgers.retry_files, name, paths, rows, failed_in)
 
     # Queues and dead letters
 

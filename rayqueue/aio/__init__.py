@@ -492,11 +492,16 @@ class AdminClient:
         return await self._operations.run_async(ledgers.list_files, name, states)
 
     async def retry_files(
-        self, name: str, paths: Iterable[str] | None = None, rows: RetryRows = "missing"
+        self,
+        name: str,
+        paths: Iterable[str] | None = None,
+        rows: RetryRows = "missing",
+        *,
+        failed_in: str | None = None,
     ) -> list[str]:
         """Makes a source read files again. See `rayqueue.AdminClient.retry_files`."""
         self._check_open()
-        return await self._operations.run_async(ledgers.retry_files, name, paths, rows)
+        return await self._operations.run_async(ledgers.retry_files, name, paths, rows, failed_in)
 
     # Queues and dead letters
 

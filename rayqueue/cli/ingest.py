@@ -374,11 +374,23 @@ def list_files(name: str, shows_all: bool, as_json: bool, connection: Connection
     "are no longer in their positions. 'all' also repeats those. 'none' leaves the topic as it is. 'delete' confirms "
     "the deletion of the missing files of a source with --track-changes.",
 )
+@click.option(
+    "--failed-in",
+    metavar="STAGE",
+    help="Write the documents or the deletions again that are dead letters of this stage, and discard those letters. "
+    "It needs --rows all and a source with --track-changes.",
+)
 @yes_option
 @json_option
 @connection_options
 def retry(
-    name: str, paths: tuple[str, ...], rows: Any, yes: bool, as_json: bool, connection: ConnectionOptions
+    name: str,
+    paths: tuple[str, ...],
+    rows: Any,
+    failed_in: str | None,
+    yes: bool,
+    as_json: bool,
+    connection: ConnectionOptions,
 ) -> None:
     """Make a source read files again after you have repaired them or the topic.
 
@@ -392,6 +404,8 @@ def retry(
         rayqueue ingest retry rides.source 2026/01/broken.csv --rows none
     """
     subject = output.count_text(len(paths), "file") if paths else "all files that have failed, changed or are missing"
+    if failed_in is not None:
+        subject = f"the documents that have failed in stage {failed_in}"
     if rows == "all" and not yes:
         confirm(f"Write all rows of {subject}, including those that the topic already has?")
     if rows == "delete" and not yes:
@@ -399,7 +413,7 @@ def retry(
     if rows == "none" and not paths and not yes:
         confirm(f"Omit the remaining rows of {subject}?")
     with connection.admin() as admin:
-        retried = admin.retry_files(name, paths or None, rows)
+        retried = admin.retry_files(name, paths or None, rows, failed_in=failed_in)
         stage = admin.describe_stage(name)
     if retried and stage.state not in ("running", "retrying"):
         output.info(f"The source's state is {stage.state!r}. The request is stored, and waits until the source runs.")

@@ -118,7 +118,9 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     """
     with connection.admin() as admin:
         stage = admin.describe_stage(name)
-        stages = admin.list_stages() if stage.waiting_for else []  # The advice depends on the stage that it waits for.
+        # The advice for a wait and for dead letters depends on the rest of the pipeline.
+        stages = admin.list_stages() if stage.waiting_for or stage.waiting_dead_letters else []
+        topics = admin.describe_topics() if stage.waiting_dead_letters else []
         group = admin.describe_group(stage.group_id)
     if as_json:
         output.write_json({**stage.to_dict(), "members": group.to_dict()["members"]})
@@ -137,7 +139,8 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
         output.write("\nLast error:")
         for line in stage.error.rstrip().split("\n"):
             output.write(f"  {printable(line)}")
-    _print_advice(stage, group, shlex.quote(name), stages)
+    keys = {topic.name: topic.key_column or "" for topic in topics if "compact" in topic.configs["cleanup.policy"]}
+    _print_advice(stage, group, shlex.quote(name), stages, keys)
 
 
 def _print_fields(stage: StageStatus) -> None:
@@ -193,15 +196,18 @@ def _print_workers(stage: StageStatus, group: GroupDescription) -> None:
     output.table(("WORKER", "HOST", "RAY-ACTOR", "LAG", "PARTITIONS"), rows, right=("LAG",))
 
 
-def _print_advice(stage: StageStatus, group: GroupDescription, argument: str, stages: list[StageStatus]) -> None:
+def _print_advice(
+    stage: StageStatus, group: GroupDescription, argument: str, stages: list[StageStatus], keys: dict[str, str]
+) -> None:
     """Print the finding and the notes of `rayqueue status`, without the reason and the error that are shown above."""
     from rayqueue.client.admin.group_findings import stage_finding, stage_problem
     from rayqueue.health.stages import stage_notes
 
-    stage = replace(stage, reason="", error="")
+    # A paused stage has a reason only if it cannot be resumed, and its note must not advise that.
+    stage = replace(stage, reason=stage.reason if stage.state == "paused" else "", error="")
     if problem := stage_problem(stage, group):
         output.write(f"\n{stage_finding(stage, group, problem, argument, stages)}")
-    for note in stage_notes(stage, argument):
+    for note in stage_notes(stage, argument, stages, keys):
         output.write(f"\n{note}")
 
 

@@ -680,13 +680,14 @@ async def describe_stage(request: web.Request) -> web.Response:
     else:
         history = request.app[SAMPLER].history.group(stage.group_id)
     argument = command_argument(stage, sample.stages)
+    keys = {topic.name: topic.key_column for topic in sample.status.topics if topic.compacted}
     problem = stage_problem(stage, group.description)
     letters = _stage_letter_topic(sample, stage.group_id)
     return json_response(
         {
             **_summarize_stage(sample, stage),
             "finding": stage_finding(stage, group.description, problem, argument, sample.stages) if problem else None,
-            "notes": stage_notes(stage, argument),
+            "notes": stage_notes(stage, argument, sample.stages, keys),
             "lag_s": group.lag_s,
             "produce_rate": group.produce_rate,
             "catch_up_s": group.catch_up_s if stage.catch_up_seconds is None else stage.catch_up_seconds,

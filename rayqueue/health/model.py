@@ -267,7 +267,8 @@ def _topic_status(topic: TopicInfo, serving: set[str]) -> TopicStatus:
         )
         for partition in topic.partitions
     ]
-    return TopicStatus(topic.name, topic.typed, partitions)
+    compacted = "compact" in topic.configs.get("cleanup.policy", "")
+    return TopicStatus(topic.name, topic.typed, partitions, compacted, topic.key_column or "")
 
 
 def _drain_findings(status: ClusterStatus) -> list[Finding]:
@@ -291,7 +292,7 @@ def partition_findings(status: ClusterStatus, stacked: Sequence[tuple[str, int]]
         (
             "Offline partitions",
             status.offline,
-            "Bring back a broker that has their replicas. 'rayqueue topic describe' lists the replicas.",
+            "Bring back a broker that has their replicas. 'rayqueue topic describe TOPIC' lists the replicas.",
         ),
         (
             "Partitions that may have lost acknowledged records in an unclean election",
@@ -329,8 +330,8 @@ def _describe_suspect(topic: str, partition: PartitionStatus) -> str:
     problem = f"Partition {topic}-{partition.partition} has corrupt or missing data on brokers {brokers}."
     if partition.leader in partition.suspect:
         problem += (
-            f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Run "
-            "`rayqueue log salvage` on its directory, or stop it and run an unclean election. A replica that is out "
+            f" Broker {partition.leader} has the only in-sync copy, so nothing is repaired automatically. Stop it. "
+            "Then run 'rayqueue log salvage DIRECTORY' for that copy, or an unclean election. A replica that is out "
             "of sync may still have the corrupt records intact."
         )
     elif partition.offline:

@@ -24,12 +24,13 @@ _TEXTS = {
     ),
     health.DEAD_LETTERS_FAIL: (
         "cannot write its dead letters, so its failed {records} stay in flight.",
-        "Remove that cause, or name another errors.deadletterqueue.topic.name with 'rayqueue group alter-config "
-        "{group}'. The leader keeps retrying.",
+        "Remove that cause, or run 'rayqueue group alter-config {group} errors.deadletterqueue.topic.name=TOPIC' "
+        "with another topic. The leader keeps retrying.",
     ),
     health.LOCK_LIMIT: (
         "delivers nothing, because its workers hold as many {records} as share.partition.max.record.locks allows.",
-        "Look for workers that hang, or set a share.record.time.limit.ms with 'rayqueue group alter-config {group}'.",
+        "End the workers that hang, or raise the limit with 'rayqueue group alter-config {group} "
+        "share.partition.max.record.locks=N'. A share.record.time.limit.ms applies only to later deliveries.",
     ),
     health.STATE_LIMIT: (
         "delivers no new {records}, because too many others wait for a retry or for their dead letters.",

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
@@ -290,8 +290,46 @@ def resume_advice(argument: str) -> str:
     return f"Run 'rayqueue stage resume {argument}' to continue."
 
 
-def stage_notes(stage: StageStatus, argument: str) -> list[str]:
-    """Returns what may need a person, although it can also be intended. `argument` is from `command_argument`."""
+def _document_sources(stage: StageStatus, stages: Sequence[StageStatus], keys: Mapping[str, str]) -> list[StageStatus]:
+    """Returns the sources whose documents a stage reads, directly or through other stages. See `stage_notes`."""
+    chain = [stage]
+    for reader in chain:
+        if keys.get(reader.source) == "path":
+            chain += [writer for writer in stages if reader.source in writer.targets and writer not in chain]
+    return [writer for writer in chain if writer.kind == "files"]
+
+
+def _letter_advice(stage: StageStatus, argument: str, stages: Sequence[StageStatus], keys: Mapping[str, str]) -> str:
+    """Returns how to repair the records of a stage's dead letters. See `stage_notes`."""
+    # A resent document would undo a newer version, and a replay would miss a tombstone that has expired.
+    if sources := _document_sources(stage, stages, keys):
+        return (
+            f"Run 'rayqueue ingest retry {command_argument(sources[0], stages)} --rows all --failed-in {argument}' to "
+            "write the current versions of those documents again, or their deletions."
+        )
+    if keys.keys().isdisjoint(stage.targets):
+        resend = f"Run 'rayqueue stage resend {argument}' to retry them."
+        return f"{resend} {replay_advice(stage.group_id)}" if stage.is_sink else resend
+    discard = f"'rayqueue stage discard {argument}'"
+    if stage.ledger:
+        return f"Write the current values of their keys to the Kafka topic again, and run {discard}."
+    return (
+        f"Run 'rayqueue stage replay {argument} --since start' to repeat the records in their order, or {discard} to "
+        "give up those that remain."
+    )
+
+
+def stage_notes(
+    stage: StageStatus, argument: str, stages: Sequence[StageStatus] = (), keys: Mapping[str, str] = {}
+) -> list[str]:
+    """Returns what may need a person, although it can also be intended.
+
+    Args:
+        stage: The stage.
+        argument: Its result of `command_argument`.
+        stages: All stages.
+        keys: The key column of each compacted topic, or "" if it has none.
+    """
     notes = []
     if stage.reason and stage.state in ("starting", "running"):
         notes.append(f"Stage {stage.label!r} is {stage.state}. {stage.reason}")
@@ -324,9 +362,8 @@ def stage_notes(stage: StageStatus, argument: str) -> list[str]:
                 f"{stage.deploying_function}."
             )
     elif stage.waiting_dead_letters and stage.dead_letter_topic and argument:
-        note = (
+        notes.append(
             f"Stage {stage.label!r} has dead letters. Run 'rayqueue stage dead-letters {argument}' to see their "
-            f"errors, and 'rayqueue stage resend {argument}' to retry them."
+            f"errors, and remove the cause. {_letter_advice(stage, argument, stages, keys)}"
         )
-        notes.append(f"{note} {replay_advice(stage.group_id)}" if stage.is_sink else note)
     return notes

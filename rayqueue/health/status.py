@@ -218,11 +218,15 @@ class TopicStatus:
         name: The name of the topic.
         typed: Whether the topic has a schema.
         partitions: The partitions, in order.
+        compacted: Whether the topic keeps only the latest record of each key.
+        key_column: The key column of a typed topic, or `""`.
     """
 
     name: str
     typed: bool
     partitions: list[PartitionStatus]
+    compacted: bool = False
+    key_column: str = ""
 
 
 @dataclass(frozen=True)
@@ -747,8 +751,9 @@ class ClusterStatus:
         lines = _table(
             ("STAGE", "STATE", "WORKERS", "LAG", "DEAD-LETTERS", "BUSY", "BATCH", "BEHIND", "CATCH-UP"), rows
         )
+        keys = {topic.name: topic.key_column for topic in self.topics if topic.compacted}
         for stage in self.stages:
-            for note in stage_notes(stage, command_argument(stage, self.stages)):
+            for note in stage_notes(stage, command_argument(stage, self.stages), self.stages, keys):
                 lines += _wrap(note, "  - ", "    ", break_long_words=True)
         return lines
 

@@ -13,6 +13,7 @@ A source of files reads its failed rows again from the files, which `rayqueue.op
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -136,7 +137,7 @@ def _check_targets(session: Session, stage: StageStatus) -> None:
         if target is not None and TopicConfig.parse(target.configs).compacted:
             raise ConfigError(
                 f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
-                "one with its key. Repeat the records in their order with 'rayqueue stage replay'."
+                f"one with its key. Run 'rayqueue stage describe {shlex.quote(stage.label)}' to see how to repair them."
             )
 
 
@@ -184,8 +185,10 @@ def _request_from_stage(
     return ResendResult(resent, dict(skipped))
 
 
-def discard_dead_letters(session: Session, name: str) -> int:
-    """Implements `AdminClient.discard_dead_letters`."""
+def discard_dead_letters(
+    session: Session, name: str, repair: Callable[[list[bytes | None]], object] | None = None
+) -> int:
+    """Implements `AdminClient.discard_dead_letters`. `repair` first receives the keys of exactly those letters."""
     run = session.driver.run
     stage = run(stages.describe_stage(session.admin, name))
     if stage.kind == "files":
@@ -196,8 +199,10 @@ def discard_dead_letters(session: Session, name: str) -> int:
     if backlog.stage is not None and backlog.stage.is_resending:  # A worker may be processing some of them.
         raise ConfigError(f"The stage {name!r} has not finished the letters that were resent. Let it run first.")
     with Consumer(session.settings, auto_offset_reset="earliest") as consumer:
-        count = sum(1 for _ in read_dead_letters(consumer, backlog, session.driver.check_usable))
-    count += _count_deleted(backlog, count)
+        keys = [letter.key for letter in read_dead_letters(consumer, backlog, session.driver.check_usable)]
+    if repair is not None:
+        repair(keys)
+    count = len(keys) + _count_deleted(backlog, len(keys))
     ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
     ranges = [LetterRange(backlog.topic.topic_id, partition, end, end) for partition, end in ends.items()]
     request = UpdateStageRequest(backlog.group, letters=ranges, change=_retire(backlog, count))

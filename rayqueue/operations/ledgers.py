@@ -8,30 +8,36 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple, get_args
 
 import msgspec
 
-from rayqueue.client.admin.stages import describe_stage
+from rayqueue.client.admin.stages import describe_stage, list_stages
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError, RequestTimeout
 from rayqueue.health.stages import SourceFile, StageStatus
+from rayqueue.operations.dead_letters import discard_dead_letters
 from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
 from rayqueue.protocol.ledger import (
     FILE_PREFIX,
+    HEADER_PREFIX,
     POLL_KEY,
     RETRY_PREFIX,
     FileEntry,
     FileState,
+    LedgerHeader,
     RetryRequest,
     RetryRows,
     decode_file_entry,
     decode_retry_request,
+    file_uri,
     path_in,
     path_key,
+    shard_of,
 )
 
 # These files need a person.
@@ -61,11 +67,19 @@ def list_files(session: Session, name: str, states: Iterable[str] | None) -> lis
     return files
 
 
-def retry_files(session: Session, name: str, paths: Iterable[str] | None, rows: RetryRows) -> list[str]:
+def retry_files(
+    session: Session, name: str, paths: Iterable[str] | None, rows: RetryRows, failed_in: str | None
+) -> list[str]:
     """Implements `AdminClient.retry_files`."""
     stage = session.driver.run(describe_stage(session.admin, name))
     if rows not in get_args(RetryRows):
         raise ConfigError(f"rows must be 'missing', 'all', 'none' or 'delete', not {rows!r}.")
+    if failed_in is not None:
+        if paths is not None or rows != "all":
+            raise ConfigError("failed_in chooses whole documents. Pass it with rows='all' and without paths.")
+        chosen: list[str] = []
+        discard_dead_letters(session, failed_in, lambda keys: chosen.extend(_rewrite(session, stage, failed_in, keys)))
+        return chosen
     files = _read_files(session, stage)
     if paths is None and rows == "delete":
         chosen = [path for path, file in sorted(files.items()) if file.entry.awaits_confirmation]
@@ -84,12 +98,45 @@ def retry_files(session: Session, name: str, paths: Iterable[str] | None, rows: 
                 f"The source {stage.label!r} cannot delete the record of {path!r}. Pass a file that a source with "
                 "track_changes reports as missing."
             )
+    _request_retries(session, stage, {path: files[path] for path in chosen}, rows)
+    return chosen
+
+
+def _rewrite(session: Session, source: StageStatus, failed_in: str, keys: list[bytes | None]) -> list[str]:
+    """Makes the sources of one target write the documents with some keys again, and returns their paths."""
+    uris = {(key or b"").decode(errors="replace") for key in keys}
+    chosen: dict[StageStatus, dict[str, _StoredFile]] = {}
+    for writer in session.driver.run(list_stages(session.admin)):
+        if writer.kind == "files" and writer.target == source.target:
+            chosen[writer] = _find_documents(session, writer, uris)
+    if uris - {file_uri(writer.source, path) for writer, files in chosen.items() for path in files}:
+        raise ConfigError(
+            f"Nothing was changed, because the key of a dead letter is no document that a source with track_changes "
+            f"writes to {source.target}. Run 'rayqueue stage replay {shlex.quote(failed_in)} --since start' instead."
+        )
+    for writer, files in chosen.items():
+        _request_retries(session, writer, files, "all")
+    return sorted(path for files in chosen.values() for path in files)
+
+
+def _find_documents(session: Session, source: StageStatus, uris: set[str]) -> dict[str, _StoredFile]:
+    """Returns the documents in a source's directory, including the deleted ones that its ledger has forgotten."""
+    headers = [value for _, key, value in _read_records(session, source.ledger) if key.startswith(HEADER_PREFIX)]
+    header = msgspec.json.decode(headers[0], type=LedgerHeader)
+    if not header.fixed_options.get("track_changes"):
+        return {}
+    files = _read_files(session, source)
+    known = {file_uri(source.source, path): path for path in files}  # A key escapes a name that is not valid UTF-8.
+    root = file_uri(source.source, "")
+    paths = [known.get(uri, uri.removeprefix(root)) for uri in uris if uri.startswith(root)]
+    return {path: files.get(path, _StoredFile(shard_of(path, header.shards), FileEntry("done"))) for path in paths}
+
+
+def _request_retries(session: Session, stage: StageStatus, files: Mapping[str, _StoredFile], rows: RetryRows) -> None:
     with Producer(session.settings) as producer:
-        for path in chosen:
-            shard, entry = files[path]
+        for path, (shard, entry) in files.items():
             request = RetryRequest(entry.retries + 1, "missing" if rows == "delete" else rows, rows == "delete")
             producer.produce(stage.ledger, msgspec.json.encode(request), path_key(RETRY_PREFIX, path), partition=shard)
-    return chosen
 
 
 def request_poll(settings: Mapping[str, Any], ledger: str, partitions: int, timeout_s: float) -> dict[int, int]:

@@ -7,6 +7,7 @@ JSON, so `rayqueue topic consume` can show them.
 
 from __future__ import annotations
 
+import zlib
 from typing import Any, Literal
 
 import msgspec
@@ -18,6 +19,8 @@ RetryRows = Literal["missing", "all", "none", "delete"]
 # With `track_changes`, these versions stand for a file that a listing lacks, and for a deletion that a user confirmed.
 ABSENT_VERSION = "absent"
 DELETED_VERSION = "deleted"
+# This digest stands for a deleted document that a reader of the target may still have. It equals that of no content.
+UNKNOWN_DIGEST = "unknown"
 
 LEDGER_SUFFIX = ".ledger"
 # The description of a Kafka source starts with this text.
@@ -168,6 +171,16 @@ class KafkaEntry(msgspec.Struct, frozen=True):
 
 def kafka_key(partition: int) -> bytes:
     return PARTITION_PREFIX + b"%d" % partition
+
+
+def shard_of(path: str, shards: int) -> int:
+    """Returns the shard of a file. Existing ledgers depend on this function."""
+    return zlib.crc32(path.encode(errors="surrogateescape")) % shards
+
+
+def file_uri(origin: str, path: str) -> str:
+    """Returns the full path of a file as valid Unicode. It is the key of a document."""
+    return f"{origin}/{path}".encode(errors="backslashreplace").decode()
 
 
 def path_key(prefix: bytes, path: str) -> bytes:

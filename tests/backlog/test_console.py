@@ -41,8 +41,9 @@ def test_wait_is_a_problem_only_while_the_reader_is_stopped(env: Env) -> None:
         assert not problems_of(writer)
         reader.update(report=StageReport("stopped"))
         (problem,) = wait_until(lambda: problems_of(writer), TIMEOUT)
-        assert f"rayqueue stage delete {reader.name}" in problem
         assert env.admin.describe_stage(writer.name).catch_up_seconds is None
+        Cli(env.servers).follow(problem, "delete")
+        wait_until(lambda: env.admin.describe_stage(writer.name).lag == 0 and not problems_of(writer), TIMEOUT)
 
 
 @pytest.mark.parametrize("command", ["stage", "group"])
@@ -95,7 +96,8 @@ def test_preview_shows_whether_a_change_keeps_the_held_records(env: Env) -> None
         assert affected.keeps_held_records == waits
 
 
-def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env) -> None:
+@pytest.mark.parametrize("remedy", ["delete", "alter-config"])
+def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: str) -> None:
     topic = env.topic(config=TIERED | {"retention.ms": 1})
     stage = IdleStage(env, topic)
     env.fill(topic, 5)
@@ -103,7 +105,9 @@ def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env) -> None:
     wait_until(lambda: env.admin.describe_stage(stage.name).held_bytes, TIMEOUT)
     assert not problems_of(stage)
     stage.update(report=StageReport("stopped"))
-    assert problems_of(stage)
+    Cli(env.servers).follow(problems_of(stage)[0], remedy)
+    expect_start(env, topic, 5)
+    wait_until(lambda: "It holds" not in str(problems_of(stage)), TIMEOUT)
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ import rayqueue
 from rayqueue.ray_api import private
 from rayqueue.testing import wait_until
 from tests.backlog.support import limit_disks
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, unique_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3000), pytest.mark.usefixtures("ray_connection", "quick_holds")]
@@ -120,6 +121,6 @@ def test_load_without_limits_pauses_until_the_advice_is_followed(start_cluster, 
         (finding,) = [finding for finding in env.admin.describe_health().findings if finding.subject == "stages"]
         assert "retention.bytes" in finding.advice and all(topic in finding.advice for topic in pipeline.topics)
         for topic in pipeline.topics:
-            env.admin.alter_topic_config(topic, BUFFER)
+            Cli(env.servers).follow(finding, "alter-config", TOPIC=topic, SIZE=BUFFER["retention.bytes"])
         pipeline.finish(stages)
         wait_until(lambda: env.admin.describe_health().healthy, TIMEOUT)

@@ -37,6 +37,7 @@ from tests.deployment.builds import (
 )
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
+from tests.support.cli_support import advised
 from tests.support.ray_processes import RAY_TIMEOUT, send_signal, wait_until_healthy
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("ray_connection")]
@@ -136,7 +137,8 @@ def test_upgrade_under_load_goes_back_and_forward_and_loses_nothing(new, data_di
         new.command("upgrade", "--name", NAME, "--finalize", status=1)
 
         new.command("upgrade", "--name", NAME)
-        new.command("upgrade", "--name", NAME, "--finalize")
+        new.command(*advised(rayqueue.status(NAME).upgrade_advice)["--finalize"], "--name", NAME)
+        assert not rayqueue.status(NAME).upgrade_advice
         assert_runs(NEXT_RELEASE, NEXT_LEVEL)
         assert deletion_writes_the_next_record(data_dir)
         for going_back in (upgrade, finalize_upgrade):

@@ -54,13 +54,13 @@ from rayqueue.format.tiered import manifests, parquet_files
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
-from rayqueue.ingest.files.state import shard_of
 from rayqueue.metadata import records as metadata_records
 from rayqueue.metadata import state as metadata_state
 from rayqueue.net import framing
 from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
+from rayqueue.protocol.ledger import shard_of
 from rayqueue.ray_api import named_actors
 from rayqueue.security.delegation import Delegation
 from rayqueue.serve import messages as serve_messages

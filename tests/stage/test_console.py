@@ -6,7 +6,6 @@ import asyncio
 import json
 import math
 import re
-import shlex
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -18,14 +17,15 @@ import rayqueue
 from rayqueue import aio, errors
 from rayqueue.cli import stage as stage_commands
 from rayqueue.client.admin import stages
+from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.health.status import Finding
-from rayqueue.protocol.groups import STAGE_MARK
+from rayqueue.protocol.groups import STAGE_MARK, STREAM_MARK
 from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
-from tests.support.cli_support import Cli
+from tests.support.cli_support import Cli, advised
 from tests.support.env import TIMEOUT, Env, take, unique_name
 from tests.support.stored_stage import StoredStage, update_stage
 from tests.support.transaction_support import commit_stage_progress
@@ -92,12 +92,6 @@ def findings(env: Env) -> list[Finding]:
     status = env.admin.describe_health()
     assert not status.groups_error
     return status.findings
-
-
-def advised(text: object) -> dict[str, list[str]]:
-    """Returns the commands in an advice by their verb."""
-    commands = map(shlex.split, re.findall(r"'rayqueue (.*?)'(?=[ .,])", " ".join(str(text).split())))
-    return {command[1]: command for command in commands}
 
 
 def sampled(url: str, topic: str, token: str | None = None) -> Api:
@@ -178,6 +172,28 @@ def test_stopped_stage_is_reported_once_its_next_records_are_deleted(env: Env, c
     assert "on_missing" in finding.advice and advised(finding).keys() == {"delete"}
     assert "on_missing" in cli("stage", "describe", "embed").stdout
     assert Scrape(sampled(env.cluster.console_url, stage.source)).value("rayqueue_stage_problem", kind="overtaken") == 1
+    cli.follow(finding, "delete")
+    assert findings(env) == []
+
+
+@pytest.mark.parametrize("deleted", [0, 1])
+def test_stream_that_cannot_continue_is_deleted_as_advised(env: Env, cli: Cli, deleted: int):
+    source = env.topic()
+    env.fill(source, 2)
+    offset = rayqueue.TopicPartition(source, 0, 0, metadata=StreamFailure(REASON, STREAM_MARK).encode())
+    env.consumer(group_id="my stream", enable_auto_commit=False).commit(offsets=[offset])
+    env.admin.delete_records({(source, 0): deleted})
+    (finding,) = findings(env)
+    cli.follow(finding, "delete")
+    assert findings(env) == []
+
+
+def test_paused_stage_without_its_code_is_not_advised_to_resume(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch):
+    stage = deploy(env)
+    stage.update(follows_control=True, report=StageReport("paused"), change=ControlChange(stage.source, True))
+    assert "resume" in advised(cli("stage", "describe", "embed").stdout)
+    lose_supervisors(monkeypatch)
+    assert not advised(cli("stage", "describe", "embed").stdout + cli("status").stdout)
 
 
 def test_failed_stage_without_an_entry_is_advised_only_what_works(env: Env, cli: Cli):
@@ -342,12 +358,37 @@ def test_sink_differs_from_a_stage_with_several_targets_and_from_a_restored_one(
     assert Scrape(api).value("rayqueue_stage_workers", consumergroup="a", target=",".join(targets)) == 0
 
 
-def test_any_compacted_target_rejects_resending(env: Env):
+@pytest.mark.parametrize("remedy", ["replay", "discard"])
+def test_any_compacted_target_rejects_resending_and_gets_other_advice(env: Env, cli: Cli, remedy: str):
     stage = deploy(env, targets=[env.topic(), env.topic(config={"cleanup.policy": "compact"})])
     stage.give_up(1)
-    with pytest.raises(errors.ConfigError):
+    stage.update(follows_control=True)
+    with pytest.raises(errors.ConfigError) as refusal:
         env.admin.resend_dead_letters("embed", force=True)
     assert stage.update().letters == []
+    status = cli("status").stdout
+    (*_, note) = sampled(env.cluster.console_url, stage.source).get("/api/stage", id=stage.group_id).json()["notes"]
+    assert advised(status) == advised(note) == advised(cli.follow(refusal.value, "describe").stdout)
+    assert "resend" not in advised(status)
+    cli.follow(status, remedy)
+    assert not advised(cli("status").stdout)
+
+
+def test_kafka_source_with_a_compacted_target_is_advised_neither_a_resend_nor_a_replay(env: Env, cli: Cli):
+    stage = deploy(env, targets=[env.topic(config={"cleanup.policy": "compact"})])
+    stage.give_up(1)
+    stage.commit(1, dead_letters=1, origin="kafka://host/topic")
+    assert advised(cli("status").stdout).keys() == {"dead-letters", "discard"}
+    cli.follow(cli("status").stdout, "discard")
+    assert not advised(cli("status").stdout)
+
+
+def test_advised_replay_ends_the_dead_letters_of_a_sink(env: Env, cli: Cli):
+    stage = deploy(env, group_id="my sink", targets=[])
+    stage.give_up(1)
+    stage.update(follows_control=True)
+    cli.follow(cli("status").stdout, "replay")
+    assert env.admin.describe_stage("embed").lag == 3 and not advised(cli("status").stdout)
 
 
 def test_letters_with_keys_need_no_confirmation_if_the_stage_has_targets(env: Env):

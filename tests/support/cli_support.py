@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -19,6 +21,16 @@ COMMAND = [sys.executable, "-m", "rayqueue"]
 FAILURE, USAGE_ERROR = 1, 2
 
 
+def advised(text: object, **placeholders: object) -> dict[str, list[str]]:
+    """Returns the arguments of the commands in an advice, by their second word or else by their only one."""
+    commands = {}
+    for line in re.findall(r"['`]rayqueue (.*?)['`](?=[.,)]| [^-\d]|$)", " ".join(str(text).split())):
+        filled = re.sub(r"\b[A-Z_]+\b", lambda word: str(placeholders.get(word[0], word[0])), line)
+        arguments = shlex.split(filled)
+        commands[arguments[:2][-1]] = arguments
+    return commands
+
+
 class Cli:
     """The command line, pointed at one cluster."""
 
@@ -32,6 +44,10 @@ class Cli:
         )
         assert result.exit_code == status, result.stdout + result.stderr
         return result
+
+    def follow(self, text: object, verb: str, *options: Any, **placeholders: object) -> Result:
+        """Runs one of the commands in an advice as it is printed, and confirms its question."""
+        return self(*advised(text, **placeholders)[verb], *options, input="y\n")
 
     def json(self, *arguments: Any, **options: Any) -> Any:
         return json.loads(self(*arguments, "--json", **options).stdout)

@@ -127,7 +127,7 @@ def _sharing_advice(reader: StageStatus, stages: Sequence[StageStatus]) -> str:
     ]
     cause = f"The stage {reader.label!r} lacks the resources for a worker."
     if not commands:
-        return f"{cause} The stages that wait for it free theirs after their downscale_delay."
+        return f"{cause} Waiting stages free theirs after their downscale_delay. If that is not enough, add a node."
     return (
         f"{cause} If its writers hold those resources, this is a deadlock. Add a node, or run "
         f"{' and '.join(commands)} to let the stages take turns."
@@ -214,7 +214,7 @@ def _member_findings(group: GroupDescription) -> Iterator[Finding]:
 def _stream_findings(group: GroupDescription) -> Iterator[Finding]:
     """Yields the reason why a stream without members has stopped or cannot start, if there is one."""
     offsets = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STREAM_MARK]
-    deletion = f"If you no longer need the stream, run 'rayqueue group delete {group.group}'."
+    deletion = f"If you no longer need the stream, run 'rayqueue group delete {shlex.quote(group.group)}'."
     if overtaken := [offset for offset in offsets if count_missed(offset)]:
         yield Finding(
             "groups",

@@ -39,7 +39,7 @@ from rayqueue.ingest.files.read import (
     size_of_complete_lines,
 )
 from rayqueue.ingest.files.selection import FileSelection, Listing
-from rayqueue.ingest.files.state import FileSourceState, WaitingFile, shard_of
+from rayqueue.ingest.files.state import FileSourceState, WaitingFile
 from rayqueue.ingest.files.stores import (
     PREFETCHED_FILES,
     FileChanged,
@@ -54,7 +54,9 @@ from rayqueue.ingest.target import Target
 from rayqueue.protocol.dead_letters import Failure, RecordContent, error_text
 from rayqueue.protocol.ledger import (
     ABSENT_VERSION,
+    file_uri,
     path_key,
+    shard_of,
 )
 from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
@@ -111,7 +113,7 @@ class FileOptions:
 
     def uri_of(self, path: str) -> str:
         """Returns the full path of a file as valid Unicode."""
-        return f"{self.origin}/{path}".encode(errors="backslashreplace").decode()
+        return file_uri(self.origin, path)
 
     def open_content(self, store: FileStore, file: ListedFile, upcoming: list[ListedFile] | None = None) -> BinaryIO:
         """Acts like `FileStore.open`, but reads nothing for the format "paths"."""

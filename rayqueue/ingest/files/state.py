@@ -32,7 +32,6 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-import zlib
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -55,6 +54,7 @@ from rayqueue.protocol.ledger import (
     DELETED_VERSION,
     FILE_PREFIX,
     RETRY_PREFIX,
+    UNKNOWN_DIGEST,
     FileEntry,
     FileState,
     decode_file_entry,
@@ -289,10 +289,18 @@ class FileSourceState:
     def on_request(self, shard: Shard, key: bytes, value: bytes) -> None:
         files = self._shards[shard]
         path = path_in(RETRY_PREFIX, key)
-        if not key.startswith(RETRY_PREFIX) or (entry := files.entries.get(path)) is None:
+        if not key.startswith(RETRY_PREFIX):
             return
-        retried = entry.after(decode_retry_request(value))
+        request = decode_retry_request(value)
+        rewrites_document = self._tracks_changes and request.rows == "all" and self._matches(path)
+        if (entry := files.entries.get(path, FileEntry("done") if rewrites_document else None)) is None:
+            return
+        retried = entry.after(request)
         if retried is not entry:  # Each new owner also receives the requests that have been applied.
+            is_deleted = entry.state == "done" and not (entry.digest or entry.size)
+            if rewrites_document and is_deleted:
+                # A stage has failed on the tombstone. Its repetition needs no witness, as the target has no record.
+                retried = replace(retried, version=entry.version or DELETED_VERSION, digest=UNKNOWN_DIGEST)
             if path in files.waiting:  # A read in progress would overwrite the entry with its own progress.
                 self._forget_version(files.waiting[path])
             files.next_read_s.pop(path, None)
@@ -568,11 +576,6 @@ class FileSourceState:
 
     def _update(self, file: WaitingFile, **changes: Any) -> None:
         self._set_entry(file.shard, file.path, replace(file.entry, **changes))
-
-
-def shard_of(path: str, shards: int) -> Shard:
-    """Returns the shard of a file. Existing ledgers depend on this function."""
-    return zlib.crc32(path.encode(errors="surrogateescape")) % shards
 
 
 def _unconfirmed(entry: FileEntry) -> FileEntry:

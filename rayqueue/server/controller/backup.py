@@ -72,7 +72,8 @@ def describe_missing_replicas(state: ClusterState) -> list[str]:
         return []
     problem = (
         f"A restore had too few brokers, so {len(factors)} topics lack replicas, such as {max(factors)}. They return "
-        f"with the next restore on {max(factors.values())} brokers. Or add brokers and run 'rayqueue topic reassign'."
+        f"with the next restore on {max(factors.values())} brokers. Or add brokers and run 'rayqueue topic reassign "
+        "TOPIC PARTITION=BROKERS' for each partition."
     )
     if can_accept:
         problem += f" To accept the smaller cluster, set default.replication.factor={state.size}."

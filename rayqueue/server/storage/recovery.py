@@ -122,7 +122,7 @@ class _Recovery:
     def _corrupt(self, problem: str) -> CorruptLog:
         return CorruptLog(
             f"The log in {self._directory} is corrupt: {problem}. If no other replica has its records, stop the broker "
-            "and run 'rayqueue log salvage'."
+            "and run 'rayqueue log salvage DIRECTORY'."
         )
 
     def _read_checkpoint(self) -> Checkpoint | None:

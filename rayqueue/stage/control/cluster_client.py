@@ -12,6 +12,7 @@ from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
 from rayqueue.errors import GroupNotFound, RayQueueError, StageNotFound
+from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.health.stages import StageStatus
 from rayqueue.operations import ledgers
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS
@@ -56,6 +57,17 @@ class StageClient:
         """Returns the number of partitions that a topic had in the last response, or 0."""
         info = self._driver.metadata.topics.get(topic)
         return 0 if info is None else len(info.partitions)
+
+    def unread_columns(self, spec: StageSpec) -> list[str]:
+        """Returns the fields that a typed input has gained since a deployment, according to the last response."""
+        info = self._driver.metadata.topics.get(spec.source)
+        if spec.columns is not None or spec.schema_version is None:
+            return []
+        if info is None or info.topic_id != spec.source_id or info.schema.version <= spec.schema_version:
+            return []
+        first_new_id = len(field_tree(info.schema.at_version(spec.schema_version)).fields)
+        old_fields = [field for field in field_tree(info.schema).root.walk() if field.id < first_new_id]
+        return [child.short_path for field in old_fields for child in field.children if child.id >= first_new_id]
 
     def committed_offsets(self, group_id: str, timeout: float) -> dict[int, int]:
         """Returns the offsets of a source's group, by the partitions of its ledger."""

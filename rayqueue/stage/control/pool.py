@@ -117,6 +117,7 @@ class WorkerPool:
         restarts: The number of workers that have died, or were replaced because all their calls failed.
         error: The last error of a call or a worker, or "".
         missing_resources: Why Ray has not started some of the workers, or "".
+        omitted_fields: The last `WorkerReport.omitted_fields` of each slot. They outlast its worker.
         activity: What the workers have recently done.
         supervising: The task that ends after `stop`, when all workers have ended.
     """
@@ -135,6 +136,7 @@ class WorkerPool:
         self.restarts = 0
         self.error = ""
         self.missing_resources = ""
+        self.omitted_fields: dict[int, Sequence[str]] = {}
         self.activity = ActivityWindow()
         self._spec = spec
         self._is_restarted = is_restarted
@@ -537,6 +539,8 @@ class WorkerPool:
         self._failures.observe(worker.worker_id, new.successes)
         self._policy.observe(worker.slot, new.successful_calls, new.survived)
         self.has_succeeded |= new.successful_calls > 0
+        if new.omitted_fields != worker.report.omitted_fields and new.is_ready:
+            self.omitted_fields[worker.slot] = new.omitted_fields
         worker.report = new
         self._note_progress(worker, new.is_constructed, new.is_ready)
 

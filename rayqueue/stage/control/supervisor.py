@@ -24,6 +24,7 @@ from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import CODE_IS_LOST, STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus
+from rayqueue.health.status import MAX_LISTED
 from rayqueue.operations.replay import recount_letters
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.api import MAX_NAME_CHARACTERS, MAX_SHORT_LIST
@@ -88,6 +89,7 @@ class _ClusterView:
         problem: Why the cluster has not responded since the supervisor started, or "".
         stage: The description of the stage, or None if there is none or the cluster did not respond.
         partitions: The number of partitions in the source, or 0 if it is unknown.
+        unread_columns: The columns that the source has gained, unless the user has selected the columns.
         backlog_rate: The speed that the descriptions show.
         described_s: The monotonic time of the last request for the description. The supervisor sends one at its start.
     """
@@ -99,6 +101,7 @@ class _ClusterView:
         self.problem = ""
         self.stage: StageStatus | None = None
         self.partitions = 0
+        self.unread_columns: list[str] = []
         self.backlog_rate = BacklogRate()
         self.described_s = time.monotonic()
         self._spec = spec
@@ -147,7 +150,7 @@ class _ClusterView:
         return True
 
     async def describe(self) -> StageStatus | None:
-        """Updates `stage` and `partitions`, and returns the former."""
+        """Updates `stage`, `partitions` and `unread_columns`, and returns the first."""
         self.described_s = time.monotonic()
         try:
             client = await self._connect()
@@ -157,6 +160,7 @@ class _ClusterView:
             self.stage = None
         else:
             self.partitions = client.partition_count(self._spec.source)
+            self.unread_columns = client.unread_columns(self._spec)
         if self.stage is not None:
             self.backlog_rate.observe(time.monotonic(), self.stage)
         return self.stage
@@ -420,7 +424,20 @@ class Supervisor:
 
     def _report(self) -> StageReport:
         state, reason = self._state_and_reason()
+        if state == "running":
+            reason = f"{reason} {self._explain_unread_columns()}".strip()
         return stage_report(state, reason, self._error(), self._pool.pending, self._pool.restarts)
+
+    def _explain_unread_columns(self) -> str:
+        omitted = {name for names in self._pool.omitted_fields.values() for name in names}
+        if not (names := self._cluster.unread_columns or sorted(omitted)):
+            return ""
+        # The sample of another deployment could miss a rare field again.
+        remedy = "Deploy it again with them in value_schema" if omitted else "Deploy it again to read them"
+        return (
+            f"Its input has gained columns that it does not read, such as {', '.join(names[:MAX_LISTED])}. {remedy}, "
+            "or pass columns to leave them out."
+        )
 
     async def _send(self, report: StageReport) -> bool:
         """Returns whether the cluster has responded. It ignores the report unless the entry is this deployment's."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import fields, replace
@@ -27,8 +26,6 @@ from rayqueue.stage.inputs.interface import ReadRecords
 from rayqueue.stage.inputs.tombstones import TombstonePolicy, describe_choices
 from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Lane, Positions, Records
 from rayqueue.stage.spec import StageSpec
-
-log = logging.getLogger("rayqueue.stage")
 
 # The first column of a decoded table has the number of the default columns under this metadata key.
 _DEFAULT_COLUMNS_KEY = b"rayqueue:default_columns"
@@ -90,6 +87,7 @@ class TopicColumns:
     Attributes:
         selected: The columns that the consumer must return, or None for its default ones.
         is_outdated: Whether the consumer has seen a schema of the source that is newer than the deployment.
+        omitted_fields: The new decoded fields that the function does not receive, unless the user has selected columns.
     """
 
     def __init__(
@@ -108,7 +106,7 @@ class TopicColumns:
         self._rescued_count = 2 if config.on_bad_value == "rescue" else 0
         self._decoded = None if spec.decoded_schema is None else pa.ipc.read_schema(pa.py_buffer(spec.decoded_schema))
         self._is_target_column = is_target_column
-        self._omitted: set[str] = set()
+        self.omitted_fields: tuple[str, ...] = ()
         self._is_typed = source.typed
         self._needed = self._needed_metadata()
         self.is_outdated = False
@@ -223,9 +221,6 @@ class TopicColumns:
         end = len(current) - self._rescued_count
         added = [name for name in current[self._leading_count : end] if name not in deployed]
         passed = [name for name in added if self._is_target_column(name)]
-        omitted = set(added) - set(passed) - self._omitted
-        if omitted and self._spec.columns is None:
-            self._omitted |= omitted
-            message = "The stage %r omits the fields %s, which its input topic did not have when it was deployed."
-            log.warning(message, self._spec.label, ", ".join(sorted(omitted)))
+        if self._spec.columns is None:
+            self.omitted_fields = tuple(sorted({*self.omitted_fields, *added} - set(passed)))
         return [*current[: self._leading_count], *deployed, *passed, *current[end:]]

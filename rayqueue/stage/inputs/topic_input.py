@@ -106,6 +106,10 @@ class TopicInput:
         return self._columns.tombstones is TombstonePolicy.FORWARD
 
     @property
+    def omitted_fields(self) -> tuple[str, ...]:
+        return self._columns.omitted_fields
+
+    @property
     def misses_schema_change(self) -> bool:
         """Whether another deployment could give the function other columns."""
         return self._columns.is_outdated and self._spec.columns is None

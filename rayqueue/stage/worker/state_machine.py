@@ -435,7 +435,7 @@ class WorkerStateMachine:
                 f"{limit} records have failed in a row (max_consecutive_failures), the last one at {record.place}: "
                 f"{request.error.reason}"
             )
-            advice = "Fix the function, deploy the stage again, and resend its dead letters."
+            advice = "Fix the function, and deploy the stage again. The status shows how to retry its dead letters."
             if self._spec.keeps_key_order:
                 advice = f"Fix the function. {replay_advice(self._spec.group_id)}"
             self._fail_at(record.lane, replace(request.error, reason=reason, advice=advice), now_s)

@@ -117,6 +117,7 @@ class WorkerReport:
         error: The last error with its traceback, or "".
         successful_calls: The number of calls that have succeeded in its process, including those for peers.
         survived: See `ProcessHealth`.
+        omitted_fields: See `TopicColumns`.
     """
 
     is_constructed: bool = False
@@ -135,6 +136,7 @@ class WorkerReport:
     error: str = ""
     successful_calls: int = 0
     survived: Sequence[str] = ()
+    omitted_fields: Sequence[str] = ()
 
 
 class _Snapshot(NamedTuple):
@@ -296,6 +298,7 @@ class StageWorker:
             error=error,
             successful_calls=snapshot.successful_calls,
             survived=snapshot.survived,
+            omitted_fields=self._input.omitted_fields if isinstance(self._input, TopicInput) else (),
         )
 
     def free_slots(self) -> int:

@@ -7,11 +7,13 @@ import pytest
 
 from rayqueue import AdminClient, errors
 from rayqueue.protocol.backlog import HIDDEN_TOPIC, NO_ROOM, UNLIMITED_ROOM, RoomWait
+from rayqueue.protocol.stages import StageReport
 from rayqueue.server.backlog import holds
 from rayqueue.server.storage.disk_space import DiskSpace
 from rayqueue.testing import wait_until
 from tests.backlog.support import BUFFER, CONFIG, RECORD_BYTES, IdleStage, limit_disks, write
 from tests.stage.unit.support import NUMBERS, running, wait_for_progress
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env
 
 pytestmark = pytest.mark.usefixtures("quick_holds")
@@ -97,7 +99,7 @@ def test_sources_and_then_held_partitions_stop_before_the_other_topics(start_clu
     source = IdleStage(env, env.topic(), other, open_source=len)
     assert not source.room().is_exhausted
     producer = env.producer(retries=0, enable_idempotence=False)
-    with pytest.raises(errors.StorageError, match=forgotten.name):
+    with pytest.raises(errors.StorageError, match=forgotten.name) as rejection:
         for _ in range(100):
             producer.produce(held, bytes(100_000)).result(TIMEOUT)
     producer.produce(other, bytes(200_000)).result(TIMEOUT)
@@ -105,7 +107,8 @@ def test_sources_and_then_held_partitions_stop_before_the_other_topics(start_clu
     assert source.room() == NO_ROOM
     assert source.described().wait == RoomWait(other, broker_id=0, unlimited_topics=(other,))
     assert IdleStage(env, env.topic(), other).room() == UNLIMITED_ROOM
-    env.admin.delete_group(forgotten.name)
+    forgotten.update(report=StageReport("stopped"))
+    Cli(env.servers).follow(rejection.value, "delete")
     wait_until(lambda: not source.room().is_exhausted, TIMEOUT)
     producer.produce(held, bytes(100_000)).result(TIMEOUT)
 

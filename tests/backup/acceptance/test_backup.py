@@ -201,6 +201,11 @@ def test_replaced_owner_stops_accepting_writes(site: Site) -> None:
                 back_up(old)
             assert_rejects_writes(old)
             write(new, b"new")
+            with admin_of(old) as admin:
+                advice = " ".join(wait_until(lambda: admin.describe_health().problems))
+                Cli(old.bootstrap_servers).follow(advice, "set", URI=site.root / "other-store")
+                wait_until(lambda: admin.describe_health().healthy)
+            write(old, b"continued")
 
     with site.cluster() as third:
         assert read(third) == [b"saved", b"new"]

@@ -47,7 +47,7 @@ class Outcome:
         priced: The number of rides that the model's stage has committed. The upserts would hide a repeated one.
         surplus_results: How many more results the sink has read than the models have committed.
         source_letters: The number of dead letters of the sources.
-        letters: The dead letters of the other stages.
+        letters: The dead letters of the other stages, including the repaired ones.
     """
 
     database: dict[str, str]
@@ -66,8 +66,8 @@ def check_outcome(expected: Expectation, outcome: Outcome) -> dict[str, str]:
     anomalies = {}
     good_letters = outcome.good_letters(expected)
     different = {name for name, _ in expected.database.items() ^ outcome.database.items()}
-    # A dead letter leaves a ride without a row, and a document with its previous version.
-    excused = {one.name for one in good_letters if one.stage == "embed" or one.name not in outcome.database}
+    # A dead letter leaves a ride without a row. The advice of the status must have repaired each document.
+    excused = {one.name for one in good_letters if one.stage == "price" and one.name not in outcome.database}
     if wrong := different - excused:
         anomalies["wrong rows"] = f"{len(wrong)} rows differ from the files, such as {sorted(wrong)[:5]}."
     if outcome.priced != expected.rides:

@@ -16,7 +16,9 @@ from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, che
 from tests.chaos.month.events import EVENTS, NODE_EVENTS, Day, Night, Occurrence, draw_calendar
 from tests.chaos.month.landing import Expectation
 from tests.chaos.month.site import Site
+from tests.chaos.ray_cluster import CLUSTER_NAME
 from tests.chaos.waiting import pause, wait_for
+from tests.support.cli_support import Cli
 
 DAYS = 30
 MIN_DAYS = 6  # The checker compares two days at the least.
@@ -36,6 +38,7 @@ class Month:
         self._site = site
         self._log = log
         self._progress: dict[str, tuple[int, int]] = {}  # The records of each stage, and the day of their last change.
+        self._letters: dict[tuple[str, int, int], Letter] = {}  # By stage, partition and offset. They outlast a repair.
 
     def spend_day(self, day: Day) -> None:
         self._log(f"Day {day.number}: {', '.join(occurrence.name for occurrence in day.events)}.")
@@ -83,7 +86,14 @@ class Month:
             if not anomalies or time.monotonic() > deadline:
                 self._log(f"{status}\n{_summarize(expected, outcome)}")
                 return anomalies
+            if _has_failed_documents(status):
+                self._repair_documents()
             pause(2)
+
+    def _repair_documents(self) -> None:
+        cli = Cli("auto")
+        advice = cli("stage", "describe", "embed", "--name", CLUSTER_NAME).stdout
+        self._log(cli.follow(advice, "retry", "--name", CLUSTER_NAME).stdout)
 
     def _deliver_and_measure(self, day: int) -> None:
         for _ in range(DELIVERIES_PER_DAY):
@@ -119,23 +129,29 @@ class Month:
         stages = status.stages
         read = Counter({stage.name: stage.records_in for stage in stages})
         written = Counter({stage.name: stage.records_out for stage in stages})
-        letters = []
         for name in MODELS_AND_SINK:
-            letters += [Letter.of(name, one.key, one.value, one.error) for one in self._site.dead_letters(name)]
+            for one in self._site.dead_letters(name):
+                self._letters[name, one.partition, one.offset] = Letter.of(name, one.key, one.value, one.error)
         with self._site.database() as database:
             return Outcome(
                 database=dict(database.execute("SELECT name, digest FROM results")),
                 priced=read["price"],
                 surplus_results=read["save"] - written["price"] - written["embed"],
                 source_letters=sum(stage.dead_letters for stage in stages if stage.name not in MODELS_AND_SINK),
-                letters=letters,
+                letters=list(self._letters.values()),
             )
+
+
+def _has_failed_documents(status: ClusterStatus) -> bool:
+    return any(stage.name == "embed" and stage.waiting_dead_letters for stage in status.stages)
 
 
 def _check_final_status(status: ClusterStatus) -> dict[str, str]:
     anomalies = {}
     if busy := [stage.name for stage in status.stages if stage.state != "running" or stage.lag != 0]:
         anomalies["unfinished stages"] = f"These stages have not caught up: {busy}."
+    if _has_failed_documents(status):
+        anomalies["failed documents"] = "The advice has not ended the dead letters of the stage embed."
     if status.problems:
         anomalies["unhealthy cluster"] = " ".join(status.problems)
     return anomalies

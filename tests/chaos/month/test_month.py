@@ -25,6 +25,10 @@ def given_up(count: int, error: str) -> dict[str, Any]:
     return {"database": dict.fromkeys(names[count:], "value"), "letters": CORRECT.letters + letters}
 
 
+def failed_document(name: str, database: dict[str, str]) -> dict[str, Any]:
+    return {"database": database, "letters": [*CORRECT.letters, Letter("embed", name, UNKNOWN_OUTAGE)]}
+
+
 @pytest.mark.parametrize(
     ("changes", "anomalies"),
     [
@@ -36,6 +40,9 @@ def given_up(count: int, error: str) -> dict[str, Any]:
         ({"database": {**ROWS, "0": "old value"}}, ["wrong rows"]),
         ({"database": {**ROWS, "deleted": "value"}}, ["wrong rows"]),
         ({**given_up(1, UNKNOWN_OUTAGE), "database": {**ROWS, "0": "garbage"}}, ["wrong rows"]),
+        (failed_document("0", ROWS), []),
+        (failed_document("0", {**ROWS, "0": "old value"}), ["wrong rows"]),
+        (failed_document("deleted", {**ROWS, "deleted": "value"}), ["wrong rows"]),
         ({"surplus_results": 1}, ["wrong count"]),
         ({"priced": 22}, ["wrong count"]),
         ({"letters": CORRECT.letters * 2}, ["wrong letters"]),

@@ -10,7 +10,7 @@ import pytest
 
 from rayqueue.cli.main import cli as root_command
 from rayqueue.testing import wait_until
-from tests.support.cli_support import FAILURE, USAGE_ERROR, Cli
+from tests.support.cli_support import FAILURE, USAGE_ERROR, Cli, advised
 from tests.support.env import TIMEOUT, unique_name
 
 
@@ -189,6 +189,16 @@ def test_reassign_and_elect_leaders(start_cluster):
     env.cluster.start_replica(2)
     cli("topic", "reassign", "--replace", "0=2", "--wait")
     assert env.partition(topic).replicas == [1, 2]
+
+    lost = env.topic(replication_factor=1)
+    cli("topic", "reassign", lost, "0=2", "--wait")
+    env.cluster.stop_broker(2)
+    wait_until(lambda: {"describe", "reassign"} <= advised(env.admin.describe_health()).keys(), TIMEOUT)
+    status = env.admin.describe_health()
+    assert lost in cli.follow(status, "describe", TOPIC=lost).stdout
+    env.admin.delete_topic(lost)
+    cli.follow(status, "reassign", "--wait", OTHER_BROKERS="0,1")
+    assert env.partition(topic).replicas == [1, 0] and not env.admin.describe_health().under_replicated
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from rayqueue.testing import wait_until
 from tests.data.acceptance.test_range_transactions import fill_with_gaps
 from tests.data.acceptance.test_stream_topic import Worker, assignment_sizes, open_stream
 from tests.data.acceptance.test_write_topic import ROWS, numbered, small_blocks  # noqa: F401
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, unique_name
 from tests.support.members import fill_partitions
 from tests.transactions.acceptance.test_transactions import transactional, values, write
@@ -158,6 +159,23 @@ def test_write_outlasts_the_longest_transaction_timeout_and_is_reported(start_cl
 
 # No public call can inject a fault between the last task of a write and its commit.
 COMMIT = "rayqueue.data.transaction.WriteTransaction.commit"
+
+
+def test_write_that_is_stuck_is_aborted_as_advised(start_cluster, monkeypatch) -> None:
+    env = start_cluster(config={"transaction.max.timeout.ms": 4000})
+    topic, commit = env.topic(), resolve_name(COMMIT)
+
+    def commit_after_the_advice(transaction: Any, writers: list[int]) -> None:
+        (problem,) = wait_until(lambda: env.admin.describe_health().problems)
+        Cli(env.servers).follow(problem, "abort")
+        wait_until(lambda: env.admin.describe_health().healthy)
+        commit(transaction, writers)
+
+    monkeypatch.setattr(COMMIT, commit_after_the_advice)
+    dataset, settings = ray.data.from_arrow(pa.table({"value": [b"a"]})), {"transaction.timeout.ms": 4000}
+    with pytest.raises(errors.RayQueueError):
+        rayqueue.write_topic(dataset, topic, atomic=True, producer_config=settings, bootstrap_servers=env.servers)
+    assert values(env, topic) == [] and env.admin.describe_health().healthy
 
 
 def test_unconfirmed_commit_is_reported_as_unknown(start_cluster, monkeypatch) -> None:

@@ -253,7 +253,7 @@ def test_rolling_restart_applies_the_settings_that_wait_for_it():
     with rayqueue.testing.cluster(config=SMALL) as cluster, rayqueue.AdminClient(cluster=cluster.name) as admin:
         admin.alter_cluster_config({"num.replica.actors": 2})
         assert cluster.status().pending_settings == {"num.replica.actors": "restart"}
-        rayqueue.cluster.restart(cluster.name)
+        Cli("auto").follow(cluster.status(), "restart", "--name", cluster.name)
         status = wait_until_healthy(cluster)
         assert status.pending_settings == {}
         assert [process.slot for process in status.processes if process.role == "replica"] == [0, 1]

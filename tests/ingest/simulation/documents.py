@@ -12,10 +12,17 @@ from unittest.mock import patch
 import msgspec
 
 from rayqueue.ingest.files import source, stores
-from rayqueue.ingest.files.state import shard_of
 from rayqueue.ingest.files.stores import FileChanged, ListedFile, StoreError
 from rayqueue.operations.ledgers import FAILED_STATES
-from rayqueue.protocol.ledger import FILE_PREFIX, RETRY_PREFIX, FileEntry, RetryRequest, decode_file_entry, path_key
+from rayqueue.protocol.ledger import (
+    FILE_PREFIX,
+    RETRY_PREFIX,
+    FileEntry,
+    RetryRequest,
+    decode_file_entry,
+    path_key,
+    shard_of,
+)
 from tests.ingest.simulation.checker import Checker, place_of
 from tests.ingest.simulation.cluster import Cluster
 from tests.ingest.simulation.world import Row, Target, World

@@ -12,7 +12,6 @@ from unittest.mock import patch
 import msgspec
 
 from rayqueue.ingest.files import source
-from rayqueue.ingest.files.state import shard_of
 from rayqueue.ingest.files.stores import FileChanged, ListedFile, StoreError
 from rayqueue.ingest.formats import records, streams
 from rayqueue.operations.ledgers import FAILED_STATES
@@ -24,6 +23,7 @@ from rayqueue.protocol.ledger import (
     RetryRows,
     decode_file_entry,
     path_key,
+    shard_of,
 )
 from tests.ingest.simulation.checker import Checker
 from tests.ingest.simulation.cluster import Cluster

@@ -26,6 +26,7 @@ from rayqueue.ingest.files.stores import DirectoryFiles, FileChanged, StoreError
 from rayqueue.stage.worker.output import OutputProducer
 from tests.ingest.unit.support import LocalSource, file_source
 from tests.stage.unit.support import NUMBERS
+from tests.support.cli_support import Cli, advised
 from tests.support.env import TIMEOUT, Env
 
 # A file with this many padded rows needs several reads, and several steps.
@@ -184,7 +185,8 @@ def test_retry_adds_only_the_repaired_rows_and_the_new_ones(env: Env, tmp_path: 
     with source.running():
         stage = source.catch_up()
         assert (stage.failed_files, stage.waiting_dead_letters, stage.records_in) == (1, 2, 5)
-        assert "rayqueue ingest list" in stage_notes(stage, source.name)[-1]
+        (note,) = stage_notes(stage, source.name)
+        assert "a.csv" in Cli(env.servers).follow(note, "list").stdout
         letters = [(one.source_topic, one.source_offset, one.value.strip()) for one in source.letters()]
         assert letters == [(f"{tmp_path}/a.csv", 2, b"one"), (f"{tmp_path}/a.csv", 4, b"3,3")]
         file = source.files()["a.csv"]
@@ -193,7 +195,7 @@ def test_retry_adds_only_the_repaired_rows_and_the_new_ones(env: Env, tmp_path: 
             env.admin.resend_dead_letters(source.name)
 
         write(tmp_path / "a.csv", csv([0, 1, 2, "3,3", 4, 5]))
-        assert env.admin.retry_files(source.name) == ["a.csv"]
+        assert Cli(env.servers).json(*advised(note)["retry"])["retried"] == ["a.csv"]
         assert source.catch_up().waiting_dead_letters == 1
         assert source.column() == [0, 2, 4, 1, 5]
 
@@ -340,8 +342,7 @@ def test_source_without_dead_letters_stops_at_the_row_and_continues_after_the_re
     assert source.column() == [0, 1]
     assert "Row 3" in source.files()["a.csv"].error
     write(tmp_path / "a.csv", csv(range(4)))
-    assert f"{tmp_path}/b.xyz" in source.run_until_failure()
-    env.admin.retry_files(source.name, ["b.xyz"], "none")
+    Cli(env.servers).follow(source.run_until_failure(), "retry")
     source.run_once()
     assert source.column() == list(range(5))
 
@@ -386,8 +387,10 @@ def test_new_column_stops_a_source_without_letters_unless_it_may_add_it(env: Env
     write(tmp_path / "c.jsonl", '{"n": 3, "user": {"id": 1}}\n')
     write(tmp_path / "d.jsonl", '{"n": 4, "user": {"id": 2, "name": "x"}}\n')
     source = numbers_source(env, tmp_path, has_letters=False)
-    assert "'offset'" in source.run_until_failure()
-    assert source.column() == [1]
+    failure = source.run_until_failure()
+    assert "'offset'" in failure and source.column() == [1]
+    Cli(env.servers).follow(failure, "alter-schema", FIELD="offset", TYPE="int64")
+    assert "'user'" in source.run_until_failure()
     source.with_options(add_columns=True).run_once()
     assert source.column("offset") == [None, 5, None, None]
     assert source.column("user")[2:] == [{"id": 1, "name": None}, {"id": 2, "name": "x"}]

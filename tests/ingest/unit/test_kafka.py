@@ -22,6 +22,7 @@ from rayqueue.ingest.kafka import source as kafka
 from rayqueue.ingest.kafka import state
 from rayqueue.ingest.kafka import topic as kafka_topic
 from rayqueue.ingest.kafka.deployment import prepare_source
+from rayqueue.protocol.stages import StageReport, UpdateStageRequest
 from rayqueue.stage.control.cluster_client import SourcePoll
 from rayqueue.testing import InProcessCluster
 from tests.decoding.external_registry import ExternalRegistry
@@ -29,7 +30,9 @@ from tests.decoding.support import encode_avro, frame, record
 from tests.deployment.acceptance.test_tls import tls_config
 from tests.ingest.unit.support import LocalSource, kafka_source
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, numbers, unique_name
+from tests.support.stored_stage import update_stage
 
 HEADERS = [("trace", b"1"), ("trace", None), ("empty", b"")]
 NOW_MS = wall_ms()
@@ -219,9 +222,14 @@ def test_topic_that_was_created_again_is_not_copied(env, monkeypatch, is_running
                 create_again()
             source.wait_until(lambda: False, "the failure")
 
-    with pytest.raises(StageFailed, match="created again"):
+    with pytest.raises(StageFailed, match="created again") as failure:
         run()
     assert env.read_numbers(source.target) == [0, 1]
+
+    report = UpdateStageRequest(source.name, deployment_id=source.spec.deployment_id, report=StageReport("failed"))
+    update_stage(source.spec.connection, report)
+    Cli(env.servers).follow(failure.value, "delete")
+    assert kafka_source(env, topic, source.target, name=source.name).run_once().records_out == 5
 
 
 @pytest.mark.slow

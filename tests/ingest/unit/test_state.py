@@ -8,12 +8,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from rayqueue.ingest.files.state import FileSourceState, shard_of
+from rayqueue.ingest.files.state import FileSourceState
 from rayqueue.ingest.files.stores import ListedFile
 from rayqueue.ingest.kafka.state import MAX_POLLED_ENDS, KafkaOptions, KafkaSourceState, OffsetRange, TopicState
 from rayqueue.ingest.ledger_state import LedgerState
 from rayqueue.ingest.source import Step
-from rayqueue.protocol.ledger import RESENT_KEY, FileEntry, KafkaEntry, RetryRequest, decode_file_entry
+from rayqueue.protocol.ledger import RESENT_KEY, FileEntry, KafkaEntry, RetryRequest, decode_file_entry, shard_of
 from rayqueue.stage.inputs.interface import InputFailed
 
 encode = msgspec.json.encode

@@ -12,6 +12,7 @@ from rayqueue.ingest.files import stores
 from rayqueue.ingest.ledger_input import MAX_LETTERS_IN_A_ROW
 from tests.ingest.unit.support import file_source
 from tests.ingest.unit.test_files import numbers_source, parquet, write
+from tests.support.cli_support import Cli
 from tests.support.env import Env
 
 
@@ -82,7 +83,7 @@ def test_source_whose_recent_rows_all_fail_reports_a_problem(env: Env, tmp_path:
         assert not worker.report().problem
         write(tmp_path / "b.jsonl", '{"n": 2}\n' + bad_rows)
         source.catch_up()
-        assert worker.report().problem
+        assert ".jsonl" in Cli(env.servers).follow(worker.report().problem, "dead-letters", "--json").stdout
         env.admin.retry_files(source.name, ["a.jsonl", "b.jsonl"], rows="none")
         source.catch_up()
         assert not worker.report().problem

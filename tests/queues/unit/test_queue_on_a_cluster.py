@@ -13,6 +13,7 @@ from rayqueue.protocol.share import SHARE_FETCH
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.share import monitor, share_partition
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.support.cli_support import Cli, advised
 
 HOUR_S = 3600
 
@@ -86,6 +87,12 @@ def wait_for_finding(admin, queue, text):
     wait_until(is_reached, description=f"the finding {text!r}")
 
 
+def follow_advice(cluster, admin, queue, verb, **placeholders):
+    (finding,) = [finding for finding in admin.describe_health().findings if queue.name in finding.description]
+    Cli(cluster.bootstrap_servers).follow(finding, verb, **placeholders)
+    wait_for_finding(admin, queue, None)
+
+
 def test_status_lists_the_items_of_a_healthy_queue(cluster, admin):
     queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
     queue.put("delayed", delay=HOUR_S)
@@ -99,7 +106,11 @@ def test_status_lists_the_items_of_a_healthy_queue(cluster, admin):
 
     with queue.receive():
         wait_until(lambda: figures() == [(2, 1, 1, 1, True)])
-    assert "rayqueue queue resend" in " ".join(admin.describe_health().format().split())
+    cli = Cli(cluster.bootstrap_servers)
+    status = admin.describe_health().format()
+    assert len(cli.json(*advised(status)["dead-letters"])) == 1
+    cli.follow(status, "resend")
+    wait_until(lambda: figures() == [(3, 1, 0, 0, False)])
     wait_for_finding(admin, queue, None)
 
 
@@ -114,15 +125,43 @@ def test_status_reports_a_full_queue_without_workers(cluster, admin):
             wait_for_finding(admin, queue, None)
 
 
-def test_status_reports_dead_letters_that_cannot_be_written(cluster, admin):
+@pytest.mark.slow
+@pytest.mark.parametrize("remedy", ["create", "purge"])
+def test_advice_for_a_full_queue_unblocks_its_producer(cluster, admin, remedy):
+    queue = Queue(1, bootstrap_servers=cluster.bootstrap_servers)
+    queue.put("first")
+    with ThreadPoolExecutor(1) as pool:
+        blocked = pool.submit(queue.put, "second", timeout=30)
+        wait_for_finding(admin, queue, "is full")
+        follow_advice(cluster, admin, queue, remedy, N=5)
+        blocked.result()
+
+
+@pytest.mark.slow
+def test_advised_limit_lets_items_pass_a_hanging_worker(cluster, admin):
+    queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
+    admin.alter_group_config(queue.name, {"share.partition.max.record.locks": 1})
+    queue.put_nowait_batch(range(2))
+    with queue.receive():
+        wait_for_finding(admin, queue, "share.partition.max.record.locks")
+        follow_advice(cluster, admin, queue, "alter-config", N=2)
+        assert queue.get(timeout=30) == 1
+
+
+@pytest.mark.parametrize("keeps_topic", [True, False])
+def test_status_reports_dead_letters_that_cannot_be_written(cluster, admin, keeps_topic):
     queue = Queue(bootstrap_servers=cluster.bootstrap_servers)
     admin.alter_topic_config(queue.dead_letters.name, {"max.message.bytes": 2048})
     queue.put_nowait_batch([bytes(10_000), "next"])
     queue.receive().reject()
     wait_for_finding(admin, queue, "max.message.bytes")
     assert queue.get_nowait() == "next"
-    admin.alter_topic_config(queue.dead_letters.name, {"max.message.bytes": 1 << 20})
-    wait_for_finding(admin, queue, None)
+    if keeps_topic:
+        admin.alter_topic_config(queue.dead_letters.name, {"max.message.bytes": 1 << 20})
+        wait_for_finding(admin, queue, None)
+    else:
+        admin.create_topic("dlq.other", config={"errors.deadletterqueue.group.enable": True})
+        follow_advice(cluster, admin, queue, "alter-config", TOPIC="dlq.other")
 
 
 def test_status_reports_the_limits(cluster, admin, monkeypatch):

@@ -180,15 +180,16 @@ def test_hanging_transaction_is_reported_and_aborted_by_its_id(start_cluster, re
     assert listed.partitions == env.admin.describe_transaction("billing").partitions == [TopicPartition(topic, 0)]
     assert values(env, topic) == [b"a", b"b"]
     (finding,) = transaction_findings(env)
-    assert f"{topic}-0" in finding.description and "rayqueue transaction abort billing" in finding.advice
+    assert f"{topic}-0" in finding.description
 
-    env.admin.abort_transaction("billing")
+    Cli(env.servers).follow(finding, "abort")
     assert values(env, topic) == [b"a", b"b", b"c"]
     assert env.admin.list_transactions() == [] and env.admin.describe_health().healthy
 
 
 @pytest.mark.slow
-def test_hanging_transaction_without_an_id_is_found_and_aborted_where_it_blocks(start_cluster, restart):
+@pytest.mark.parametrize("uses_asyncio", [False, True])
+def test_hanging_transaction_without_an_id_is_found_and_aborted_where_it_blocks(start_cluster, restart, uses_asyncio):
     env = start_cluster(config=SETTINGS)
     topic = env.topic(2, config=WRITTEN_BACK)
     env.admin.reset_group_offsets("group", {(topic, 0): 0})
@@ -205,13 +206,16 @@ def test_hanging_transaction_without_an_id_is_found_and_aborted_where_it_blocks(
     cli("transaction", "abort", "--yes", status=USAGE_ERROR)
     cli("transaction", "abort", "lost", "--yes", status=FAILURE)
     cli("transaction", "abort", "--topic", topic, "--partition", 1, "--yes", status=FAILURE)
-    cli("transaction", "abort", "--topic", topic, "--partition", 0, "--yes")
+    cli.follow(transaction_findings(env)[0], "abort")
 
     async def abort_offsets():
         async with aio.AdminClient(env.servers) as admin:
             await admin.abort_transaction(group="group")
 
-    asyncio.run(abort_offsets())
+    if uses_asyncio:
+        asyncio.run(abort_offsets())
+    else:
+        cli.follow(transaction_findings(env)[0], "abort")
     running.commit_transaction()
     assert [message.value for message in take(env.consumer(topic, group_id="group"), 1)] == [b"a"]
     assert env.admin.describe_health().healthy

@@ -67,11 +67,12 @@ def test_only_copy_that_cannot_be_opened_stays_offline_until_it_is_salvaged(sing
         env.cluster.start_replica(0)
         with pytest.raises(errors.StorageError):
             env.producer().produce(topic, b"rejected").result(TIMEOUT)
+        advice = wait_until(lambda: [text for text in env.admin.describe_health().problems if "salvage" in text])
         env.cluster.stop_replica(0)
     assert env.stored_bytes(0, topic) == remaining
 
     env.cluster.stop()
-    Cli(env.servers)("log", "salvage", lost.parent, "--yes")
+    Cli(env.servers).follow(advice[-1], "salvage", DIRECTORY=lost.parent)
     env.cluster.start()
     wait_until(lambda: not env.partition(topic).suspect)
     env.fill(topic, 1, start=RECORDS)

@@ -27,7 +27,7 @@ import ray
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.support.cli_support import Cli
+from tests.support.cli_support import Cli, advised
 from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), pytest.mark.usefixtures("ray_connection")]
@@ -677,3 +677,43 @@ def test_pipeline_is_paused_repaired_and_replayed(env: Env, tmp_path: Path) -> N
             assert results(env, target) == [0, 2, 0, 1, 2]
     finally:
         stage.delete()
+
+
+def test_advice_lets_two_stages_take_turns_on_one_resource(env: Env, tmp_path: Path) -> None:
+    cli = Cli(env.servers)
+    repaired = tmp_path / "repaired"
+    source = env.topic(schema=NUMBERS)
+    buffer = env.topic(schema=NUMBERS, config={"retention.records": 3})
+    target = env.topic(schema=NUMBERS)
+    reader_name, writer_name = unique_name("reader"), unique_name("writer")
+    shared = {"resources": {"node:__internal_head__": 0.6}, "downscale_delay": 1}
+    reading = {"name": reader_name, "concurrency": (0, 1), "dead_letter_topic": env.topic(), "max_retries": 0}
+
+    def model(batch: pa.Table) -> pa.Table:
+        assert repaired.exists() or 1 not in batch["n"].to_pylist()
+        return batch
+
+    def advice(name: str) -> dict[str, list[str]]:
+        return advised(cli("stage", "describe", name).stdout)
+
+    with start(env, model, buffer, target, **reading, **shared) as reader:
+        wait_until(lambda: not reader.status().workers, TIMEOUT, "the reader to free the resource")
+        with start(env, lambda batch: batch, source, buffer, name=writer_name, **shared) as writer:
+            env.write_table(source, pa.table({"n": range(5)}))
+            wait_until(lambda: reader.status().state == "waiting", TIMEOUT, "the reader to wait")
+            env.write_table(source, pa.table({"n": [5]}))
+            command = wait_until(lambda: advice(writer_name).get("scale"), TIMEOUT, "the advice")
+            assert advised(env.admin.describe_health())["scale"] == command
+            cli(*command)
+            wait_until(lambda: sorted(results(env, target)) == [0, 2, 3, 4, 5], TIMEOUT, "the results")
+            wait_until(lambda: not advice(writer_name), TIMEOUT, "the end of the finding")
+
+            env.admin.alter_topic_schema(source, add={"tip": int})
+            wait_until(lambda: "tip" in env.admin.describe_stage(writer_name).reason, TIMEOUT, "the new column")
+            assert not writer.status().workers
+
+        reader.pause()
+        repaired.touch()
+        for verb in ("resend", "resume"):
+            cli(*advice(reader_name)[verb], input="y\n")
+        wait_until(lambda: 1 in results(env, target) and not advice(reader_name), TIMEOUT, "the resent record")

@@ -63,6 +63,9 @@ class FakeCluster:
     def partition_count(self, _: str) -> int:
         return 1
 
+    def unread_columns(self, _: StageSpec) -> list[str]:
+        return []
+
 
 class FakeWorkers:
     """Responds for all workers, which are idle.
@@ -79,6 +82,7 @@ class FakeWorkers:
         self.messages: list[Message] = []
         self.runs: list[asyncio.Future[Any]] = []
         self.holds_gil = False
+        self.omitted_fields: tuple[str, ...] = ()
         self._polls = 0
 
     @property
@@ -105,7 +109,9 @@ class FakeWorkers:
             report = WorkerReport()
             if self._polls > 1 and not self.deaths:
                 report = WorkerReport(True, message["arguments"]["is_active"], self._polls, self._polls)
-            response.set_result(fields_of(report))
+            response.set_result(
+                fields_of(replace(report, omitted_fields=self.omitted_fields if report.is_ready else ()))
+            )
         return response
 
 
@@ -197,6 +203,19 @@ def test_stage_without_input_scales_to_zero_only_after_a_worker_has_constructed_
         assert cluster.requests[-1].activity is not None
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
+
+
+def test_omitted_fields_are_reported_after_their_worker_has_ended(cluster: FakeCluster, workers: FakeWorkers) -> None:
+    async def scale_to_zero(_: Supervisor) -> None:
+        await until(lambda: "tip" in cluster.entry.report.reason)
+        cluster.update(UpdateStageRequest("group", concurrency=(0, 1)))
+        await until(lambda: workers.were_stopped)
+        workers.end()
+        await pass_rounds(cluster)
+
+    workers.omitted_fields = ("tip",)
+    status = deploy(replace(SPEC, downscale_delay=0), scale_to_zero)
+    assert status["workers"] == 0 and "tip" in status["reason"]
 
 
 def test_stage_without_workers_asks_for_room_before_it_starts_one(

@@ -8,6 +8,7 @@ import json
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -21,6 +22,7 @@ import requests
 from rayqueue import errors
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.data.connection import connect
+from rayqueue.stage.control.cluster_client import StageClient
 from rayqueue.stage.inputs.topic_columns import find_decoded_schema
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.output import OutputProducer
@@ -362,6 +364,11 @@ def test_schema_change_does_not_reach_the_function_even_in_a_new_worker(env: Env
     env.write_table(spec.source, pa.table({"m": [2], "added": ["x"]}))
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 3) == [0, 1, 2]
+    with closing(StageClient(spec.connection)) as client:
+        client.describe(spec.group_id)
+        assert client.unread_columns(spec) == ["added"]
+        for change in ({"columns": ("n",)}, {"schema_version": 2}, {"source_id": bytes(16)}):
+            assert client.unread_columns(replace(spec, **change)) == []
 
 
 @pytest.mark.slow
@@ -373,8 +380,9 @@ def test_new_json_field_reaches_the_function_only_if_the_target_has_it(env: Env)
     with connect(spec.connection) as (client, connection):
         spec = replace(spec, decoded_schema=find_decoded_schema(spec, client, connection))
     env.default_producer.produce(source, b'{"n": 1, "rare": "x", "added": 2}', key=b"k").result(TIMEOUT)
-    with running(spec) as run:
+    with running_worker(worker := StageWorker(spec, 0, Links())) as run:
         wait_for_progress(env, spec, run, 2)
+        assert worker.report().omitted_fields == ("added",)
     assert [(result.key, result.value, result.headers or None) for result in env.read(target)] == [
         (None, {"n": 0, "rare": None}, [("trace", b"a")]),
         (b"k", {"n": 1, "rare": "x"}, None),

@@ -12,7 +12,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.support.cli_support import Cli
+from tests.support.cli_support import Cli, advised
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
 from tests.support.env import INDEX_BYTES_PER_BATCH, TIMEOUT, Env, numbers, take
 from tests.support.tiering_support import (
@@ -403,10 +403,10 @@ def test_lost_manifest_is_reported_and_can_be_rebuilt(start_tiered, loss):
         data_files(env, topic)[-1].unlink()
     if loss != "newest manifest":  # The uploader of an idle partition notices the loss a few seconds later.
         env.restart_replica(0)
-    wait_until(lambda: f"rebuild-manifests {topic}" in problems(env), TIMEOUT)
+    command = wait_until(lambda: advised(problems(env)).get("rebuild-manifests"), TIMEOUT)
     env.write_table(topic, pa.table({"n": pa.array([3], pa.int32())}), partition=0)
 
-    assert Cli(env.servers).json("topic", "rebuild-manifests", topic)["rebuilt_partitions"] == [0]
+    assert Cli(env.servers).json(*command)["rebuilt_partitions"] == [0]
     env.admin.alter_topic_config(topic, {"local.retention.bytes": 0})
     wait_until_only_remote(env, topic)
     assert [message.value["n"] for message in env.read(topic)] == [0, 1, 2, 3]
