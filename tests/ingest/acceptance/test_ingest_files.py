@@ -85,7 +85,9 @@ def test_command_reports_a_failed_file_and_continues_after_a_retry(env: Env, tmp
     name = f"{target}.source"
     command = ("ingest", "files", tmp_path, target, "--once", "--dead-letter-topic", unique_name("letters"))
     (tmp_path / "a.jsonl").write_text('{"n": 1}\n{"n": "two"}\n')
+    (tmp_path / "_hidden.jsonl").write_text('{"n": 3}\n')
     assert f"rayqueue ingest list {name}" in cli(*command, status=FAILURE).stderr
+    assert "_hidden.jsonl" in cli.follow(cli("stage", "describe", name).stdout, "logs").stdout
     assert "Row 2" in cli("ingest", "list", name).stdout
     assert f"{tmp_path}/a.jsonl " in cli("stage", "dead-letters", name).stdout
     (tmp_path / "a.jsonl").write_text('{"n": 1}\n{"n": 2}\n')
