@@ -984,11 +984,13 @@ class AdminClient:
                 * `"delete"`: A tombstone. It confirms the deletion of a missing file of a source with `track_changes`.
             failed_in: A later stage, whose dead letters choose the files instead of `paths`. It needs `rows="all"` and
                 `track_changes`. Each document is written again, or its tombstone if it has been deleted. That includes
-                the documents of the target's other sources. The call then discards those letters.
+                the documents of the target's other sources. The call waits until the running sources have written
+                them, and then discards those letters.
 
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: The stage does not read files, or does not know one of the paths.
+            RequestTimeout: A document of `failed_in` was not written again. The letters remain.
         """
         self._check_open()
         return self._operations.run(ledgers.retry_files, name, paths, rows, failed_in)

@@ -32,15 +32,14 @@ def causes(error: BaseException) -> Iterator[BaseException]:
     cause: object = error
     while isinstance(cause, BaseException):
         yield cause
-        cause = getattr(cause, "cause", None) or cause.__cause__
+        cause = vars(cause).get("cause") or cause.__cause__
 
 
 def _describe(error: BaseException) -> traceback.TracebackException:
     try:
         return traceback.TracebackException.from_exception(error, compact=True, lookup_lines=False)
-    except (
-        Exception
-    ):  # Python reads optional attributes of the error and its causes, and a user's class can raise there.
+    except Exception:
+        # Python reads optional attributes of the error and its causes, and a user's class can raise there.
         texts = [argument for argument in error.args if isinstance(argument, str)]
         return traceback.TracebackException(type(error), Exception(*texts), error.__traceback__)
 

@@ -378,7 +378,7 @@ def list_files(name: str, shows_all: bool, as_json: bool, connection: Connection
     "--failed-in",
     metavar="STAGE",
     help="Write the documents or the deletions again that are dead letters of this stage, and discard those letters. "
-    "It needs --rows all and a source with --track-changes.",
+    "It needs --rows all and a running source with --track-changes.",
 )
 @yes_option
 @json_option
@@ -412,6 +412,8 @@ def retry(
         confirm(f"Delete the records of {subject if paths else 'all missing files'} from the topic?")
     if rows == "none" and not paths and not yes:
         confirm(f"Omit the remaining rows of {subject}?")
+    if failed_in is not None:
+        output.info("Waiting until the source has written the documents again.")
     with connection.admin() as admin:
         retried = admin.retry_files(name, paths or None, rows, failed_in=failed_in)
         stage = admin.describe_stage(name)

@@ -590,7 +590,7 @@ RAYQUEUE_FAMILIES = (
         ("consumergroup", "source", "target", "kind"),
         "1 for each stage that `rayqueue status` reports. The kind is its state, or `overtaken` if retention has "
         "deleted the records at which it would continue. It is `blocked` if its wait for room needs a person, and "
-        "`holding` if its records beyond the retention do.",
+        "`holding` if its records beyond the retention do. It is `overwritten` if a source omits a replaced file.",
         _stage_problems,
     ),
     _stage(

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
@@ -290,26 +290,27 @@ def resume_advice(argument: str) -> str:
     return f"Run 'rayqueue stage resume {argument}' to continue."
 
 
-def _document_sources(stage: StageStatus, stages: Sequence[StageStatus], keys: Mapping[str, str]) -> list[StageStatus]:
-    """Returns the sources whose documents a stage reads, directly or through other stages. See `stage_notes`."""
+def stages_before(stage: StageStatus, stages: Sequence[StageStatus], topics: Container[str]) -> list[StageStatus]:
+    """Returns the stages whose results reach a stage only through some topics, directly or through other stages."""
     chain = [stage]
     for reader in chain:
-        if keys.get(reader.source) == "path":
+        if reader.source in topics:
             chain += [writer for writer in stages if reader.source in writer.targets and writer not in chain]
-    return [writer for writer in chain if writer.kind == "files"]
+    return chain[1:]
 
 
 def _letter_advice(stage: StageStatus, argument: str, stages: Sequence[StageStatus], keys: Mapping[str, str]) -> str:
     """Returns how to repair the records of a stage's dead letters. See `stage_notes`."""
     # A resent document would undo a newer version, and a replay would miss a tombstone that has expired.
-    if sources := _document_sources(stage, stages, keys):
+    document_topics = {topic for topic, key_column in keys.items() if key_column == "path"}
+    if sources := [writer for writer in stages_before(stage, stages, document_topics) if writer.kind == "files"]:
         return (
             f"Run 'rayqueue ingest retry {command_argument(sources[0], stages)} --rows all --failed-in {argument}' to "
             "write the current versions of those documents again, or their deletions."
         )
     if keys.keys().isdisjoint(stage.targets):
-        resend = f"Run 'rayqueue stage resend {argument}' to retry them."
-        return f"{resend} {replay_advice(stage.group_id)}" if stage.is_sink else resend
+        resend = f"Run 'rayqueue stage resend {argument}' to retry them"
+        return f"{resend} if they have no keys. {replay_advice(stage.group_id)}" if stage.is_sink else f"{resend}."
     discard = f"'rayqueue stage discard {argument}'"
     if stage.ledger:
         return f"Write the current values of their keys to the Kafka topic again, and run {discard}."

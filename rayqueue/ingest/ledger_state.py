@@ -175,6 +175,7 @@ class LedgerState:
             lag=backlog.lag,
             failed_files=backlog.failed_files,
             ignored_files=backlog.ignored_files,
+            changed_files=backlog.changed_files,
         )
 
 

@@ -37,12 +37,14 @@ class Backlog(NamedTuple):
         failed_files: The number of files that need a person.
         open_letters: The number of dead letters whose rows the target still lacks, or None if the source does not know.
         ignored_files: The number of ignored files that look like data.
+        changed_files: The number of the failed files that no longer begin with their written rows.
     """
 
     lag: int | None
     failed_files: int = 0
     open_letters: int | None = None
     ignored_files: int = 0
+    changed_files: int = 0
 
 
 class _Rows(NamedTuple):

@@ -55,7 +55,7 @@ from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
 from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.dead_letters import original_headers, read_error
+from rayqueue.protocol.dead_letters import SUPERSEDED, original_headers, read_error
 from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
 from rayqueue.protocol.stages import ControlChange, LetterAccount, LetterRange, UpdateStageRequest
 from rayqueue.share_consumer import ShareConsumer
@@ -188,7 +188,10 @@ def _request_from_stage(
 def discard_dead_letters(
     session: Session, name: str, repair: Callable[[list[bytes | None]], object] | None = None
 ) -> int:
-    """Implements `AdminClient.discard_dead_letters`. `repair` first receives the keys of exactly those letters."""
+    """Implements `AdminClient.discard_dead_letters`.
+
+    `repair` first receives the keys of the letters whose records may still be current. An unknown key is None.
+    """
     run = session.driver.run
     stage = run(stages.describe_stage(session.admin, name))
     if stage.kind == "files":
@@ -199,15 +202,15 @@ def discard_dead_letters(
     if backlog.stage is not None and backlog.stage.is_resending:  # A worker may be processing some of them.
         raise ConfigError(f"The stage {name!r} has not finished the letters that were resent. Let it run first.")
     with Consumer(session.settings, auto_offset_reset="earliest") as consumer:
-        keys = [letter.key for letter in read_dead_letters(consumer, backlog, session.driver.check_usable)]
+        letters = [(one.key, one.omitted) for one in read_dead_letters(consumer, backlog, session.driver.check_usable)]
+    letters += [(None, None)] * _count_deleted(backlog, len(letters))
     if repair is not None:
-        repair(keys)
-    count = len(keys) + _count_deleted(backlog, len(keys))
+        repair([key for key, omitted in letters if omitted != SUPERSEDED])
     ends = {offset.partition: offset.last_stable_offset or 0 for offset in backlog.offsets}
     ranges = [LetterRange(backlog.topic.topic_id, partition, end, end) for partition, end in ends.items()]
-    request = UpdateStageRequest(backlog.group, letters=ranges, change=_retire(backlog, count))
+    request = UpdateStageRequest(backlog.group, letters=ranges, change=_retire(backlog, len(letters)))
     run(stages.update_stage(session.admin, request))
-    return count
+    return len(letters)
 
 
 def _count_deleted(backlog: DeadLetterBacklog, found: int) -> int:

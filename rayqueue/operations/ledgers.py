@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, NamedTuple, get_args
@@ -18,7 +19,7 @@ import msgspec
 from rayqueue.client.admin.stages import describe_stage, list_stages
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError, RequestTimeout
-from rayqueue.health.stages import SourceFile, StageStatus
+from rayqueue.health.stages import SourceFile, StageStatus, stages_before
 from rayqueue.operations.dead_letters import discard_dead_letters
 from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
@@ -42,6 +43,8 @@ from rayqueue.protocol.ledger import (
 
 # These files need a person.
 FAILED_STATES = ("failed", "changed", "missing")
+# A repair of documents fails if their sources write none of them for this time.
+REWRITE_TIMEOUT_S = 90.0
 
 
 class _StoredFile(NamedTuple):
@@ -106,24 +109,48 @@ def _rewrite(session: Session, source: StageStatus, failed_in: str, keys: list[b
     """Makes the sources of one target write the documents with some keys again, and returns their paths."""
     uris = {(key or b"").decode(errors="replace") for key in keys}
     chosen: dict[StageStatus, dict[str, _StoredFile]] = {}
-    for writer in session.driver.run(list_stages(session.admin)):
+    stages = session.driver.run(list_stages(session.admin))
+    reader = session.driver.run(describe_stage(session.admin, failed_in))
+    for writer in stages_before(reader, stages, {stage.source for stage in stages}):
         if writer.kind == "files" and writer.target == source.target:
             chosen[writer] = _find_documents(session, writer, uris)
     if uris - {file_uri(writer.source, path) for writer, files in chosen.items() for path in files}:
         raise ConfigError(
-            f"Nothing was changed, because the key of a dead letter is no document that a source with track_changes "
-            f"writes to {source.target}. Run 'rayqueue stage replay {shlex.quote(failed_in)} --since start' instead."
+            f"Nothing was changed, because a dead letter has expired, or is no document that has reached its stage "
+            f"from a source with track_changes through {source.target}. Run 'rayqueue stage replay "
+            f"{shlex.quote(failed_in)} --since start' instead."
         )
-    for writer, files in chosen.items():
-        _request_retries(session, writer, files, "all")
-    return sorted(path for files in chosen.values() for path in files)
+    live = {file_uri(one.source, path) for one, files in chosen.items() for path in files if files[path].entry.digest}
+    with closing(Consumer(session.settings, source.target, auto_offset_reset="latest")) as consumer:
+        for writer, files in chosen.items():
+            # A source without a record of a document would write a tombstone, which deletes that of another source.
+            own = [path for path in files if files[path].entry.digest or file_uri(writer.source, path) not in live]
+            _request_retries(session, writer, {path: files[path] for path in own}, "all")
+        _await_documents(session, consumer, source, uris)
+    return sorted({path for files in chosen.values() for path in files})
+
+
+def _await_documents(session: Session, target: Consumer, source: StageStatus, uris: set[str]) -> None:
+    """Waits for a new record of each document. A request can have no effect, as on a source of release 0.5."""
+    deadline_s = time.monotonic() + REWRITE_TIMEOUT_S
+    while uris:
+        session.driver.check_usable()
+        if written := uris.intersection(target.consume_arrow(timeout=0.2, columns=["path"])["path"].to_pylist()):
+            uris = uris - written
+            deadline_s = time.monotonic() + REWRITE_TIMEOUT_S
+        elif time.monotonic() > deadline_s:
+            raise RequestTimeout(
+                f"The dead letters remain, because no source has written {min(uris)!r} within {REWRITE_TIMEOUT_S:g} s. "
+                f"The source must be running with this release, its pattern must match the file, and 'rayqueue ingest "
+                f"list {shlex.quote(source.label)}' must not report the file. Check that, and repeat the request."
+            )
 
 
 def _find_documents(session: Session, source: StageStatus, uris: set[str]) -> dict[str, _StoredFile]:
     """Returns the documents in a source's directory, including the deleted ones that its ledger has forgotten."""
     headers = [value for _, key, value in _read_records(session, source.ledger) if key.startswith(HEADER_PREFIX)]
-    header = msgspec.json.decode(headers[0], type=LedgerHeader)
-    if not header.fixed_options.get("track_changes"):
+    header = msgspec.json.decode(headers[0], type=LedgerHeader) if headers else None
+    if header is None or not header.fixed_options.get("track_changes"):
         return {}
     files = _read_files(session, source)
     known = {file_uri(source.source, path): path for path in files}  # A key escapes a name that is not valid UTF-8.

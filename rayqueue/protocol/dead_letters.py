@@ -21,6 +21,8 @@ Headers = list[tuple[str, bytes | None]]
 
 # It ends with ASCII's unit separator, which `error_text` escapes.
 TRACEBACK_SEPARATOR = "\n\x1f"
+# The reason why a letter lacks a record that a newer one with the same key has replaced.
+SUPERSEDED = "Compaction has removed the record."
 
 
 class RecordContent(NamedTuple):

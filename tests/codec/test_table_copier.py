@@ -37,6 +37,16 @@ def test_children_with_their_own_offsets_are_copied(codec):
     check_table_copier(codec, pa.record_batch(columns), seeded_random(0))
 
 
+def test_distributed_rows_lack_the_values_that_their_nulls_hide(codec):
+    columns = []
+    for kind in (pa.string(), pa.large_binary(), pa.binary(8)):
+        _, *buffers = pa.array([b"visible!", b"redacted", b"visible!"], kind).buffers()
+        columns.append(pa.Array.from_buffers(kind, 3, [pa.py_buffer(bytes([0b101])), *buffers]))
+    table = pa.record_batch(columns, names=["a", "b", "c"])
+    copy = codec.table_copier(table.schema).distribute([table], [[(0, [1, 2])]])[0]
+    assert copy.equals(table[1:]) and b"redacted" not in copy.serialize().to_pybytes()
+
+
 @needs_extension
 @pytest.mark.parametrize("offset", [-1, 5, 2**31 - 1])
 def test_offset_outside_its_column_is_rejected(offset):

@@ -17,7 +17,7 @@ from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.groups import list_groups
 from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs, find_timestamps
-from rayqueue.client.admin.stages import count_missed, has_stage, stage_from_group
+from rayqueue.client.admin.stages import StageProgress, count_missed, has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
@@ -33,6 +33,8 @@ OVERTAKEN = "overtaken"
 HOLDING = "holding"
 # The stage waits for room, and no running stage will make enough of it.
 BLOCKED = "blocked"
+# The source does not read a file, because the file no longer begins with its written rows.
+OVERWRITTEN = "overwritten"
 
 # The description and the advice for each problem of a stage. The reason of the stage follows the description, and
 # contains the way out that is specific to the cause.
@@ -86,7 +88,9 @@ def stage_problem(stage: StageStatus, group: GroupDescription) -> str:
         return BLOCKED
     if endangered_broker(group) is not None or (stage.held_bytes and stage.state in ("stopped", "paused")):
         return HOLDING
-    return ""
+    commits = filter(None, (StageProgress.decode(offset.metadata) for offset in group.offsets))
+    is_reading = stage.kind == "files" and stage.state == "running"
+    return OVERWRITTEN if is_reading and any(progress.changed_files for progress in commits) else ""
 
 
 def endangered_broker(group: GroupDescription) -> int | None:
@@ -169,6 +173,14 @@ def stage_finding(
         assert group.stored_stage is not None and group.stored_stage.wait is not None
         description = f"{owner} has no room for its output. {stage.wait_reason}"
         return Finding("stages", printable(description), printable(_blocked_advice(group.stored_stage.wait, stages)))
+    if problem == OVERWRITTEN:
+        description = f"{owner} does not read some files, because they no longer begin with their written rows."
+        advice = (
+            "To read each replaced file as a new one, deploy the source with allow_overwrites=True or "
+            f"--allow-overwrites. Run 'rayqueue ingest list {argument}' to see the files, and 'rayqueue ingest retry "
+            f"{argument} PATH --rows none' to omit the present version of one."
+        )
+        return Finding("stages", printable(description), printable(advice))
     description, advice = _STAGE_TEXTS[problem]
     overtaken = _overtaken_offsets(stage, group)
     description = description.format(partitions=_names(overtaken), missed=sum(map(count_missed, overtaken)))

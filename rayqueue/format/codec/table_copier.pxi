@@ -84,6 +84,22 @@ cdef void copy_values(uint8_t* target, const uint8_t* source, Ranges ranges, int
         target += size
 
 
+cdef inline bint is_null_row(const ExportedArray* array, Ranges ranges, int64_t index) noexcept nogil:
+    """Returns whether a range is one null. Like Arrow's `take`, the copy omits any value that such a null hides."""
+    cdef Bounds rows = ranges.items[index]
+    if not array.null_count or array.buffers[0] == NULL:
+        return False
+    return rows.end == rows.start + 1 and not bit_at(array.buffers[0], ranges.base + rows.start)
+
+
+cdef void clear_nulls(uint8_t* values, const ExportedArray* array, Ranges ranges, int64_t width) noexcept nogil:
+    cdef int64_t index
+    for index in range(ranges.count if array.null_count else 0):
+        if is_null_row(array, ranges, index):
+            memset(values, 0, width)
+        values += (ranges.items[index].end - ranges.items[index].start) * width
+
+
 cdef int64_t copy_offsets(
     CopiedColumn* column, const ExportedArray* array, int width, Ranges ranges, Bounds* contents
 ) except -1 nogil:
@@ -102,6 +118,8 @@ cdef int64_t copy_offsets(
         first, last = load_offset(source, width, rows.start), load_offset(source, width, rows.end)
         if not 0 <= first <= last <= limit:
             fail_invalid("A column of the table has invalid offsets. Table.validate(full=True) shows the damage.")
+        if is_null_row(array, ranges, index):
+            first = last
         if last - first > (INT32_MAX if width == 4 else MAX_NODE_LENGTH) - end:
             fail_too_large("A column of the batch has 2 GiB or more. Send less at once.")
         if target != NULL and width == 4:
@@ -162,6 +180,7 @@ cdef int copy_field(
         copy_bits(column.values, column.length, array.buffers[1], ranges)
     elif column.values != NULL and field.value_width:
         copy_values(column.values + column.length * field.value_width, array.buffers[1], ranges, field.value_width)
+        clear_nulls(column.values + column.length * field.value_width, array, ranges, field.value_width)
     column.length += ranges.length
     for index in range(field.child_count):
         copy_field(columns, &field.children[index], array.children[index], contents)

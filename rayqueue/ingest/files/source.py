@@ -232,13 +232,6 @@ class FileSource:
                     f"{uri} has kept changing for more than {HANG_S:g} s. The other files do not wait for it. Let its "
                     "writer use a temporary name, or exclude it with a pattern."
                 )
-        if changed := list(self.state.changed_paths):
-            path = min(changed)
-            return (
-                f"{printable(self._options.uri_of(path))} no longer begins with the rows that the target has of it. "
-                "The other files do not wait for it. To read each replaced file as a new one, deploy the source with "
-                f"allow_overwrites=True or --allow-overwrites. To omit this version, run {self._omit_command(path)}."
-            )
         return ""
 
     def _omit_command(self, path: str) -> str:

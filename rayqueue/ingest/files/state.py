@@ -129,6 +129,7 @@ class _FileShard:
         next_read_s: The earliest time for another read of each file that has recently been continued.
         listed_in: The number of the last poll whose listing has been applied, or 0.
         failed_files: The number of entries that need a person.
+        changed_files: The number of those in the state "changed".
         open_letters: The number of dead letters that those stand for.
     """
 
@@ -140,11 +141,13 @@ class _FileShard:
     next_read_s: dict[str, float] = field(default_factory=dict)
     listed_in: int = 0
     failed_files: int = 0
+    changed_files: int = 0
     open_letters: int = 0
 
     def count(self, entry: FileEntry, sign: int) -> None:
         """Adds an entry to the figures, or with -1 subtracts it."""
         self.failed_files += sign * (entry.reported_state in FAILED_STATES)
+        self.changed_files += sign * (entry.state == "changed")
         has_letter = entry.state in ("failed", "missing") and not entry.awaits_confirmation
         self.open_letters += sign * (entry.open_rows + has_letter)
 
@@ -217,7 +220,6 @@ class FileSourceState:
         reading: The file that is being read, or None. A new version, a request or a release cancels the read.
         read_errors: Why the store has failed the last read of each file.
         changing_since_s: The time since which each file keeps changing, in the order of the times.
-        changed_paths: The files in the state "changed".
     """
 
     def __init__(
@@ -235,7 +237,6 @@ class FileSourceState:
         self.reading: WaitingFile | None = None
         self.read_errors: dict[WaitingFile, str] = {}
         self.changing_since_s: dict[WaitingFile, float] = {}
-        self.changed_paths: set[str] = set()
         self.witnesses = Witnesses([], {})
         self._allows_overwrites = allows_overwrites
         self._tracks_changes = tracks_changes
@@ -282,7 +283,6 @@ class FileSourceState:
                 self._set_entry(files, path, replace(entry, state="waiting", read_version="", error=""))
 
     def release(self, shard: Shard) -> None:
-        self.changed_paths.difference_update(self._shards[shard].entries)
         for file in self._shards.pop(shard).waiting.values():
             self._forget(file)
 
@@ -292,13 +292,16 @@ class FileSourceState:
         if not key.startswith(RETRY_PREFIX):
             return
         request = decode_retry_request(value)
-        rewrites_document = self._tracks_changes and request.rows == "all" and self._matches(path)
-        if (entry := files.entries.get(path, FileEntry("done") if rewrites_document else None)) is None:
+        rewrites_document = self._tracks_changes and request.rows == "all" and not path.endswith("/")
+        if path not in files.entries and not rewrites_document:
             return
+        entry = files.entries.get(path, FileEntry("done"))  # The ledger forgets a deleted document.
         retried = entry.after(request)
         if retried is not entry:  # Each new owner also receives the requests that have been applied.
-            is_deleted = entry.state == "done" and not (entry.digest or entry.size)
-            if rewrites_document and is_deleted:
+            lacks_record = rewrites_document and not entry.digest
+            if lacks_record and not self._matches(path):
+                retried = retried.forgotten()  # The request must not take effect under a later pattern.
+            elif lacks_record:
                 # A stage has failed on the tombstone. Its repetition needs no witness, as the target has no record.
                 retried = replace(retried, version=entry.version or DELETED_VERSION, digest=UNKNOWN_DIGEST)
             if path in files.waiting:  # A read in progress would overwrite the entry with its own progress.
@@ -312,10 +315,6 @@ class FileSourceState:
         files.count(entry, 1)
         files.entries[path] = entry
         files.unsaved.add(path)
-        if entry.state == "changed":
-            self.changed_paths.add(path)
-        else:
-            self.changed_paths.discard(path)
         if entry.state != "waiting":
             if path in files.waiting:
                 self._forget(files.waiting.pop(path))
@@ -348,7 +347,9 @@ class FileSourceState:
     def backlog(self, shard: Shard) -> Backlog:
         files = self._shards[shard]
         lag = len(files.waiting) if files.listed_in else None
-        return Backlog(lag, files.failed_files, files.open_letters, self.ignored_files.get(shard, 0))
+        return Backlog(
+            lag, files.failed_files, files.open_letters, self.ignored_files.get(shard, 0), files.changed_files
+        )
 
     def save(self, step: Step) -> None:
         """Adds the changed entries to the step that has their rows and their dead letters."""

@@ -24,7 +24,7 @@ from rayqueue.errors import OffsetOutOfRange, RayQueueError, RequestTimeout, Und
 from rayqueue.format.json.json_columns import encode_json
 from rayqueue.producer import Producer
 from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, error_text
+from rayqueue.protocol.dead_letters import SUPERSEDED, Failure, RecordContent, build_dead_letter, error_text
 from rayqueue.protocol.replica import EARLIEST_TIMESTAMP
 from rayqueue.protocol.stages import join_targets
 from rayqueue.record_text.printed_records import table_records
@@ -344,7 +344,7 @@ class RecordReader:
         if record is None:
             raise RequestTimeout(f"Failed to read offset {offset} of {self._source}-{partition} again in time.")
         if record.offset != offset:
-            return "Compaction has removed the record.", None
+            return SUPERSEDED, None
         key = record.key if key_column_of(table.schema) is None else table.columns[KEY][0].as_py()
         value = record.whole_value
         if value is not None and not isinstance(value, bytes):

@@ -10,7 +10,6 @@ import pytest
 
 import rayqueue
 from rayqueue import aio, errors
-from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import Env, unique_name
 
@@ -57,11 +56,15 @@ def test_source_is_replaced_stopped_and_deleted_like_a_stage(env: Env, tmp_path:
 
     (tmp_path / "a.csv").write_text("code;km\n011;5\n")
     assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 1
-    wait_until(lambda: "allow_overwrites" in env.admin.describe_stage(name).reason, TIMEOUT, "the report of the file")
+    (finding,) = [finding for finding in env.admin.describe_health().findings if name in str(finding)]
+    cli.follow(finding, "retry", PATH="a.csv")
+    assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 0
+    (tmp_path / "a.csv").write_text("code;km\n012;66\n")
+    assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 1
     assert "allow_overwrites=True" in cli("status", status=FAILURE).stdout
     deploy(env, tmp_path, target, allow_overwrites=True, **options)
     assert source.wait(TIMEOUT, until_caught_up=True).failed_files == 0
-    assert "allow_overwrites" not in env.admin.describe_stage(name).reason
+    assert "allow_overwrites" not in cli("stage", "describe", name).stdout
     stopped = source.stop()
     assert (stopped.state, stopped.source, stopped.records_out) == ("stopped", str(tmp_path), 5)
 

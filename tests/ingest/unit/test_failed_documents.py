@@ -68,14 +68,18 @@ def test_advice_brings_a_database_behind_a_model_up_to_date(env: Env, tmp_path: 
 
         failing.clear()
         write(tmp_path / "returned", "back")
-        cli.follow(cli("stage", "describe", sink.group_id).stdout, "retry")
+        source.run_once()
+        with source.running():
+            cli.follow(cli("stage", "describe", sink.group_id).stdout, "retry")
         wait_for_progress(env, sink, run, source.run_once().records_out)
     assert database == {"edited": b"new", "returned": b"back", "witness": b"new"}
     assert "dead-letters" not in advised(cli("stage", "describe", sink.group_id).stdout)
-    assert source.run_once().records_out == 14 and not source.files()  # A new worker repeats no request.
+    assert source.run_once().records_out == 15 and not source.files()  # A new worker repeats no request.
 
 
-def test_each_document_goes_to_its_own_source_and_a_missing_one_keeps_its_record(env: Env, tmp_path: Path) -> None:
+def test_each_document_goes_to_its_own_source_and_a_missing_one_keeps_its_record(
+    env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     paths = [tmp_path / "a.txt", tmp_path / "b.md"]
     for path in paths:
         write(path, "text")
@@ -83,8 +87,24 @@ def test_each_document_goes_to_its_own_source_and_a_missing_one_keeps_its_record
     second = file_source(env, tmp_path, first.target, pattern="*.md", **TRACKED)
     assert [source.run_once().records_out for source in (first, second)] == [1, 1]
     paths[0].unlink()  # The source has no witness.
-    env.admin.retry_files(first.name, rows="all", failed_in=failed_reader(env, first, *paths))
+    monkeypatch.setattr(ledgers, "REWRITE_TIMEOUT_S", 0)
+    with pytest.raises(RequestTimeout):  # The sources are stopped, but the requests are stored.
+        env.admin.retry_files(first.name, rows="all", failed_in=failed_reader(env, first, *paths, tmp_path / "c.pdf"))
     assert [source.run_once().records_out for source in (first, second)] == [1, 2]
+    paths[1].unlink()
+    assert first.with_options(pattern="*").run_once().records_out == 1  # An old request deletes nothing.
+
+
+def test_source_that_has_never_read_a_document_does_not_delete_it(env: Env, tmp_path: Path) -> None:
+    write(tmp_path / "volume/a", "text")
+    (tmp_path / "docs").mkdir()
+    (tmp_path / "docs/link").symlink_to(tmp_path / "volume")
+    owner = file_source(env, tmp_path / "docs", follow_links=True, **TRACKED)
+    other = file_source(env, tmp_path / "docs", owner.target, **TRACKED)
+    assert [source.run_once().records_out for source in (owner, other)] == [1, 0]
+    with owner.running():
+        env.admin.retry_files(owner.name, rows="all", failed_in=failed_reader(env, owner, tmp_path / "docs/link/a"))
+    assert [source.run_once().records_out for source in (owner, other)] == [2, 0]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Other systems reject such a name.")
@@ -93,17 +113,14 @@ def test_document_whose_key_differs_from_its_name_is_not_deleted(env: Env, tmp_p
     source = file_source(env, tmp_path, **TRACKED)
     source.run_once()
     (row,) = source.rows()
-    env.admin.retry_files(source.name, rows="all", failed_in=failed_reader(env, source, Path(row["path"])))
-    source.run_once()
+    with source.running():
+        env.admin.retry_files(source.name, rows="all", failed_in=failed_reader(env, source, Path(row["path"])))
     assert source.rows() == [row, row]
 
 
-def test_letters_remain_unless_all_of_their_documents_were_requested(
+def test_letters_remain_unless_all_of_their_documents_were_written(
     env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def time_out(*_: object) -> None:
-        raise RequestTimeout("The ledger is offline.")
-
     source = file_source(env, tmp_path, **TRACKED)
     source.run_once()
     foreign = failed_reader(env, source, tmp_path / "a", Path("elsewhere/b"))
@@ -111,8 +128,11 @@ def test_letters_remain_unless_all_of_their_documents_were_requested(
     reader = failed_reader(env, source, tmp_path / "a")
     with pytest.raises(ConfigError):
         env.admin.retry_files(source.name, failed_in=reader)
-    monkeypatch.setattr(ledgers, "_request_retries", time_out)
+    unrelated = file_source(env, tmp_path, **TRACKED)
+    unrelated.run_once()
+    monkeypatch.setattr(ledgers, "REWRITE_TIMEOUT_S", 0)
+    with pytest.raises(ConfigError):
+        env.admin.retry_files(unrelated.name, rows="all", failed_in=reader)
     with pytest.raises(RequestTimeout):
         env.admin.retry_files(source.name, rows="all", failed_in=reader)
     assert [env.admin.describe_stage(name).waiting_dead_letters for name in (foreign, reader)] == [2, 1]
-    assert source.run_once().records_out == 0

@@ -233,10 +233,9 @@ def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Pat
         source.catch_up()
         assert source.states() == {"a.csv": "changed"}
         assert source.column() == [1, 2]
-        assert "allow_overwrites" in worker.report().problem
+        assert not worker.report().problem  # The source keeps running, and can add workers.
         env.admin.retry_files(source.name, rows=rows)
         source.catch_up()
-        assert not worker.report().problem
     assert source.run_once().failed_files == 0  # A restart does not apply the request again.
     assert source.column() == expected
 

@@ -126,11 +126,9 @@ def test_poll_whose_listing_has_failed_waits_for_the_files_of_the_next_one() -> 
     assert state.is_caught_up(0, 2)
 
 
-def test_only_the_owner_reports_a_changed_file() -> None:
+def test_new_owner_reports_a_changed_file() -> None:
     state = files_with(FileEntry("changed", "2", **POSITION))
-    assert state.changed_paths == {"a"}
-    state.release(0)
-    assert not state.changed_paths
+    assert state.backlog(0).changed_files == 1
 
 
 def test_file_that_release_0_4_has_reported_as_changed_is_compared() -> None:
