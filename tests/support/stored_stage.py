@@ -57,12 +57,15 @@ class StoredStage:
         """Commits partition 0. The group must have no members."""
         commit_stage_progress(self.settings, self.group_id, self.source, offset, target=self.target, **progress)
 
-    def give_up(self, count: int, keys: Mapping[int, bytes] | None = None) -> None:
-        """Turns the first records of partition 0 into dead letters. `keys` has the keys of some offsets."""
+    def give_up(self, count: int, keys: Mapping[int, bytes] | None = None, omitted: str = "") -> None:
+        """Turns the first records of partition 0 into dead letters.
+
+        `keys` has the keys of some offsets. `omitted` is the reason why the letters lack their records, if they do.
+        """
         with Producer(**self.settings) as producer:
             for offset in range(count):
                 failure = Failure(self.group_id, self.source, 0, offset, 1, "ValueError: The text is empty.")
                 key = keys.get(offset) if keys else None
-                letter = build_dead_letter(failure, RecordContent(key, b"%d" % offset, []))
+                letter = build_dead_letter(failure, omitted or RecordContent(key, b"%d" % offset, []))
                 producer.produce(self.dead_letter_topic, letter.value, key=key, headers=letter.headers).result(TIMEOUT)
         self.commit(count, dead_letters=count)

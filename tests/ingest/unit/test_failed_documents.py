@@ -11,6 +11,7 @@ import pytest
 from rayqueue.errors import ConfigError, RequestTimeout
 from rayqueue.ingest.files import stores
 from rayqueue.operations import ledgers
+from rayqueue.protocol.dead_letters import SUPERSEDED
 from tests.ingest.unit.support import LocalSource, file_source
 from tests.ingest.unit.test_files import write
 from tests.stage.unit.support import new_spec, running, wait_for_progress, with_entry
@@ -136,3 +137,12 @@ def test_letters_remain_unless_all_of_their_documents_were_written(
     with pytest.raises(RequestTimeout):
         env.admin.retry_files(source.name, rows="all", failed_in=reader)
     assert [env.admin.describe_stage(name).waiting_dead_letters for name in (foreign, reader)] == [2, 1]
+
+
+def test_letter_of_a_superseded_version_needs_no_repair(env: Env, tmp_path: Path) -> None:
+    source = file_source(env, tmp_path, **TRACKED)
+    source.run_once()
+    stage = StoredStage(source.spec.connection, unique_name("stage"), source.target, "", "", env.topic())
+    stage.give_up(1, omitted=SUPERSEDED)
+    assert env.admin.retry_files(source.name, rows="all", failed_in=stage.group_id) == []
+    assert not env.admin.describe_stage(stage.group_id).waiting_dead_letters
