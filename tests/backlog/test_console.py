@@ -96,8 +96,8 @@ def test_preview_shows_whether_a_change_keeps_the_held_records(env: Env) -> None
         assert affected.keeps_held_records == waits
 
 
-@pytest.mark.parametrize("remedy", ["delete", "alter-config"])
-def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: str) -> None:
+@pytest.mark.parametrize(("remedy", "loses_name"), [("delete", False), ("delete", True), ("alter-config", False)])
+def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: str, loses_name: bool) -> None:
     topic = env.topic(config=TIERED | {"retention.ms": 1})
     stage = IdleStage(env, topic)
     env.fill(topic, 5)
@@ -105,7 +105,9 @@ def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: s
     wait_until(lambda: env.admin.describe_stage(stage.name).held_bytes, TIMEOUT)
     assert not problems_of(stage)
     stage.update(report=StageReport("stopped"))
+    other = IdleStage(env, env.topic(), name=stage.name if loses_name else "")
     Cli(env.servers).follow(problems_of(stage)[0], remedy)
+    assert other.described()
     expect_start(env, topic, 5)
     wait_until(lambda: "It holds" not in str(problems_of(stage)), TIMEOUT)
 

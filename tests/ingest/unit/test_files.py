@@ -475,7 +475,7 @@ def test_failed_or_empty_listing_forgets_no_file(env: Env, tmp_path: Path) -> No
 
 @pytest.mark.slow
 def test_file_that_the_store_denies_delays_no_other(env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    denied = {"a.csv"}
+    denied = {"a.csv", "a secret.csv"}
     open_file = DirectoryFiles.open
 
     def open_unless_denied(store: DirectoryFiles, file: Any, *arguments: Any) -> Any:
@@ -486,12 +486,18 @@ def test_file_that_the_store_denies_delays_no_other(env: Env, tmp_path: Path, mo
     monkeypatch.setattr(DirectoryFiles, "open", open_unless_denied)
     write(tmp_path / "a.csv", csv([1]))
     write(tmp_path / "b.csv", csv([2]))
-    source = numbers_source(env, tmp_path)
+    source = numbers_source(env, tmp_path, poll_interval=0.05)
     with source.running() as worker:
         source.wait_until(lambda: source.column() == [2], "the other file")
         assert "a.csv" in worker.report().problem
-        denied.clear()
+        denied.remove("a.csv")
         assert source.catch_up().dead_letters == 0
+        assert worker.report().problem == ""
+
+        write(tmp_path / "a secret.csv", csv([3]))
+        source.wait_until(lambda: "a secret.csv" in worker.report().problem, "the problem")
+        Cli(env.servers).follow(worker.report().problem, "retry")
+        assert source.catch_up().failed_files == 0
         assert worker.report().problem == ""
     assert source.column() == [2, 1]
 
