@@ -17,6 +17,7 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.cli_support import Cli
+from tests.support.env import TIMEOUT
 from tests.support.stored_stage import StoredStage
 
 ONLY_ON_REQUEST_MS = 3_600_000
@@ -100,6 +101,16 @@ def assert_rejects_writes(cluster: InProcessCluster) -> None:
 # Clean ends and sudden losses
 
 
+def add_replicas_as_advised(cluster: InProcessCluster, brokers: str) -> None:
+    cli = Cli(cluster.bootstrap_servers)
+    with admin_of(cluster) as admin:
+        (advice,) = (text for text in admin.describe_health().problems if "lack replicas" in text)
+        for topic in admin.list_topics(internal=True):
+            for one in admin.describe_topic(topic).partitions:
+                cli.follow(advice, "reassign", TOPIC=topic, PARTITION=one.partition, BROKERS=brokers)
+        wait_until(lambda: admin.describe_health().healthy, TIMEOUT)
+
+
 @pytest.mark.parametrize(("before", "after"), [(3, 3), (3, 1), (1, 2)])
 @pytest.mark.slow
 def test_cluster_continues_on_empty_disks_after_a_clean_end(site: Site, before: int, after: int) -> None:
@@ -122,6 +133,10 @@ def test_cluster_continues_on_empty_disks_after_a_clean_end(site: Site, before: 
         assert queue.get(timeout=10) == "waiting"
         assert admin.describe_queue("jobs").delayed == 1
         write(new, b"next day")
+        if after < before:
+            for broker_id in range(after, before):
+                new.start_broker(broker_id)
+            add_replicas_as_advised(new, "0,1,2")
 
     with site.cluster() as third:
         assert len(read(third)) == 31
