@@ -19,8 +19,16 @@ from tests.multihost.ray_cluster import (
     voter_addresses,
 )
 from tests.multihost.traffic import continuous_traffic
+from tests.support.cli_support import advised
 
 pytestmark = [pytest.mark.multihost, pytest.mark.timeout(900)]
+
+
+def follow_advice(cluster: RayCluster, verb: str, *options: str) -> None:
+    """Waits until the status advises a command, runs it, and waits until the advice is gone."""
+    status = cluster.wait_for(lambda status: verb in advised(status), f"the advice to {verb}")
+    cluster.head.run("rayqueue", *advised(status)[verb], *options)
+    cluster.wait_for(lambda status: verb not in advised(status), f"the end of the advice to {verb}")
 
 
 def test_cluster_grows_drains_and_heals_under_load(network: Network) -> None:
@@ -143,6 +151,16 @@ def test_cluster_is_ready_only_after_a_drained_node_has_its_replicas_and_its_vot
     status = cluster.wait_for(lambda status: status.ready, "a ready cluster")
     assert voter_addresses(status) == addresses(brokers)
     assert len(status.voters) == 3 and not status.under_replicated
+
+    # This time no node is free, so the advised broker shares a node until another one joins.
+    cluster.preempt(brokers.pop())
+    follow_advice(cluster, "add")
+    cluster.wait_for(lambda status: not any(broker.drain for broker in status.brokers), "the end of the drain")
+    cluster.add_nodes(1, labels=BROKER_LABEL)
+    follow_advice(cluster, "rebalance")
+    status = cluster.wait_for(lambda status: status.ready, "a ready cluster")
+    hosts = broker_addresses(status)
+    assert [len({hosts[broker] for broker in partition}) for partition in replicas(status, "events")] == [3, 3, 3]
 
 
 def test_disks_keep_their_brokers_when_they_move_to_hosts_with_new_addresses(network: Network) -> None:
