@@ -674,7 +674,7 @@ class ClusterStatus:
         if self.pending_settings:
             lines += ["", "Changed settings that wait for a restart:"]
         for name, scope in self.pending_settings.items():
-            commands = "'rayqueue restart'" if scope == "restart" else "'rayqueue shutdown' and 'rayqueue start'"
+            commands = "'rayqueue restart'" if scope == "restart" else "'rayqueue shutdown', then the command it prints"
             lines += _wrap(f"{name}: run {commands}", "  - ", "    ")
         if self.upgrade_advice:
             lines += ["", *_wrap(self.upgrade_advice, "", "  ")]

@@ -7,10 +7,11 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.cli_support import COMMAND
+from tests.support.cli_support import COMMAND, advised
 
 PROGRAM = """
 import rayqueue
@@ -70,12 +71,16 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
     assert user.json("doctor")["healthy"]
     assert not user.json("shutdown", "--name", "other")["stopped"]
 
-    stopped = user.run(*COMMAND, "shutdown")
+    user.json("config", "set", f"console.port={urlsplit(console_url).port}")
+    # A bare 'rayqueue start' would create an empty cluster in the default directory.
+    (shutdown,) = advised(user.run(*COMMAND, "status").stdout).values()
+    stopped = user.run(*COMMAND, *shutdown)
     assert not stopped.stderr, "Ray stops although the actors of Ray Data are still running"
     advice = shlex.split(stopped.stdout.splitlines()[-1])
     assert advice[:2] == ["rayqueue", "start"]
     restarted = user.json(*advice[1:])
     assert (restarted["data_dir"], restarted["bootstrap_servers"]) == (str(data_dir), status["bootstrap_servers"])
     assert restarted["console_url"] in (console_url, None)  # A slow console is only reported in a warning.
+    assert not user.json("status")["pending_settings"]
     assert user.json("topic", "consume", "events", "-e")["value"] == "hello"
     assert user.json("topic", "describe", "events")["configs"]["retention.ms"]["value"] == str(30 * 86_400_000)
