@@ -21,6 +21,7 @@ from rayqueue.cli.options import (
     DurationType,
     config_option,
     connection_options,
+    for_this_cluster,
     json_option,
     name_option,
     parse_setting,
@@ -242,7 +243,7 @@ def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
     if as_json:
         output.write_json(result.to_dict())
     else:
-        output.write(result.format(verbose))
+        output.write(for_this_cluster(result.format(verbose)))
     if not result.healthy:
         raise click.exceptions.Exit(1)
 

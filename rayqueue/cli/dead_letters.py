@@ -95,13 +95,16 @@ def _source_text(letter: DeadLetter) -> str:
 
 
 def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
+    value = _preview(letter.value)
+    if value is None and letter.key:
+        value = f"(deletes {_printable(letter.key.decode(errors='replace'), ERROR_CHARACTERS)})"
     return (
         output.time_text(letter.timestamp),
         letter.source_topic and _source_text(letter),
         letter.source_offset,
         letter.delivery_count,
         output.size_text(len(letter.value or b"")),
-        "(omitted)" if letter.omitted else _preview(letter.value),
+        "(omitted)" if letter.omitted else value,
         _printable(letter.error or "", ERROR_CHARACTERS) or None,
     )
 

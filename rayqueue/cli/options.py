@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import shlex
 import socket
 import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -30,6 +31,8 @@ V = TypeVar("V")
 
 PROBE_TIMEOUT_S = 1.0
 
+# A quoted command in an advice, without its closing quote. It can span lines, and its arguments can be quoted too.
+_ADVISED_COMMAND = re.compile(r"(?<=['`])rayqueue\s+((?:\s'[^']*'|[^'`])+)(?=['`])")
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.?)", re.DOTALL)
 _ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"0": b"\0", b"\\": b"\\"}
 
@@ -98,6 +101,28 @@ class ConnectionOptions:
 
         settings = self.settings()
         return with_transactions(with_groups(status, settings), settings)
+
+
+def for_this_cluster(advice: str) -> str:
+    """Add the options that have chosen the cluster to the commands in an advice.
+
+    A restored copy has the same stages and topics as its original, which the bare commands would change instead.
+    """
+    context = click.get_current_context()
+
+    def add_options(match: re.Match[str]) -> str:
+        command = context.find_root().command
+        for word in match[1].split()[:2]:
+            if isinstance(command, click.Group):
+                command = command.get_command(context, word) or command
+        words = [match[0]]
+        for name, flag in (("cluster", "--name"), ("bootstrap_servers", "-b")):
+            is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+            if is_given and any(parameter.name == name for parameter in command.params):
+                words += [flag, shlex.quote(context.params[name])]
+        return " ".join(words)
+
+    return _ADVISED_COMMAND.sub(add_options, advice)
 
 
 def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:

@@ -21,6 +21,7 @@ from rayqueue.cli.options import (
     DurationType,
     confirm,
     connection_options,
+    for_this_cluster,
     json_option,
     parsed_by,
     yes_option,
@@ -119,7 +120,8 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
     with connection.admin() as admin:
         stage = admin.describe_stage(name)
         # The advice for a wait and for dead letters depends on the rest of the pipeline.
-        stages = admin.list_stages() if stage.waiting_for or stage.waiting_dead_letters else []
+        is_waiting = stage.waiting_for or stage.state == "waiting"
+        stages = admin.list_stages() if is_waiting or stage.waiting_dead_letters else []
         topics = admin.describe_topics() if stage.waiting_dead_letters else []
         group = admin.describe_group(stage.group_id)
     if as_json:
@@ -203,12 +205,13 @@ def _print_advice(
     from rayqueue.client.admin.group_findings import stage_finding, stage_problem
     from rayqueue.health.stages import stage_notes
 
+    problem = stage_problem(stage, group, stages)
     # A paused stage has a reason only if it cannot be resumed, and its note must not advise that.
     stage = replace(stage, reason=stage.reason if stage.state == "paused" else "", error="")
-    if problem := stage_problem(stage, group):
-        output.write(f"\n{stage_finding(stage, group, problem, argument, stages)}")
+    if problem:
+        output.write(for_this_cluster(f"\n{stage_finding(stage, group, problem, argument, stages)}"))
     for note in stage_notes(stage, argument, stages, keys):
-        output.write(f"\n{note}")
+        output.write(for_this_cluster(f"\n{note}"))
 
 
 @stage_commands.command()

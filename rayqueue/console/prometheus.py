@@ -190,7 +190,7 @@ def _stage_states(sample: Sample) -> Rows:
 
 def _stage_problems(sample: Sample) -> Rows:
     for stage in sample.stages:
-        if problem := stage_problem(stage, sample.groups[stage.group_id].description):
+        if problem := stage_problem(stage, sample.groups[stage.group_id].description, sample.stages):
             yield (stage.group_id, stage.source, stage.target, problem), 1
 
 

@@ -623,7 +623,7 @@ _TRANSACTION_COLUMNS = {name: attrgetter(name) for name in ("transactional_id", 
 
 def _summarize_stage(sample: Sample, stage: StageStatus) -> Json:
     group = sample.groups[stage.group_id]
-    problem = stage_problem(stage, group.description)
+    problem = stage_problem(stage, group.description, sample.stages)
     rate = sample.source_rates[stage.group_id] if stage.ledger else group.consume_rate
     return {**stage.to_dict(), "label": stage.label, "problem": problem, "consume_rate": rate}
 
@@ -681,7 +681,7 @@ async def describe_stage(request: web.Request) -> web.Response:
         history = request.app[SAMPLER].history.group(stage.group_id)
     argument = command_argument(stage, sample.stages)
     keys = {topic.name: topic.key_column for topic in sample.status.topics if topic.compacted}
-    problem = stage_problem(stage, group.description)
+    problem = stage_problem(stage, group.description, sample.stages)
     letters = _stage_letter_topic(sample, stage.group_id)
     return json_response(
         {

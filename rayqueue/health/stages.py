@@ -30,6 +30,8 @@ StageState = Literal[
 # In these states, a stage has no workers and will start none.
 INACTIVE_STATES = (*FINAL_STATES, "not running")
 PAUSED_STATES = ("pausing", "paused")
+# The start of the reason of a waiting stage, until it has waited for longer than the turn of another stage may take.
+AWAITS_TURN = "Ray has not started a worker yet"
 
 StageKind = Literal["topic", "files", "kafka"]
 _DEPLOYING_FUNCTIONS = {"topic": "map_topic", "files": "ingest_files", "kafka": "ingest_kafka"}

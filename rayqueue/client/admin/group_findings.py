@@ -21,7 +21,7 @@ from rayqueue.client.admin.stages import StageProgress, count_missed, has_stage,
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
-from rayqueue.health.stages import INACTIVE_STATES, StageStatus, command_argument
+from rayqueue.health.stages import AWAITS_TURN, INACTIVE_STATES, StageStatus, command_argument
 from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
 from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
@@ -41,7 +41,7 @@ OVERWRITTEN = "overwritten"
 _STAGE_TEXTS = {
     "failed": ("has failed.", "When you deploy it again with {function}, it continues where it has stopped."),
     "not running": ("is not running.", "Deploy it again with {function}, and it continues where it has stopped."),
-    "retrying": ("is retrying.", "It continues when you have removed the cause, or deployed it again with {function}."),
+    "retrying": ("is retrying.", "It continues when the cause has ended, or when you deploy it again with {function}."),
     "stalled": ("is stalled.", "It continues when that code returns."),
     "waiting": ("is waiting.", "It starts as soon as Ray has the resources."),
     OVERTAKEN: (
@@ -66,7 +66,7 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
     findings = list(status.findings)
     for group in groups:
         stage = stages.get(group.group)
-        if stage is not None and (problem := stage_problem(stage, group)):
+        if stage is not None and (problem := stage_problem(stage, group, listed)):
             findings.append(stage_finding(stage, group, problem, command_argument(stage, listed), listed))
         elif group.members:
             findings += _member_findings(group)
@@ -75,17 +75,30 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
     return replace(status, findings=findings, stages=listed)
 
 
-def stage_problem(stage: StageStatus, group: GroupDescription) -> str:
+def _scales_to_zero(stage: StageStatus) -> bool:
+    return stage.concurrency is not None and stage.concurrency[0] == 0
+
+
+def _awaits_turn(stage: StageStatus, stages: Sequence[StageStatus]) -> bool:
+    """Returns whether a stage lacks resources that another one will probably free when it is idle."""
+    if stage.state != "waiting" or not _scales_to_zero(stage) or not stage.reason.startswith(AWAITS_TURN):
+        return False
+    return any(_scales_to_zero(other) for other in stages if other.workers or other.state == "starting")
+
+
+def stage_problem(stage: StageStatus, group: GroupDescription, stages: Sequence[StageStatus]) -> str:
     """Returns the state of a stage if it needs a person, or the name of another problem, or ""."""
     if stage.state in INACTIVE_STATES and _overtaken_offsets(stage, group):
         return OVERTAKEN
     if stage.state == "not running" and not stage.name and not stage.lag:
         return ""  # A stage without a name normally ends with the process that has started it.
-    if stage.state in _STAGE_TEXTS:
+    if stage.state in _STAGE_TEXTS and not _awaits_turn(stage, stages):
         return stage.state
     wait = group.stored_stage.wait if group.stored_stage is not None and stage.wait_reason else None
-    if wait is not None and (not wait.is_stage_running or wait.unlimited_topics):
-        return BLOCKED
+    if wait is not None:
+        reader_awaits_turn = any(_awaits_turn(other, stages) for other in stages if other.group_id == wait.group_id)
+        if wait.unlimited_topics or not (wait.is_stage_running or reader_awaits_turn):
+            return BLOCKED
     if endangered_broker(group) is not None or (stage.held_bytes and stage.state in ("stopped", "paused")):
         return HOLDING
     commits = filter(None, (StageProgress.decode(offset.metadata) for offset in group.offsets))

@@ -19,7 +19,7 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.error_text import current_time, last_line, with_traceback
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import BrokerNotAvailable, ConfigError
-from rayqueue.health.stages import StageState
+from rayqueue.health.stages import AWAITS_TURN, StageState
 from rayqueue.ray_api import environments, private
 from rayqueue.stage.control import resources
 from rayqueue.stage.control.activity import ActivityWindow
@@ -44,6 +44,8 @@ MIN_RESTART_DELAY_S = 0.1
 MAX_RESTART_DELAY_S = 30.0
 # Ray normally starts a worker within this time. A worker that stays ready and idle this long has not died on a record.
 STARTUP_S = 15.0
+# A longer wait for resources is a problem even if stages that scale to zero take turns on them.
+MAX_TURN_S = 900.0
 
 
 @dataclass
@@ -564,10 +566,8 @@ def _explain_wait(spec: StageSpec, waiting_s: float) -> str:
         return f"No node of the Ray cluster has the resources of a worker ({needs}). {advice}"
     if waiting_s < STARTUP_S or not resources.in_use(needed):
         return ""  # The node is slow, or Ray is installing the runtime environment.
-    return (
-        f"Ray has not started a worker for {STARTUP_S:g} s, and the resources for one ({needs}) are in use. 'ray "
-        f"status' shows the use. {advice}"
-    )
+    delay = AWAITS_TURN if waiting_s < MAX_TURN_S else f"Ray has not started a worker for {MAX_TURN_S / 60:g} minutes"
+    return f"{delay}, and the resources for one ({needs}) are in use. 'ray status' shows the use. {advice}"
 
 
 def start_task(coroutine: Any, subject: str, on_failure: Callable[[str], None]) -> asyncio.Task[None]:

@@ -827,8 +827,8 @@ class CallSchedule:
                 continue
             if error.retry_after_s is not None and self._rate_limiter.paused_s >= LONG_RATE_LIMIT_S:
                 return (
-                    f"A service limits the rate of its calls: {error.reason}. The stage waits and continues. If one "
-                    "batch already exceeds the limit, deploy the stage with a smaller batch_size."
+                    f"A service has asked it to pause: {error.reason}. The stage waits and continues. If one "
+                    "batch already exceeds a rate limit, deploy the stage with a smaller batch_size."
                 )
             if is_outage:
                 return f"The calls of its function fail with {error.reason}."
