@@ -73,8 +73,9 @@ def test_first_start_and_the_restart_command_that_shutdown_prints(user, tmp_path
 
     user.json("config", "set", f"console.port={urlsplit(console_url).port}")
     # A bare 'rayqueue start' would create an empty cluster in the default directory.
-    (shutdown,) = advised(user.run(*COMMAND, "status").stdout).values()
-    stopped = user.run(*COMMAND, *shutdown)
+    commands = advised(user.run(*COMMAND, "status").stdout)
+    assert "start" not in commands
+    stopped = user.run(*COMMAND, *commands["shutdown"])
     assert not stopped.stderr, "Ray stops although the actors of Ray Data are still running"
     advice = shlex.split(stopped.stdout.splitlines()[-1])
     assert advice[:2] == ["rayqueue", "start"]
