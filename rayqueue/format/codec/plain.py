@@ -36,7 +36,6 @@ import google_crc32c
 import msgspec
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import ipc
@@ -526,6 +525,8 @@ def _concatenate(tables: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
 
 
 def _take(table: pa.RecordBatch, parts: list[Any]) -> pa.RecordBatch:
+    import pyarrow.compute as pc  # Every server imports this module, and most of them do not need that slow import.
+
     rows = np.concatenate(parts)
     indices = pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(rows)])
     return pc.call_function("take", [table, indices])  # The method `take` has a higher fixed cost.
