@@ -158,6 +158,10 @@ class RemoteLogManager:
             )
         if len(problems) > 1:
             problems[1:] = [f"In total, {len(problems)} operations on the store are failing."]
+        failed_jobs = {key for key, failure in failures if failure.problem}
+        topics = [self._metadata.state.topics_by_id.get(key[0]) for key in list(self._uploaders) if key in failed_jobs]
+        if len(names := sorted({topic.name for topic in topics if topic is not None})) > 1:
+            problems.append(f"The uploads of {len(names)} topics fail, including {', '.join(names[:5])}.")
         if (remaining_s := self._shutdown_until_s - self._process.loop.time()) > 0:
             problems.append(
                 "A shutdown is uploading the last records, so tiered topics reject writes. If that command has been "
