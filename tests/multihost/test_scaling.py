@@ -212,7 +212,7 @@ def test_quorum_recovers_from_one_voter_and_survives_the_return_of_the_old_disks
         host.power_off()
     cluster.wait_for(lambda status: voter_addresses(status) == [cluster.head.address], "the loss of two voters")
 
-    cluster.head.run("rayqueue", "quorum", "recover", "--yes")
+    follow_advice(cluster, "recover", "--yes")
 
     assert cluster.read("events") == list(range(100))
     cluster.write("events", range(100, 150))
