@@ -49,6 +49,7 @@ SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
 SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
 SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
 SAMPLE_0_5 = Path(__file__).with_name("data-0.5")
+SAMPLE_0_6 = Path(__file__).with_name("data-0.6")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
@@ -70,7 +71,7 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
 def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
@@ -95,7 +96,7 @@ def finalize_level_4(data_dir: Path) -> None:
 def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
-    if sample != SAMPLE_0_5 and "cluster" not in omitted:
+    if sample in (SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4) and "cluster" not in omitted:
         finalize_level_4(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
@@ -295,11 +296,23 @@ class TestRelease05(TestRelease04):
         assert sorted(source.column("bytes")) == [b"a new text", b"edited", b"unchanged"]
 
 
-@pytest.fixture
-def env_from_older_instant(tmp_path: Path) -> Iterator[Env]:
-    instant = datetime.fromisoformat((SAMPLE_0_5 / "older-instant.txt").read_text())
+class TestRelease06(TestRelease05):
+    sample = SAMPLE_0_6
+
+    def test_replaced_file_is_read_once_overwrites_are_allowed(self, env, monkeypatch):
+        monkeypatch.chdir(env.cluster.data_dir.parent)
+        os.utime("exports/prices.jsonl", (0, 0))
+        source = file_source(env, Path("exports"), "prices", name="importer", allow_overwrites=True)
+        assert source.states() == {"prices.jsonl": "changed"}
+        source.run_once()
+        assert source.column() == [1, 22]
+
+
+@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
+def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
+    instant = datetime.fromisoformat((request.param / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
-    yield from open_sample(SAMPLE_0_5, tmp_path / "sample", "cluster", **options)
+    yield from open_sample(request.param, tmp_path / "sample", "cluster", **options)
 
 
 @pytest.mark.slow
@@ -307,7 +320,7 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
     assert values(env_from_older_instant, "deleted") == [b"rescued"]
 
 
-@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
 
@@ -366,7 +379,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_5, 4)], ids=["data-0.5"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_5, 4), (SAMPLE_0_6, 4)], ids=["data-0.5", "data-0.6"])
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -387,7 +400,7 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_5], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

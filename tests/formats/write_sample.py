@@ -8,6 +8,7 @@ release has begun to store. The history of this file shows how the earlier sampl
     backup/    its backup
     landing/   the files of its source
     documents/ the files of a source that tracks changes
+    exports/   a file that was replaced after its source had read it
     pickles/   the values that cross Ray
 
 The script sets the wall clock to the year 2100. No retention, expiration or timeout that counts from a stored time has
@@ -271,6 +272,17 @@ class SampleWriter:
         with contextlib.closing(Env(self.cluster)) as env:
             file_source(env, directory, "documents", name="mirror", format="binary", track_changes=True).run_once()
 
+    def write_replaced_file(self) -> None:
+        """A source without `allow_overwrites` has found that the file that it had read was replaced."""
+        path = Path("exports", "prices.jsonl")
+        path.parent.mkdir()
+        self.admin.create_topic("prices", schema=pa.schema({"n": pa.int64()}))
+        with contextlib.closing(Env(self.cluster)) as env:
+            for content in ('{"n": 1}\n', '{"n": 22}\n'):
+                path.write_text(content)
+                os.utime(path, (0, 0))
+                file_source(env, path.parent, "prices", name="importer").run_once()
+
     def write_older_instant(self) -> None:
         """Leaves a topic that only an older instant of the backup has."""
         self.admin.create_topic("deleted")
@@ -329,6 +341,7 @@ def write() -> list[object]:
         writer.write_file_source()
         writer.write_paused_stage()
         writer.write_documents()
+        writer.write_replaced_file()
         writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
