@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
-from rayqueue.errors import RayQueueError, TopicAlreadyExists
+from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, for_this_cluster, json_option
+from rayqueue.errors import ClusterNotRunning, RayQueueError, TopicAlreadyExists
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
@@ -35,18 +35,24 @@ def _topic_options(default_topic: str) -> Callable[[F], F]:
         "-p",
         "--partitions",
         type=click.IntRange(min=1),
-        default=1,
-        show_default=True,
-        help="Number of partitions, if the topic is created.",
+        help="Number of partitions. An existing topic must have this number. Default: 1 for a new topic.",
     )
     replication_factor = click.option(
         "-r",
         "--replication-factor",
         type=click.IntRange(min=1),
-        help="Number of replicas, if the topic is created. Default: the cluster's default.",
+        help="Number of replicas. An existing topic must have this number. Default: the cluster's default.",
     )
     return lambda command: topic(partitions(replication_factor(command)))
 
+
+_compression_option = click.option(
+    "--compression",
+    type=click.Choice(["none", "lz4", "zstd"]),
+    default="none",
+    show_default=True,
+    help="Compression codec. Random values do not shrink, so this measures only the cost of compression.",
+)
 
 _acks_option = click.option(
     "--acks",
@@ -71,8 +77,9 @@ def _linger_option(default: float) -> Callable[[F], F]:
 def perf() -> None:
     """Measure the throughput and latency of a running cluster.
 
-    The commands use random values. They print their progress on standard error once per second, and a summary on
-    standard output at the end. Sizes and rates count only the bytes of the values.
+    The command `cluster` uses clients on all nodes, and the others use one client on this machine. They write random
+    values, print their progress on standard error, and print a summary on standard output. Sizes and rates count only
+    the bytes of the values.
     """
 
 
@@ -104,18 +111,12 @@ def perf() -> None:
 )
 @_acks_option
 @_linger_option(5)
-@click.option(
-    "--compression",
-    type=click.Choice(["none", "lz4", "zstd"]),
-    default="none",
-    show_default=True,
-    help="Compression codec. Random values do not shrink, so this measures only the cost of compression.",
-)
+@_compression_option
 @json_option
 @connection_options
 def produce(
     topic: str,
-    partitions: int,
+    partitions: int | None,
     replication_factor: int | None,
     records: int,
     size: int,
@@ -154,7 +155,7 @@ def produce(
     progress = _progress("Sent", records)
 
     with connection.admin() as admin:
-        _create_if_missing(admin, topic, partitions, replication_factor)
+        _prepare_topic(admin, topic, partitions, replication_factor)
         offsets_before = _offset_range(admin, topic)
         with RayqueueWriter(topic, settings, on_ack=latencies.append) as writer:
             if rate is not None:
@@ -230,7 +231,7 @@ def consume(
 @connection_options
 def e2e(
     topic: str,
-    partitions: int,
+    partitions: int | None,
     replication_factor: int | None,
     rate: float,
     seconds: float,
@@ -256,7 +257,7 @@ def e2e(
 
     _check_timed_size(size)
     with connection.admin() as admin:
-        _create_if_missing(admin, topic, partitions, replication_factor)
+        _prepare_topic(admin, topic, partitions, replication_factor)
         _offset_range(admin, topic)  # Rejects an unsuitable topic.
     records = max(1, round(rate * seconds))
     settings = connection.settings()
@@ -267,6 +268,93 @@ def e2e(
     _print_summary("Delivered", sent, "End-to-end", latencies, as_json)
 
 
+@perf.command()
+@click.option(
+    "--clients",
+    type=click.IntRange(min=1),
+    help="Number of clients, each of which writes and then reads. They take the nodes in turn, starting with those of "
+    "the brokers. Default: one for each Ray node, but at most 16.",
+)
+@click.option(
+    "-p",
+    "--partitions",
+    type=click.IntRange(min=1),
+    help="Number of partitions of each topic. Default: two for each replica actor of the cluster.",
+)
+@click.option(
+    "-r",
+    "--replication-factor",
+    type=click.IntRange(min=1),
+    help="Number of replicas. Default: the cluster's default.",
+)
+@click.option("--seconds", type=DurationType(0.1), default=7, show_default=True, help="Duration of each step.")
+@click.option(
+    "-n",
+    "--records",
+    type=click.IntRange(min=1),
+    help="Maximum number of records that all clients together write in a step. Default: as many as the time and the "
+    "disks allow.",
+)
+@click.option("--size", type=int, default=100, show_default=True, help="Size of a value in bytes. The minimum is 16.")
+@click.option(
+    "--batch-records",
+    type=click.IntRange(min=1),
+    help="Maximum number of records in each table. Default: as many as have 250 KB.",
+)
+@click.option(
+    "--rate", type=_POSITIVE_NUMBER, default=1000, show_default=True, help="Records per second in the latency step."
+)
+@_acks_option
+@_linger_option(0)
+@_compression_option
+@json_option
+@connection_options
+def cluster(
+    acks: str, linger: float, compression: str, as_json: bool, connection: ConnectionOptions, **options: Any
+) -> None:
+    """Measure the whole cluster in about a minute.
+
+    Ray actors on the nodes write as fast as they can, and then read and verify the records. They do that with tables,
+    with records that the producer batches, and with single events that are each stored as their own batch. The last
+    step measures the latency from a producer to a consumer on one node.
+
+    A consumer reads over the network from the leaders on other hosts, and repeats its partitions until the time is
+    over. The report has each broker's share of the tables that were read, and names a broker that is clearly slower.
+    The rate of a broker also counts offsets and timestamps, so you can compare it with the speed of its link.
+
+    The command competes with other clients for links and CPUs. It writes to temporary topics, and uses at most a
+    quarter of the room on the fullest disk. It removes its topics and actors at the end, also after Ctrl-C.
+
+    Examples:
+
+    \b
+        rayqueue perf cluster
+        rayqueue perf cluster --clients 8 --size 1000 --json
+    """
+    output.reserve_stdout()
+    from rayqueue.cli.perf.cluster import ClusterMeasurement, Options
+    from rayqueue.data.connection import connect
+    from rayqueue.ray_api import ray_session
+
+    _check_timed_size(options["size"])
+    producer_settings = {"acks": acks, "linger.ms": linger, "compression.type": compression}
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(ray_session.attached(ray_session.Needs.RAYQUEUE))
+        except ClusterNotRunning as error:
+            if connection.through_ray or isinstance(error, ray_session.RayAuthenticationFailed):
+                raise
+            raise ClusterNotRunning(
+                "The clients of this command are Ray actors, but Ray is not running. Run it on a node of the Ray "
+                "cluster, or set RAY_ADDRESS. 'rayqueue perf produce' works without Ray."
+            ) from error
+        metadata, settings = stack.enter_context(connect(connection.settings()))
+        admin = stack.enter_context(connection.admin())
+        ClusterMeasurement(admin, metadata, settings, Options(**options, producer_settings=producer_settings)).run(
+            as_json
+        )
+
+
 def _check_timed_size(size: int) -> None:
     from rayqueue.cli.perf.latency import MIN_VALUE_SIZE
 
@@ -274,10 +362,21 @@ def _check_timed_size(size: int) -> None:
         raise click.UsageError(f"--size must be at least {MIN_VALUE_SIZE}, because each value carries its send time.")
 
 
-def _create_if_missing(admin: AdminClient, topic: str, partitions: int, replication_factor: int | None) -> None:
-    # `exist_ok` would reject an existing topic that has a different number of partitions.
+def _prepare_topic(admin: AdminClient, topic: str, partitions: int | None, replication_factor: int | None) -> None:
+    """Creates the topic if it is missing, and prints its numbers of partitions and replicas.
+
+    Raises:
+        RayQueueError: The topic exists, and one of these numbers is not the requested one.
+    """
     with contextlib.suppress(TopicAlreadyExists):
-        admin.create_topic(topic, partitions, replication_factor)
+        admin.create_topic(topic, partitions or 1, replication_factor)
+    found = admin.describe_topic(topic).partitions
+    replicas = len(found[0].replicas)
+    layout = f"{output.count_text(len(found), 'partition')} with {output.count_text(replicas, 'replica')}"
+    if partitions not in (None, len(found)) or replication_factor not in (None, replicas):
+        advice = f"Choose another topic with --topic, or run 'rayqueue topic delete {topic}' first."
+        raise RayQueueError(f"Topic {topic!r} already exists, and has {layout}. {for_this_cluster(advice)}")
+    output.info(f"Writing to topic {topic!r}, which has {layout}.")
 
 
 def _offset_range(admin: AdminClient, topic: str) -> range:
@@ -320,16 +419,8 @@ def _print_summary(verb: str, transfer: Transfer, latency_kind: str, latencies: 
 
     latency_ms = percentiles_ms(latencies) if latencies else {}
     if as_json:
-        output.write_json(
-            {
-                "records": transfer.records,
-                "bytes": transfer.size,
-                "seconds": round(transfer.seconds, 4),
-                "records_per_second": round(transfer.records_per_second, 1),
-                "megabytes_per_second": round(transfer.megabytes_per_second, 2),
-                "latency_ms": {name: round(value, 3) for name, value in latency_ms.items()},
-            }
-        )
+        rounded = {name: round(value, 3) for name, value in latency_ms.items()}
+        output.write_json({**transfer.to_dict(), "latency_ms": rounded})
         return
     output.write(
         f"{verb} {output.count_text(transfer.records, 'record')} ({transfer.size / 1e6:,.1f} MB) in "

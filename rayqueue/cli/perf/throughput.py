@@ -46,6 +46,16 @@ class Transfer:
     def megabytes_per_second(self) -> float:
         return self.size / self.seconds / 1e6
 
+    def to_dict(self) -> dict[str, float]:
+        """Returns the figures for the JSON of a command."""
+        return {
+            "records": self.records,
+            "bytes": self.size,
+            "seconds": round(self.seconds, 4),
+            "records_per_second": round(self.records_per_second, 1),
+            "megabytes_per_second": round(self.megabytes_per_second, 2),
+        }
+
 
 def value_pool(size: int) -> list[bytes]:
     """Returns random values of `size` bytes for `produce_records`."""

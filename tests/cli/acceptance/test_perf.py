@@ -61,6 +61,16 @@ def test_e2e_ignores_records_that_were_already_in_the_topic(run: Cli) -> None:
     assert 0 < summary["latency_ms"]["p50"] <= summary["latency_ms"]["max"]
 
 
+@pytest.mark.parametrize("command", ["produce", "e2e"])
+@pytest.mark.parametrize("option", [("--partitions", 6), ("--replication-factor", 2)])
+def test_existing_topic_with_another_layout_is_rejected(env: Env, run: Cli, command: str, option: tuple) -> None:
+    topic = env.topic(partitions=1)
+
+    run("perf", command, "--topic", topic, *option, status=FAILURE)
+
+    assert env.admin.describe_topic(topic).records == 0
+
+
 def test_consume_rejects_an_empty_topic(env: Env, run: Cli) -> None:
     run("perf", "consume", "--topic", env.topic(), status=FAILURE)
 
