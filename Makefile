@@ -19,7 +19,7 @@
 #   make chaos           Inject random faults into a cluster on Ray
 #   make chaos-check     Run fixed chaos seeds and planted bugs
 #   make chaos-restore   Kill a pipeline ten times, delete all disks, and restore it from its backup
-#   make bench           Run the benchmarks
+#   make bench           Run the default benchmarks, which take less than 45 minutes
 #   make bench-multihost Measure the scale-out on hosts in network namespaces (requires root)
 #   make lint            Check the style and the import rules
 #   make format          Format the code, and update the generated references in docs/

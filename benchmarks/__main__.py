@@ -22,11 +22,11 @@ import click
 
 from benchmarks.metrics import Metric
 from benchmarks.report import format_number, format_report
-from benchmarks.results import Results, describe_environment
+from benchmarks.results import UNOPTIMIZED_BUILD, Results, describe_environment
 from benchmarks.session import Options, Session
 from benchmarks.summary import format_summary
 from benchmarks.systems import kafka_install
-from benchmarks.workloads import WORKLOADS
+from benchmarks.workloads import DEFAULT_WORKLOADS, WORKLOADS
 from benchmarks.workloads.base import Workload
 
 _EXIT_INTERRUPTED = 130
@@ -38,6 +38,7 @@ _GROWTH_CHART = _DOCS / "images" / "growth.png"
 _SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
+_GROWTH_RESULTS = _PACKAGE / "results" / "0.5.0.json"
 _SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
@@ -47,15 +48,16 @@ _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a co
 
 @click.group(context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 def main() -> None:
-    """Measure rayqueue against Kafka, ray.util.queue and ray.data.read_kafka."""
+    """Measure rayqueue against Kafka, Redis, ray.util.queue and ray.data.read_kafka."""
 
 
 @main.command("list")
 def list_workloads() -> None:
-    """List the workloads and what they measure."""
+    """List the workloads and what they measure. A star marks those that run by default."""
     for workload in WORKLOADS:
+        label = f"{workload.name} *" if workload in DEFAULT_WORKLOADS else workload.name
         for index, metric in enumerate(workload.metrics):
-            click.echo(f"{'' if index else workload.name:20} {metric.title}")
+            click.echo(f"{'' if index else label:22} {metric.title}")
 
 
 @main.command()
@@ -108,12 +110,13 @@ def run(
     cache_dir: Path,
     checkout: Path | None,
 ) -> None:
-    """Run the workloads with the given NAMES, or all of them, and print the report.
+    """Run the workloads with the given NAMES, or the default ones, and print the report.
 
-    A name may be a pattern, such as 'latency-*'. A full run takes two to three hours. If a workload fails, the run
-    continues and exits with status 1. A missed target does not affect the exit status.
+    The default ones take less than 45 minutes. A name may be a pattern, such as 'latency-*'. The pattern '*' selects
+    all workloads, which take about three hours. If a workload fails, the run continues and exits with status 1. A
+    missed target does not affect the exit status.
     """
-    selected = _select(names)
+    selected = _select(names) if names else DEFAULT_WORKLOADS
     workloads = [workload for workload in WORKLOADS if workload in selected]
     if not str(cache_dir).startswith("~"):  # Each node expands "~" to its own home directory.
         cache_dir = cache_dir.resolve()
@@ -129,6 +132,12 @@ def run(
     if results.environment.get("quick", quick) != quick:
         raise click.UsageError(f"Cannot mix quick and full results in {output}.")
     results.environment |= {**describe_environment(), "rounds": options.rounds, "quick": quick}
+    if results.environment["python_build"] == UNOPTIMIZED_BUILD and not quick:
+        click.echo(
+            "This Python lacks profile-guided optimization, which makes small requests about a quarter slower. For "
+            "figures that you publish, run: make bench PYTHON=/usr/bin/python3 VENV=build/optimized",
+            err=True,
+        )
 
     signal.signal(signal.SIGINT, _interrupt)
     try:
@@ -176,8 +185,8 @@ def plot_growth(file: Path, image: Path) -> None:
 def publish() -> None:
     """Update the tables and the charts in the documentation and the README from the files in benchmarks/results.
 
-    A table follows a comment with the arguments of the report command, such as <!-- report: published.json cpu -->.
-    Each page describes a run only below its first table.
+    A table follows a comment with the arguments of the report command, such as <!-- report: published.json queue -->.
+    Each page describes a run below its first table, and names the release below every table with older figures.
     """
     from benchmarks.chart import draw_scale_out_chart  # Importing Matplotlib is slow.
 
@@ -185,9 +194,12 @@ def publish() -> None:
         parameters = report.make_context("report", shlex.split(match[2])).params
         del parameters["chart"]
         table, notes = _format_file(**parameters).split("\n\n")
+        version = Results.load(parameters["file"]).environment["versions"]["rayqueue"]
         if notes not in earlier_notes:
             earlier_notes.add(notes)
             table += f"\n\n{notes}"
+        elif parameters["file"].name != _PUBLISHED_RESULTS.name:
+            table += f"\n\nMeasured with rayqueue {version}."
         return f"{match[1]}\n{table}\n\n{match[3]}"
 
     with contextlib.chdir(_PACKAGE / "results"):
@@ -197,7 +209,7 @@ def publish() -> None:
     summary = format_summary(published, _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
-    _draw_growth_chart(published, _GROWTH_CHART)
+    _draw_growth_chart(Results.load(_GROWTH_RESULTS), _GROWTH_CHART)
     draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
     names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART, _SCALE_OUT_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")

@@ -91,7 +91,7 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
         write(0.985, row, bar.theirs, ha="right", color=_MUTED)
 
     environment = results.environment
-    title = f"rayqueue compared with Kafka {environment['kafka']}"
+    title = f"rayqueue {environment['versions']['rayqueue']} compared with Kafka {environment['kafka']}"
     canvas.text(0.02, 1 - 0.33 / height, title, fontsize=13, weight="bold", color=_TEXT)
     canvas.legend(
         handles=[Patch(color=_LOSS, label="Kafka is better"), Patch(color=_WIN, label="rayqueue is better")],
@@ -105,7 +105,7 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
     setup = f"one machine with {environment['cores']} cores" if machines == 1 else f"{machines} machines"
     footnote = (
         f"Median of {environment['rounds']} rounds on {setup}, with range, log scale. "
-        "RF: replication factor. M/s: million records/s."
+        "RF: replication factor. k/s: thousand records/s."
     )
     canvas.text(0.02, 0.13 / height, footnote, fontsize=8, color=_MUTED)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -120,8 +120,8 @@ def _bar(metric: Metric, figure: Figure) -> _Bar:
 
 def _quantity(value: float, unit: str) -> str:
     """Formats a figure in a unit that keeps it short."""
-    if unit == "records/s":
-        return f"{value / 1e6:.2f} M/s"
+    if unit in ("records/s", "rows/s"):
+        return f"{format_number(value / 1e3)} k/s"
     if unit == "MB/s":
         return f"{value / 1e3:.2f} GB/s"
     return f"{format_number(value)} {unit}"
@@ -153,6 +153,7 @@ def draw_growth_chart(results: Results, path: Path) -> None:
     for axes, dimension in zip(grid[-1], dimensions, strict=True):
         axes.set_xlabel(dimension.name.capitalize())
     grid[0][0].legend(frameon=False)
+    canvas.supxlabel(f"Measured with rayqueue {results.environment['versions']['rayqueue']}.", fontsize=9, color=_MUTED)
     path.parent.mkdir(parents=True, exist_ok=True)
     canvas.savefig(path)
 
@@ -178,7 +179,8 @@ def draw_scale_out_chart(results: Results, path: Path) -> None:
     canvas.legend(*plots[0].get_legend_handles_labels(), loc="outside upper center", ncols=3, frameon=False)
     footnote = (
         f"The hosts are network namespaces on one machine, with links of {scale_out.LINK_MB_PER_S} MB/s. "
-        f"Three replicas. Median and range of {results.environment['rounds']} rounds."
+        f"Three replicas. Median and range of {results.environment['rounds']} rounds, "
+        f"with rayqueue {results.environment['versions']['rayqueue']}."
     )
     canvas.supxlabel(footnote, fontsize=9, color=_MUTED)
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -49,6 +49,10 @@ def describe_run(results: Results) -> str:
     versions = dict(environment["versions"])
     if "kafka" in environment:
         versions |= {"Kafka": environment["kafka"], "Java": environment["java"]}
+    if "redis" in environment:
+        versions["Redis"] = environment["redis"]
+    if "python_build" in environment:
+        versions["Python"] += f" ({environment['python_build']})"
     machines = environment.get("machines", 1)
     sentences = [
         f"Measured on {'one machine' if machines == 1 else f'{machines} machines, driven from one'}",

@@ -9,6 +9,8 @@ import json
 import platform
 import re
 import subprocess
+import sys
+import sysconfig
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -17,6 +19,8 @@ import psutil
 
 import rayqueue
 from benchmarks.metrics import Figure
+
+UNOPTIMIZED_BUILD = "built without PGO"
 
 
 @dataclass
@@ -68,12 +72,22 @@ def describe_environment() -> dict[str, Any]:
         "memory_gib": round(psutil.virtual_memory().total / 2**30),
         "os": f"{platform.system()} {platform.release().partition('-')[0]}",
         "commit": _git_commit(),
+        "python_build": describe_python_build(),
         "versions": {
             "Python": platform.python_version(),
             "rayqueue": rayqueue.__version__,  # The metadata of an editable installation can be outdated.
             **{package: importlib.metadata.version(package) for package in packages},
         },
     }
+
+
+def describe_python_build() -> str:
+    """Returns whether this interpreter has profile-guided optimization (PGO), or which distribution has built it."""
+    if "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS"):
+        return "built with PGO"
+    if sys.base_prefix == "/usr":  # Debian optimizes its interpreter, but reports the options of another build.
+        return f"built by {platform.freedesktop_os_release()['NAME']}"
+    return UNOPTIMIZED_BUILD
 
 
 def _git_commit() -> str | None:

@@ -9,17 +9,28 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
 
-# The key of each metric in the table, with a label that needs no knowledge of the benchmarks.
-ROWS = {
-    "produce_records": "Produce single records from Python",
-    "rows_rate": "Produce typed rows, as JSON for Kafka",
-    "consume_records": "Consume single records in Python",
-    "batches_in_rf1": "Write Arrow batches",
-    "ray_data_read": "Read a topic with Ray Data",
-    "latency_rf1_1k_p50": "Median latency from producer to consumer",
-    "failover_killed": "Pause of writes after a leader is killed",
-    "kafka_events_in": "Produce JSON with a Kafka client",
-    "kafka_events_out": "Consume JSON with a Kafka client",
+# The sections of the table. Each has the keys of its metrics, with labels that need no knowledge of the benchmarks.
+SECTIONS = {
+    "Single events": {
+        "row_latency_10": "Latency from producer to consumer",
+        "rows_rate": "Write in a loop, which the producer batches",
+        "events_10_dicts": "Read as dicts",
+        "events_10_dicts_to_msgspec": "The same if Kafka uses msgspec",
+        "events_10_ray_data": "Read with Ray Data",
+        "events_10_typed_disk": "Size on disk",
+    },
+    "Tables": {
+        "batches_in_rf1": "Write",
+        "growth_partitions_12_rate": "Write by key",
+        "batches_out_streamed": "Read",
+        "ray_data_read": "Read with Ray Data",
+        "batches_disk": "Size on disk",
+    },
+    "Kafka's client": {
+        "kafka_events_in": "Write JSON",
+        "kafka_events_out": "Read JSON",
+        "failover_killed_kafka_client": "Pause after a leader is killed",
+    },
 }
 # The keys of the metrics that use a Kafka client with both systems have these prefixes.
 KAFKA_CLIENT_PREFIXES = ("kafka_", "share_kafka_client")
@@ -28,20 +39,25 @@ SMALLEST_DIFFERENCE = 1.1
 
 
 def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
-    """Returns a Markdown table with the `ROWS` and the worst rate of a Kafka client.
+    """Returns a Markdown table with the `SECTIONS`, and with the worst rate of a Kafka client as its last row.
 
-    The results must come from a full run with Kafka.
+    The results must come from a default run with Kafka.
     """
-    by_key = {metric.key: metric for metric in metrics}
-    worst = _worst_kafka_client_rate(results, metrics)
-    rows = {**ROWS, worst.key: f"The worst rate of a Kafka client ({worst.title})"}
-    lines = ["| Workload | rayqueue | Kafka | Faster |", "| :-- | --: | --: | :-- |"]
-    for key, label in rows.items():
+    by_key = {metric.key: metric for metric in metrics if metric.key in results.figures}
+    worst = _worst_kafka_client_rate(results, list(by_key.values()))
+    rows = []
+    for section, labels in SECTIONS.items():
+        for index, (key, label) in enumerate(labels.items()):
+            rows.append(("" if index else f"**{section}**", label, key))
+    rows.append(("", f"Worst rate ({worst.title})", worst.key))
+
+    lines = ["| | Workload | Unit | rayqueue | Kafka | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
+    for section, label, key in rows:
         metric = by_key[key]
         figure = results.figures[key]
-        ours = f"{format_number(figure.median)} {metric.unit}"
-        theirs = f"{format_number(statistics.median(figure.peer_values))} {metric.unit}"
-        lines.append(f"| {label} | {ours} | {theirs} | {_name_winner(metric, figure)} |")
+        ours = format_number(figure.median)
+        theirs = format_number(statistics.median(figure.peer_values))
+        lines.append(f"| {section} | {label} | {metric.unit} | {ours} | {theirs} | {_name_winner(metric, figure)} |")
     return "\n".join(lines)
 
 
@@ -58,5 +74,5 @@ def _name_winner(metric: Metric, figure: Figure) -> str:
     winner = "rayqueue" if (ratio > 1) == metric.higher_is_better else "Kafka"
     verdict = f"{winner}, {float(f'{factor:.2g}'):g} times"
     if min(figure.ratios) < 1 < max(figure.ratios):
-        return f"{verdict}, but not in every round"
+        return f"{verdict}, not always"
     return verdict

@@ -48,7 +48,7 @@ def test_every_workload_runs(tmp_path: Path) -> None:
     results, data_dir = tmp_path / "results.json", tmp_path / "data"
     data_dir.mkdir()
 
-    benchmarks("run", "--quick", "--no-kafka", "--data-dir", data_dir, "--output", results)
+    benchmarks("run", "*", "--quick", "--no-kafka", "--data-dir", data_dir, "--output", results)
 
     workloads = {line.split()[0] for line in benchmarks("list").splitlines() if not line.startswith(" ")}
     assert set(json.loads(results.read_text())["seconds"]) == workloads

@@ -55,7 +55,6 @@ WORKLOADS: list[Workload] = [
     single_writes.LATENCY,
     single_writes.CPU,
     batches.BURST_RF1,
-    batches.SUSTAINED_RF1,
     batches.PRODUCE_FSYNC,
     batches.CONSUME,
     batches.CPU,
@@ -72,7 +71,6 @@ WORKLOADS: list[Workload] = [
     decoding.PROTOBUF,
     queues.THROUGHPUT,
     queues.DELAYED,
-    queues.WAIT,
     share_groups.WORKLOAD,
     transactions.THROUGHPUT,
     transactions.LATENCY,
@@ -93,7 +91,6 @@ WORKLOADS: list[Workload] = [
     connections.WORKLOAD,
     overload.WORKLOAD,
     security.ACLS,
-    security.QUOTAS,
     tiering.READ,
     tiering.PRODUCE,
     backup.PRODUCE,
@@ -104,15 +101,40 @@ WORKLOADS: list[Workload] = [
     batches.BURST_RF3,
     batches.SUSTAINED_RF3,
     latency.RF3,
-    latency.RF3_12_PARTITIONS,
     backup.HOLD,
     failover.WORKLOAD,
     failover.WITH_MANY_PARTITIONS,
     # Three and more brokers, without Kafka
-    growth.KEYED_TABLES,
     growth.BROKERS,
     growth.PRODUCERS,
     growth.WORKERS,
     # Hosts with limited links
     *scale_out.WORKLOADS.values(),
 ]
+
+DEFAULT_WORKLOADS: list[Workload] = [
+    # The targets of the present release
+    single_events.NARROW,
+    single_events.WIDE,
+    single_writes.LATENCY,
+    single_writes.CPU,
+    typed_rows.AGAINST_JSON,
+    batches.BURST_RF1,
+    batches.CONSUME,
+    growth.PARTITIONS,
+    # The other rows of the README. It names the worst rate of a Kafka client, which is usually one of the last two.
+    ray_data.WORKLOAD,
+    failover.WORKLOAD,
+    kafka_services.EVENTS,
+    kafka_services.ZSTD,
+    share_groups.WORKLOAD,
+    # The other comparisons that a user makes first
+    single_events.TRANSACTIONS,
+    records.PRODUCE,
+    records.CONSUME,
+    latency.RF1_1K,
+    latency.RF3,
+    batches.BURST_RF3,
+    queues.THROUGHPUT,
+]
+"""The workloads of a run without names. Together they must take less than 45 minutes on two cores."""

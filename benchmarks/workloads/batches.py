@@ -34,11 +34,11 @@ def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
 
 IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.1)
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
-IN_RF1_SUSTAINED = _rate("batches_in_rf1_sustained", "Arrow batches in, RF 1, sustained")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
 OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 1.0)
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
+DISK = Metric("batches_disk", "Arrow batches: disk space for a value of 100 bytes", "bytes/record")
 CPU_MAPPED = Metric(
     "cpu_mapped",
     "CPU per GB, batches in and out, mapped",
@@ -165,7 +165,8 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
                 return float(consume(rows).megabytes_per_second)
 
         streamed, mapped = _read_modes(session, system, topics[system], settings, read)
-        return {OUT_STREAMED: streamed, OUT_MAPPED: mapped}
+        disk_bytes = system.segment_bytes(topics[system]) / (rows + BATCH_ROWS)
+        return {OUT_STREAMED: streamed, OUT_MAPPED: mapped, DISK: disk_bytes}
 
     with contextlib.ExitStack() as stack:
         topics = {system: stack.enter_context(system.topic()) for system in systems}
@@ -213,7 +214,6 @@ def run_cpu(session: Session) -> dict[Metric, Figure]:
 
 BURST_RF1 = _produce_workload("batches-in-rf1", IN_RF1, brokers=1, megabytes=700, segment_bytes=BURST_SEGMENT_BYTES)
 BURST_RF3 = _produce_workload("batches-in-rf3", IN_RF3, brokers=3, megabytes=250, segment_bytes=BURST_SEGMENT_BYTES)
-SUSTAINED_RF1 = _produce_workload("sustained-rf1", IN_RF1_SUSTAINED, brokers=1, megabytes=1500, is_sustained=True)
 SUSTAINED_RF3 = _produce_workload("sustained-rf3", IN_RF3_SUSTAINED, brokers=3, megabytes=500, is_sustained=True)
 PRODUCE_FSYNC = _produce_workload(
     "batches-in-fsync",
@@ -223,5 +223,5 @@ PRODUCE_FSYNC = _produce_workload(
     kafka_tunings=[_KAFKA_LARGE_REQUESTS],
     config={"flush.messages": 1},
 )
-CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_MAPPED], run_consume)
+CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_MAPPED, DISK], run_consume)
 CPU = Workload("cpu", [CPU_MAPPED, CPU_STREAMED], run_cpu)

@@ -70,7 +70,9 @@ class Dimension:
         key = f"growth_{self.name}_{size}_{measure}"
         title = f"Growth, {self.name} = {size}: {title}"
         if measure == "rate":
-            return Metric(key, title, unit, higher_is_better=True, target_ratio=self.rate_targets.get(size))
+            target = self.rate_targets.get(size)
+            label = None if target is None else f"Keyed tables in, {size} {self.name}"
+            return Metric(key, title, unit, higher_is_better=True, target_ratio=target, chart_label=label)
         return Metric(key, title, unit)
 
     def metrics(self) -> list[Metric]:
@@ -97,10 +99,6 @@ DIMENSIONS = (BY_PARTITIONS, BY_BROKERS, BY_PRODUCERS, BY_WORKERS)
 
 PARTITION_COST = Metric("growth_partitions", "CPU for a keyed row with 768 partitions", "µs/row")
 REPLICA_COST = Metric("growth_brokers", "The replicas' CPU for a row with 12 brokers", "µs/row")
-KEYED_RATES = {
-    size: Metric(f"keyed_{size}", f"Keyed tables, {size} brokers", "rows/s", higher_is_better=True) for size in (3, 12)
-}
-KEYED_COST = Metric("keyed_cpu", "Keyed tables, 12 brokers: the replicas' CPU beyond idle", "µs/row")
 IDLE_COST = Metric("growth_idle", "Idle CPU of each of 12 brokers", "% of a core", target_ratio=1.1)
 COORDINATOR_COST = Metric("growth_coordinators", "Idle CPU of all coordinators with 12 brokers", "% of a core")
 
@@ -125,15 +123,14 @@ def _table() -> pa.RecordBatch:
 
 
 @contextlib.contextmanager
-def _rayqueue_producer(connection: dict[str, Any], topic: str, joined: int = 1) -> Iterator[Callable[[int], float]]:
-    """Yields a function that writes a number of tables, `joined` in each call, and returns its CPU time in seconds."""
+def _rayqueue_producer(connection: dict[str, Any], topic: str) -> Iterator[Callable[[int], float]]:
+    """Yields a function that writes a number of tables, and returns its CPU time in seconds."""
     table = _table()
 
     def produce(tables: int) -> float:
         started_s = time.process_time()
-        for done in range(0, tables, joined):
-            count = min(joined, tables - done)
-            producer.produce_batch(topic, table if count == 1 else pa.concat_batches([table] * count))
+        for _ in range(tables):
+            producer.produce_batch(topic, table)
         producer.flush()
         return time.process_time() - started_s
 
@@ -168,12 +165,12 @@ def _packets_sent(session: Session) -> int:
     return sum(node.run(host.network_packets_sent) for node in one_per_host(session.nodes))
 
 
-def _write(session: Session, system: System, topic: str, partitions: int, producers: int, joined: int = 1) -> Cost:
+def _write(session: Session, system: System, topic: str, partitions: int, producers: int) -> Cost:
     """Measures one round in which the producers share the tables. The CPU time is that of clients and servers."""
     tables = _tables_per_round(session) // producers
     rows = tables * producers * TABLE_ROWS
     if isinstance(system, RayqueueSystem):
-        producer = functools.partial(_rayqueue_producer, system.connection, topic, joined)
+        producer = functools.partial(_rayqueue_producer, system.connection, topic)
         replicas = system.processes(role="replica")
     else:
         producer = functools.partial(_kafka_producer, system.kafka_clients, topic, partitions)
@@ -270,29 +267,6 @@ def run_brokers(session: Session) -> dict[Metric, Figure]:
     return figures
 
 
-def run_keyed_tables(session: Session) -> dict[Metric, Figure]:
-    """Compares a call for each table with calls whose tables the application has joined."""
-    figures = {}
-    replica_cpu = {}
-    try:
-        for size, metric in KEYED_RATES.items():
-            system = _settled_cluster(session, brokers=size)
-            partitions = PARTITIONS_PER_BROKER * size
-            with system.topic(partitions, _TOPIC) as topic:
-                write = functools.partial(_write, session, system, topic, partitions, 1)
-                rounds = session.alternate({joined: functools.partial(write, joined) for joined in (1, JOINED_TABLES)})
-                meter = CpuMeter(system.processes(role="replica"))
-                time.sleep(session.scaled(IDLE_WINDOW_S))
-                idle_cores = meter.percent_of_core() / 100
-            by_hand = _values(rounds[JOINED_TABLES], "rate")
-            figures[metric] = Figure(_values(rounds[1], "rate"), "joined by hand", by_hand)
-            replica_cpu[size] = [cost.replica_cpu - 1e6 * idle_cores / cost.rate for cost in rounds[1]]
-    finally:
-        session.stop_clusters()
-    figures[KEYED_COST] = Figure(replica_cpu[12], "3 brokers", replica_cpu[3])
-    return figures
-
-
 # A stage's workers
 
 
@@ -355,5 +329,4 @@ def run_workers(session: Session) -> dict[Metric, Figure]:
 PARTITIONS = Workload("growth-partitions", [PARTITION_COST, *BY_PARTITIONS.metrics()], run_partitions)
 PRODUCERS = Workload("growth-producers", BY_PRODUCERS.metrics(), run_producers)
 WORKERS = Workload("growth-workers", BY_WORKERS.metrics(), run_workers)
-KEYED_TABLES = Workload("growth-keyed", [*KEYED_RATES.values(), KEYED_COST], run_keyed_tables)
 BROKERS = Workload("growth-brokers", [REPLICA_COST, IDLE_COST, COORDINATOR_COST, *BY_BROKERS.metrics()], run_brokers)

@@ -44,16 +44,14 @@ def _workload(
     brokers: int,
     rate: int,
     lingers_ms: dict[str, tuple[float, ...]],
-    partitions: int = 1,
     topic_config: Settings | None = None,
-    in_chart: bool = True,
 ) -> Workload:
     metrics = {
         percentile: Metric(
             f"{name.replace('-', '_')}_{percentile}",
             f"Latency {percentile}, {title}",
             "ms",
-            chart_label=f"Latency {percentile}, {title}" if in_chart else None,
+            chart_label=f"Latency {percentile}, {title}",
         )
         for percentile in ("p50", "p99")
     }
@@ -79,7 +77,7 @@ def _workload(
             return {metric: percentiles[percentile] for percentile, metric in metrics.items()}
 
         with contextlib.ExitStack() as stack:
-            topics = {system: stack.enter_context(system.topic(partitions, topic_config)) for system in systems}
+            topics = {system: stack.enter_context(system.topic(config=topic_config)) for system in systems}
             client_nodes = {system: session.node_apart_from(system.leader_node(topics[system])) for system in systems}
             return session.compare(systems, tunings, measure)
 
@@ -114,13 +112,4 @@ RF3 = _workload(
     brokers=3,
     rate=1000,
     lingers_ms={RAYQUEUE: (0, 1), KAFKA: (0, 1)},
-)
-RF3_12_PARTITIONS = _workload(
-    "latency-rf3-12p",
-    "RF 3, 1,000/s, 12 partitions",
-    brokers=3,
-    rate=1000,
-    partitions=12,
-    lingers_ms={RAYQUEUE: (0, 2), KAFKA: (0, 2)},
-    in_chart=False,  # Three JVMs can saturate a small machine at this rate, which inflates Kafka's latency.
 )

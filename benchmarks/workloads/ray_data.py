@@ -17,10 +17,10 @@ from benchmarks.workloads.records import fill
 
 READ_RATE = Metric(
     "ray_data_read",
-    "Ray Data read",
+    "Ray Data read of large batches",
     "records/s",
     higher_is_better=True,
-    chart_label="Read into Ray Data",
+    chart_label="Large batches into Ray Data",
 )
 
 RECORDS = 1_500_000

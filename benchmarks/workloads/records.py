@@ -25,7 +25,7 @@ PRODUCE_RATE = Metric(
     "`produce()` per record, RF 1",
     "records/s",
     higher_is_better=True,
-    chart_label="produce(), record by record",
+    chart_label="produce() in a loop",
 )
 HEADERS_RATE = Metric(
     "produce_headers",
@@ -46,7 +46,7 @@ CONSUME_RATE = Metric(
     "`consume()` per record",
     "records/s",
     higher_is_better=True,
-    chart_label="consume(), record by record",
+    chart_label="consume() of batched records",
 )
 
 PRODUCED_RECORDS = 1_500_000
@@ -193,7 +193,7 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
     with contextlib.ExitStack() as stack:
         topics = {system: stack.enter_context(system.topic()) for system in systems}
         checksums = {system: fill(session, system, topics[system], records) for system in systems}
-        return session.compare(systems, CONSUMER_TUNINGS, measure)
+        return session.compare(systems, {**CONSUMER_TUNINGS, RAYQUEUE: [{"mapped.reads": False}]}, measure)
 
 
 PRODUCE = Workload("produce", [PRODUCE_RATE, HEADERS_RATE, CALLBACK_RATE], run_produce)

@@ -1,4 +1,4 @@
-"""The cost of ACLs, and the accuracy of quotas."""
+"""The cost of ACLs."""
 
 from __future__ import annotations
 
@@ -19,17 +19,9 @@ from benchmarks.workloads.base import Workload
 
 NATIVE_RATE = Metric("acl_native", "Acknowledged records, one at a time, as a user", "records/s", higher_is_better=True)
 KAFKA_RATE = Metric("acl_kafka", "The same with confluent-kafka", "records/s", higher_is_better=True)
-PRODUCER_ERROR = Metric("quota_produce", "Deviation of a producer from its quota", "%")
-KAFKA_PRODUCER_ERROR = Metric("quota_produce_kafka", "The same with confluent-kafka", "%")
-CONSUMER_ERROR = Metric("quota_fetch", "Deviation of a consumer from its quota", "%")
 
 OTHER_ACLS = 10_000
 RATE_ROUND_S = 2.0
-QUOTA_BYTES_PER_S = 5 << 20
-# A client first uses its burst and fills its buffers.
-QUOTA_WARM_UP_S = 3.0
-QUOTA_ROUND_S = 10.0
-QUOTA_VALUE = bytes(50_000)
 
 _SUPERUSER = "as the superuser"
 
@@ -105,47 +97,4 @@ def run_acls(session: Session) -> dict[Metric, Figure]:
     return figures
 
 
-def _produce_throttled(settings: Settings, topic: str, seconds: float) -> float:
-    with rayqueue.Producer(settings) as producer:
-
-        def send() -> int:
-            futures = [producer.produce(topic, QUOTA_VALUE) for _ in range(10)]
-            return len(QUOTA_VALUE) * sum(future.result().offset >= 0 for future in futures)
-
-        return _rate(send, QUOTA_WARM_UP_S, seconds)
-
-
-def _produce_throttled_with_kafka(settings: Settings, topic: str, seconds: float) -> float:
-    producer = _kafka_producer(settings)
-
-    def send() -> int:
-        for _ in range(10):
-            producer.produce(topic, QUOTA_VALUE)
-        return len(QUOTA_VALUE) * (10 - producer.flush())
-
-    return _rate(send, QUOTA_WARM_UP_S, seconds)
-
-
-def _consume_throttled(settings: Settings, topic: str, seconds: float) -> float:
-    with rayqueue.Consumer(topic, settings, auto_offset_reset="earliest") as consumer:
-        return _rate(lambda: len(QUOTA_VALUE) * len(consumer.consume(1000, 0.05)), QUOTA_WARM_UP_S, seconds)
-
-
-def run_quotas(session: Session) -> dict[Metric, Figure]:
-    system, seconds = session.rayqueue(brokers=1), session.scaled(QUOTA_ROUND_S)
-    clients = {
-        PRODUCER_ERROR: _produce_throttled,
-        KAFKA_PRODUCER_ERROR: _produce_throttled_with_kafka,
-        CONSUMER_ERROR: _consume_throttled,  # The two producers have written more than it reads.
-    }
-    with _user(system) as (admin, user), system.topic() as topic:
-        limits = dict.fromkeys(("producer_byte_rate", "consumer_byte_rate"), QUOTA_BYTES_PER_S)
-        admin.set_quota(limits, user=user["sasl.username"])
-        worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-        rates = {metric: worker.run(client, user, topic, seconds) for metric, client in clients.items()}
-        admin.delete_quota(user=user["sasl.username"])
-    return {metric: Figure([100 * abs(rate / QUOTA_BYTES_PER_S - 1)]) for metric, rate in rates.items()}
-
-
 ACLS = Workload("security-acls", [NATIVE_RATE, KAFKA_RATE], run_acls)
-QUOTAS = Workload("security-quotas", [PRODUCER_ERROR, KAFKA_PRODUCER_ERROR, CONSUMER_ERROR], run_quotas)

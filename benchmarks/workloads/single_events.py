@@ -138,7 +138,8 @@ class Cost(NamedTuple):
 
 
 def _rate_metric(key: str, title: str, target_ratio: float | None = None) -> Metric:
-    return Metric(key, title, "records/s", higher_is_better=True, target_ratio=target_ratio)
+    label = None if target_ratio is None else title.replace("`", "")
+    return Metric(key, title, "records/s", higher_is_better=True, target_ratio=target_ratio, chart_label=label)
 
 
 class ConsumerMetrics(NamedTuple):
@@ -159,7 +160,7 @@ def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> Consume
     return ConsumerMetrics(
         _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if has_targets else None),
         _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if has_targets else None),
-        _rate_metric(f"{key}_untyped", f"{title}: untyped, with `json.loads`", 1.0 if has_targets else None),
+        _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", 1.0 if has_targets else None),
         _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec"),
         _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
         Metric(f"{key}_typed_cpu", f"{title}: server CPU of a typed read", "µs/record"),
@@ -172,7 +173,7 @@ def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> Consume
 NARROW_METRICS = _consumer_metrics("events_10", "Single events, 10 columns")
 WIDE_METRICS = _consumer_metrics("events_100", "Single events, 100 columns")
 TRANSACTION_METRICS = _consumer_metrics("events_transactions", "Small transactions, 10 columns", has_targets=False)
-STAGE_RATE = _rate_metric("events_10_stage", "Single events, 10 columns: a stage that does nothing", 1.0)
+STAGE_RATE = _rate_metric("events_10_stage", "Single events, 10 columns: an empty stage", 1.0)
 RAY_DATA_RATE = _rate_metric("events_10_ray_data", "Single events, 10 columns: Ray Data", 2.0)
 TIERING_CPU = Metric("events_10_tiering", "Single events, 10 columns: CPU of tiering", "µs/record", target_ratio=4.0)
 

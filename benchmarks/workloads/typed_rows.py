@@ -101,6 +101,7 @@ RATE = Metric(
     "rows/s",
     higher_is_better=True,
     target_ratio=2.0,
+    chart_label="produce() of typed rows in a loop",
 )
 
 

@@ -1,0 +1,108 @@
+"""A Redis Stream with a consumer group, which is the usual work queue on Redis.
+
+The server writes each change to its append-only file before it responds, and syncs that file once per second. Like
+rayqueue with one replica, it therefore keeps every acknowledged item if its process is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import secrets
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import redis
+
+from benchmarks.nodes import Node
+from benchmarks.systems.base import wait_until
+
+REDIS = "Redis Streams"
+
+_PROGRAM = "redis-server"
+_STREAM = "items"
+_GROUP = "workers"
+_FIELD = b"item"
+
+
+class RedisQueue:
+    """A handle with the methods of `rayqueue.Queue` that the workloads use. It can be pickled until its first use."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+
+    @functools.cached_property
+    def _client(self) -> redis.Redis:
+        return redis.Redis.from_url(self._url, protocol=2)
+
+    def put(self, item: bytes) -> None:
+        self._client.xadd(_STREAM, {_FIELD: item})
+
+    def get(self) -> bytes:
+        return self.get_nowait_batch(1)[0]
+
+    def put_nowait_batch(self, items: Sequence[bytes]) -> None:
+        pipeline = self._client.pipeline(transaction=False)
+        for item in items:
+            pipeline.xadd(_STREAM, {_FIELD: item})
+        pipeline.execute()
+
+    def get_nowait_batch(self, count: int) -> list[bytes]:
+        """Reads items, and then acknowledges and deletes them in one round trip."""
+        ((_, entries),) = self._client.xreadgroup(_GROUP, "worker", {_STREAM: ">"}, count)
+        ids = [entry_id for entry_id, _ in entries]
+        self._client.pipeline(transaction=False).xack(_STREAM, _GROUP, *ids).xdel(_STREAM, *ids).execute()
+        return [fields[_FIELD] for _, fields in entries]
+
+
+def is_installed(node: Node) -> bool:
+    return node.run(shutil.which, _PROGRAM) is not None
+
+
+@contextlib.contextmanager
+def start_redis(node: Node) -> Iterator[tuple[RedisQueue, str]]:
+    """Starts a server on the node, and yields an empty queue in it and the server's version."""
+    directory = node.directory / f"redis-{secrets.token_hex(4)}"
+    try:
+        url = node.run(_start_server, directory, node.address)
+        with redis.Redis.from_url(url) as client:
+            client.xgroup_create(_STREAM, _GROUP, mkstream=True)
+            version = client.info("server")["redis_version"]
+        yield RedisQueue(url), version
+    finally:
+        node.run(_kill_server, directory)
+
+
+# The rest of this module runs on the server's node, in the process behind `Node.run`.
+
+_servers: dict[Path, subprocess.Popen[bytes]] = {}
+
+
+def _start_server(directory: Path, address: str) -> str:
+    """Returns the server's URL once it accepts connections."""
+
+    def is_ready() -> bool:
+        if server.poll() is not None:
+            raise RuntimeError(f"Redis exited with status {server.returncode}. Its log is:\n{log.read_text()}")
+        return log.exists() and "Ready to accept connections" in log.read_text()
+
+    with socket.create_server((address, 0)) as probe:
+        port = probe.getsockname()[1]
+    password = secrets.token_hex(16)
+    directory.mkdir()
+    log = directory / "redis.log"
+    settings = {"bind": address, "port": port, "requirepass": password, "logfile": log.name}
+    settings |= {"appendonly": "yes", "appendfsync": "everysec", "save": '""'}
+    (directory / "redis.conf").write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
+    server = _servers[directory] = subprocess.Popen([_PROGRAM, "redis.conf"], cwd=directory, stdin=subprocess.DEVNULL)
+    wait_until(is_ready, "Redis to start")
+    return f"redis://:{password}@{address}:{port}"
+
+
+def _kill_server(directory: Path) -> None:
+    if (server := _servers.pop(directory, None)) is not None:
+        server.kill()
+        server.wait()
