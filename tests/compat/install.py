@@ -102,7 +102,9 @@ def kafka_python() -> Path:
     def install(directory: Path) -> None:
         _run([*pip, "download", "--no-deps", "--no-build-isolation", "--no-binary", ":all:", KAFKA_PYTHON], directory)
         with tarfile.open(next(directory.glob("*.tar.gz"))) as archive:
-            archive.extractall(directory, filter="data")
+            # Debian 12 has Python 3.11.2, which lacks the filter.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(directory)
         next(directory.glob("*/")).rename(directory / "source")
 
     return _cached("kafka-python", [KAFKA_PYTHON], install) / "source"
