@@ -23,12 +23,13 @@ SECTIONS = {
         "batches_in_rf1": "Write",
         "growth_partitions_12_rate": "Write by key",
         "batches_out_streamed": "Read",
-        "ray_data_read": "Read with Ray Data",
+        "ray_data_read": "Ray Data, from large batches",
         "batches_disk": "Size on disk",
     },
     "Kafka's client": {
         "kafka_events_in": "Write JSON",
         "kafka_events_out": "Read JSON",
+        "kafka_zstd_out_cpu": "Server CPU to read with zstd",
         "failover_killed_kafka_client": "Pause after a leader is killed",
     },
 }

@@ -1,6 +1,6 @@
 """A Redis Stream with a consumer group, which is the usual work queue on Redis.
 
-The server writes each change to its append-only file before it responds, and syncs that file once per second. Like
+The server writes each change to its append-only file before it responds, and neither syncs nor rewrites it. Like
 rayqueue with one replica, it therefore keeps every acknowledged item if its process is killed.
 """
 
@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib.util
 import secrets
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-
-import redis
+from typing import Any
 
 from benchmarks.nodes import Node
 from benchmarks.systems.base import wait_until
@@ -26,6 +26,7 @@ _PROGRAM = "redis-server"
 _STREAM = "items"
 _GROUP = "workers"
 _FIELD = b"item"
+_KEPT_ITEMS = 10_000  # The server trims whole blocks of older items, which is cheaper than deleting each one.
 
 
 class RedisQueue:
@@ -35,11 +36,18 @@ class RedisQueue:
         self._url = url
 
     @functools.cached_property
-    def _client(self) -> redis.Redis:
+    def _client(self) -> Any:
+        import redis  # With --checkout, the benchmarks run in the environment of a release that may lack it.
+
         return redis.Redis.from_url(self._url, protocol=2)
 
+    def create(self) -> str:
+        """Creates the stream and its group, and returns the server's version."""
+        self._client.xgroup_create(_STREAM, _GROUP, mkstream=True)
+        return str(self._client.info("server")["redis_version"])
+
     def put(self, item: bytes) -> None:
-        self._client.xadd(_STREAM, {_FIELD: item})
+        self._client.xadd(_STREAM, {_FIELD: item}, maxlen=_KEPT_ITEMS)
 
     def get(self) -> bytes:
         return self.get_nowait_batch(1)[0]
@@ -47,19 +55,17 @@ class RedisQueue:
     def put_nowait_batch(self, items: Sequence[bytes]) -> None:
         pipeline = self._client.pipeline(transaction=False)
         for item in items:
-            pipeline.xadd(_STREAM, {_FIELD: item})
+            pipeline.xadd(_STREAM, {_FIELD: item}, maxlen=_KEPT_ITEMS)
         pipeline.execute()
 
     def get_nowait_batch(self, count: int) -> list[bytes]:
-        """Reads items, and then acknowledges and deletes them in one round trip."""
         ((_, entries),) = self._client.xreadgroup(_GROUP, "worker", {_STREAM: ">"}, count)
-        ids = [entry_id for entry_id, _ in entries]
-        self._client.pipeline(transaction=False).xack(_STREAM, _GROUP, *ids).xdel(_STREAM, *ids).execute()
+        self._client.xack(_STREAM, _GROUP, *(entry_id for entry_id, _ in entries))
         return [fields[_FIELD] for _, fields in entries]
 
 
 def is_installed(node: Node) -> bool:
-    return node.run(shutil.which, _PROGRAM) is not None
+    return node.run(shutil.which, _PROGRAM) is not None and importlib.util.find_spec("redis") is not None
 
 
 @contextlib.contextmanager
@@ -68,10 +74,7 @@ def start_redis(node: Node) -> Iterator[tuple[RedisQueue, str]]:
     directory = node.directory / f"redis-{secrets.token_hex(4)}"
     try:
         url = node.run(_start_server, directory, node.address)
-        with redis.Redis.from_url(url) as client:
-            client.xgroup_create(_STREAM, _GROUP, mkstream=True)
-            version = client.info("server")["redis_version"]
-        yield RedisQueue(url), version
+        yield RedisQueue(url), RedisQueue(url).create()
     finally:
         node.run(_kill_server, directory)
 
@@ -95,7 +98,7 @@ def _start_server(directory: Path, address: str) -> str:
     directory.mkdir()
     log = directory / "redis.log"
     settings = {"bind": address, "port": port, "requirepass": password, "logfile": log.name}
-    settings |= {"appendonly": "yes", "appendfsync": "everysec", "save": '""'}
+    settings |= {"appendonly": "yes", "appendfsync": "no", "auto-aof-rewrite-percentage": 0, "save": '""'}
     (directory / "redis.conf").write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
     server = _servers[directory] = subprocess.Popen([_PROGRAM, "redis.conf"], cwd=directory, stdin=subprocess.DEVNULL)
     wait_until(is_ready, "Redis to start")

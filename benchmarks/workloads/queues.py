@@ -69,7 +69,7 @@ def _queues(session: Session) -> Iterator[tuple[dict[str, AnyQueue], Node]]:
         if redis_streams.is_installed(server):
             queues[REDIS], session.environment["redis"] = stack.enter_context(redis_streams.start_redis(server))
         else:
-            session.log("  Measuring without Redis, because redis-server is not on the PATH.")
+            session.log("  Measuring without Redis, which requires redis-server on the PATH and the package redis.")
         yield queues, session.node_apart_from(server)
 
 

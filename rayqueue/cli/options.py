@@ -161,12 +161,13 @@ class DurationType(click.FloatRange):
     Args:
         minimum: The lowest value.
         unit_ms: The unit of that number in milliseconds, if it is not a second.
+        maximum: The highest value.
     """
 
     name = "duration"
 
-    def __init__(self, minimum: float = 0, unit_ms: int = 1000) -> None:
-        super().__init__(min=minimum)
+    def __init__(self, minimum: float = 0, unit_ms: int = 1000, maximum: float | None = None) -> None:
+        super().__init__(min=minimum, max=maximum)
         self._unit_ms = unit_ms
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -10,23 +10,23 @@ leader. The shares of the brokers therefore come from a read, in which no consum
 from __future__ import annotations
 
 import itertools
+import math
 import statistics
 import time
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from dataclasses import asdict, dataclass
-from functools import partial
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeVar
 
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment.nodes import NodeReport, list_nodes
 from rayqueue.admin import AdminClient
 from rayqueue.cli import output
 from rayqueue.cli.options import for_this_cluster
-from rayqueue.cli.perf import ray_clients
-from rayqueue.cli.perf.latency import percentiles_ms, use_precise_timers
+from rayqueue.cli.perf.latency import format_percentiles, percentiles_ms
+from rayqueue.cli.perf.ray_clients import RayClients
 from rayqueue.cli.perf.throughput import Transfer
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import PartitionDescription
@@ -34,6 +34,8 @@ from rayqueue.data.connection import MetadataClient
 from rayqueue.errors import RayQueueError, StorageError, UnknownTopicOrPartition
 from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest
 from rayqueue.ray_api.environments import PROCESS_TIMEOUT_S
+
+T = TypeVar("T")
 
 MAX_DEFAULT_CLIENTS = 16
 PARTITIONS_PER_REPLICA_ACTOR = 2
@@ -46,17 +48,21 @@ BATCH_OVERHEAD_BYTES = 1024
 SLOW_BROKER_RATIO = 0.7
 # A step may exceed its duration by this time. It is longer than a producer's timeout, whose error has the cause.
 STEP_GRACE_S = 150.0
+# The latency step sends at most this fraction of the rate of batched records. It would otherwise measure a backlog.
+MAX_LATENCY_LOAD = 0.25
+# The user has this time to cancel a run whose records a backup would copy.
+BACKUP_NOTICE_S = 5.0
 
 # These override the cluster's defaults. The retention removes the records of a command that was killed with SIGKILL.
 _TOPIC_CONFIG = {
     "cleanup.policy": "delete",
+    "max.message.bytes": "1MiB",
     "partitioner": "default",
     "remote.storage.enable": False,
     "retention.bytes": -1,
     "retention.ms": "6h",
     "retention.records": -1,
 }
-_LATENCY = "latency"
 
 
 @dataclass(frozen=True)
@@ -80,35 +86,23 @@ class Load(NamedTuple):
     Attributes:
         name: Its key in the JSON, and the end of the name of its topic.
         title: Its name in the text.
-        table_rows: Number of records in a table, or None if the clients handle the records one by one.
-        min_batch_records: The number of records in a stored batch that the estimate of the disk space assumes.
+        min_batch_records: The records in a stored batch that the estimate of the disk space assumes. For tables, it is
+            their number of rows instead.
         settings: Further settings of the producers.
     """
 
     name: str
     title: str
-    table_rows: int | None
-    min_batch_records: int
+    min_batch_records: int = 1
     settings: Mapping[str, Any] = {}
 
 
-@dataclass(frozen=True)
-class BrokerShare:
-    """What one broker has sent during a read. The last three attributes are unset if no consumer has used it.
-
-    Attributes:
-        partitions: The number of partitions that it leads.
-        megabytes_per_second: The rate of its batches, including their offsets and timestamps. A link limits this rate.
-        share: Its fraction of what all brokers have sent.
-        is_slow: Whether it has sent clearly less than the others.
-    """
-
-    broker_id: int
-    host: str
-    partitions: int
-    megabytes_per_second: float | None = None
-    share: float | None = None
-    is_slow: bool = False
+TABLES = Load("tables", "tables")
+RECORDS = Load("records", "batched records", min_batch_records=10)
+EVENTS = Load("events", "single events", settings={"batch.size": 1})
+LATENCY = Load("latency", "timed records")
+THROUGHPUT_LOADS = (TABLES, RECORDS, EVENTS)
+LOADS = (*THROUGHPUT_LOADS, LATENCY)
 
 
 class ClusterMeasurement:
@@ -134,25 +128,32 @@ class ClusterMeasurement:
         addresses = {node.node_id: node.address for node in nodes}
         self._broker_addresses = {broker.broker_id: addresses.get(broker.node_id) for broker in self._brokers}
         self._nodes = _choose_nodes(nodes, {broker.node_id for broker in self._brokers}, options.clients)
-        self._hosts = list(dict.fromkeys(node.address for node in self._nodes))
         replica_actors = sum(one.role == "replica" and one.state == "running" for one in self._status.processes)
         self._partitions = options.partitions or PARTITIONS_PER_REPLICA_ACTOR * max(1, replica_actors)
         self._topic_prefix = f"rayqueue-perf-{uuid.uuid4().hex[:8]}-"
+        self._topics = {load.name: self._topic_prefix + load.name for load in LOADS}
+        self._timeout_s = options.seconds + STEP_GRACE_S
         self._warnings = [f"The cluster was not healthy. {problem}" for problem in self._status.problems[:1]]
 
-    def run(self, as_json: bool) -> None:
-        """Runs all steps, removes the actors and the topics, and prints the report.
+    def run(self) -> dict[str, Any]:
+        """Runs all steps, removes the actors and the topics, and returns the report as the command's JSON.
 
         Raises:
             RayQueueError: A client has failed, or the records that it has read are wrong.
             StorageError: A disk has too little room.
         """
-        names = ["tables", "records", "events", _LATENCY]
-        with self._temporary_topics([self._topic_prefix + name for name in names]) as topics:
-            replicas = len(self._admin.describe_topic(topics[0]).partitions[0].replicas)
-            max_bytes = self._find_room(topics, replicas)
-            setup = self._describe_setup(replicas)
-            output.info(f"Measuring with {setup}.")
+        with self._temporary_topics():
+            replicas = len(self._describe(TABLES)[0].replicas)
+            setup = {
+                "clients": len(self._nodes),
+                "hosts": list(dict.fromkeys(node.address for node in self._nodes)),
+                "partitions": self._partitions,
+                "replication_factor": replicas,
+                "acks": self._options.producer_settings["acks"],
+                "size": self._options.size,
+            }
+            max_bytes = self._find_room(replicas)
+            output.info(f"Measuring with {_describe_setup(setup)}.")
             output.info(
                 f"The topics {self._topic_prefix}* take at most {output.size_text(max_bytes * replicas)} on all disks "
                 "together, and are deleted at the end."
@@ -160,43 +161,26 @@ class ClusterMeasurement:
             if self._status.backup is not None:
                 output.info(
                     f"The backup will copy up to {output.size_text(max_bytes)} of them to {self._status.backup.uri}, "
-                    "where they stay for backup.retention.ms. Press Ctrl-C to cancel."
+                    f"where they stay for backup.retention.ms. To cancel, press Ctrl-C within {BACKUP_NOTICE_S:g} s."
                 )
-            figures = self._measure(max_bytes // len(topics))
-        report = {
-            "clients": len(self._nodes),
-            "hosts": self._hosts,
-            "partitions": self._partitions,
-            "replication_factor": replicas,
-            "acks": self._options.producer_settings["acks"],
-            "size": self._options.size,
-            **figures,
-            "warnings": self._warnings,
-        }
-        if as_json:
-            output.write_json(report)
-        else:
-            _print_report(setup, report)
+                time.sleep(BACKUP_NOTICE_S)
+            figures = self._measure(max_bytes // len(LOADS))
+            for load in LOADS:
+                self._check_replication(self._describe(load))
+        return {**setup, **figures, "warnings": list(dict.fromkeys(self._warnings))}
 
-    def _describe_setup(self, replicas: int) -> str:
-        count = output.count_text
-        return (
-            f"{count(len(self._nodes), 'client')} on {count(len(self._hosts), 'host')}, "
-            f"{count(len(self._brokers), 'broker')}, {count(self._partitions, 'partition')} with "
-            f"{count(replicas, 'replica')}, acks={self._options.producer_settings['acks']} and values of "
-            f"{self._options.size:,} bytes"
-        )
+    # Topics and disk space
 
     @contextmanager
-    def _temporary_topics(self, topics: Sequence[str]) -> Iterator[Sequence[str]]:
+    def _temporary_topics(self) -> Iterator[None]:
         try:
-            for topic in topics:
+            for topic in self._topics.values():
                 with deferred_interrupts():  # A deletion could otherwise overtake the creation.
                     self._admin.create_topic(topic, self._partitions, self._options.replication_factor, _TOPIC_CONFIG)
-            yield topics
+            yield
         finally:
             with deferred_interrupts():
-                self._delete_topics(topics)
+                self._delete_topics(list(self._topics.values()))
 
     def _delete_topics(self, topics: Sequence[str]) -> None:
         """Reports a failure without raising it, so that the user still gets the figures or the earlier error."""
@@ -209,148 +193,178 @@ class ClusterMeasurement:
                 output.info(for_this_cluster(f"Failed to delete the topics. {error} Run {command} later."))
                 return
 
-    def _find_room(self, topics: Sequence[str], replicas: int) -> int:
+    def _describe(self, load: Load) -> list[PartitionDescription]:
+        return self._admin.describe_topic(self._topics[load.name]).partitions
+
+    def _check_replication(self, partitions: Sequence[PartitionDescription]) -> None:
+        if any(one.leader_epoch > 0 or len(one.isr) < len(one.replicas) for one in partitions):
+            self._warnings.append(
+                "A leader has changed or a replica was out of sync during the run, so the figures are not those of a "
+                "healthy cluster. Check 'rayqueue status', and repeat the command."
+            )
+
+    def _find_room(self, replicas: int) -> int:
         """Returns the bytes that one replica of all topics may take.
 
         The cluster grants a source a quarter of the room on the fullest disk. All replicas together stay within that,
         because brokers can share a disk.
         """
         core = AdminCore(self._metadata.metadata)
-        requests = [CheckRoomRequest(topic, None, [topic]) for topic in topics]
-        rooms = [self._metadata.run(core.call_group(one.group_id, CHECK_ROOM, one)).size for one in requests]
-        return min(*rooms, MAX_BYTES_PER_BROKER * len(self._brokers)) // replicas
 
-    def _max_records(self, max_bytes: int, batch_records: int, clients: int) -> int:
-        """Returns the number of records that each of several clients may write to one topic."""
+        def find_smallest_room() -> int:
+            requests = [CheckRoomRequest(topic, None, [topic]) for topic in self._topics.values()]
+            return min(self._metadata.run(core.call_group(one.group_id, CHECK_ROOM, one)).size for one in requests)
+
+        # A group coordinator grants one byte until it has learned of a new topic.
+        room = _poll(find_smallest_room, lambda size: size != 1)
+        return min(room, MAX_BYTES_PER_BROKER * len(self._brokers)) // replicas
+
+    def _records_that_fit(self, max_bytes: int, batch_records: int, clients: int) -> int:
+        """Returns the number of records that each of several clients can write to a topic of `max_bytes`."""
         size = self._options.size
-        records = max_bytes // (size + RECORD_OVERHEAD_BYTES + -(-BATCH_OVERHEAD_BYTES // batch_records)) // clients
-        if records < self._partitions:
+        bytes_per_record = size + RECORD_OVERHEAD_BYTES + math.ceil(BATCH_OVERHEAD_BYTES / batch_records)
+        records = max_bytes // bytes_per_record // clients
+        if records < 2 * self._partitions:
             raise StorageError(
-                f"A broker's disk has too little room for {clients * self._partitions:,} records of {size:,} bytes. "
-                "Free some space, or lower --clients, --partitions or --size."
+                f"A broker's disk has too little room for a measurement with values of {size:,} bytes. Free some "
+                "space, or lower --clients, --partitions or --size."
             )
-        if self._options.records is None:
-            return records
-        return min(records, max(1, self._options.records // clients))
+        return records
+
+    # Steps
 
     def _measure(self, max_bytes: int) -> dict[str, Any]:
         """Runs the steps, each of which writes at most `max_bytes` to a replica. Returns the figures of the report."""
+        options = self._options
         count = len(self._nodes)
-        table_rows = self._options.batch_records or max(1, TABLE_BYTES // self._options.size)
+        requested = max_bytes if options.records is None else max(1, options.records // count)
         # Every client can write a table to every partition, so that the brokers have equal amounts to deliver.
-        table_rows = max(1, min(table_rows, self._max_records(max_bytes, table_rows, count) // self._partitions))
-        loads = [
-            Load("tables", "tables", table_rows, table_rows),
-            Load("records", "batched records", None, 10),
-            Load("events", "single events", None, 1, {"batch.size": 1}),
-        ]
-        limits = [self._max_records(max_bytes, load.min_batch_records, count) for load in loads]
-        steps = (f"[{number}/{2 * len(loads) + 2}]" for number in itertools.count(1))
+        records_at_least = min(requested, self._records_that_fit(max_bytes, 1, count))
+        table_rows = options.batch_records or TABLE_BYTES // options.size
+        table_rows = max(1, min(table_rows, records_at_least // self._partitions))
+        steps = (f"[{number}/{2 * len(THROUGHPUT_LOADS) + 2}]" for number in itertools.count(1))
         report: dict[str, Any] = {"batch_records": table_rows, "loads": {}}
 
         output.info(f"{next(steps)} Starting the clients")
         # A further actor receives the records of the latency step. It shares the clock of the first client.
-        with closing(ray_clients.RayClients([*self._nodes, self._nodes[0]])) as clients:
-            clients.run(dict.fromkeys(range(count + 1), use_precise_timers), PROCESS_TIMEOUT_S, "start")
-            for load, max_records in zip(loads, limits, strict=True):
+        nodes = [*self._nodes, self._nodes[0]]
+        with closing(RayClients(nodes, self._settings, options.size, table_rows, options.seconds)) as clients:
+            starts = {client: actor.start.remote() for client, actor in enumerate(clients.actors)}
+            clients.results(starts, PROCESS_TIMEOUT_S, "start")
+            for load in THROUGHPUT_LOADS:
                 output.info(f"{next(steps)} Writing {load.title}")
+                batch_records = table_rows if load is TABLES else load.min_batch_records
+                max_records = min(requested, self._records_that_fit(max_bytes, batch_records, count))
                 written, partitions = self._write(clients, load, max_records)
                 output.info(f"{next(steps)} Reading {load.title}")
-                read, shares = self._read(clients, load, partitions)
-                report["loads"][load.name] = {"title": load.title, "write": written.to_dict(), "read": read.to_dict()}
-                if load.table_rows is not None:
-                    report["brokers"] = [asdict(share) for share in shares]
-                    self._warnings += [_describe_slow_broker(share) for share in shares if share.is_slow]
+                read, rates, subscriptions = self._read(clients, load, partitions)
+                report["loads"][load.name] = {"write": written.to_dict(), "read": read.to_dict()}
+                if load is TABLES:
+                    report["brokers"] = self._describe_brokers(partitions, rates, subscriptions)
             output.info(f"{next(steps)} Measuring the latency")
-            report |= self._measure_latency(clients, self._max_records(max_bytes, 1, 1))
+            max_rate = MAX_LATENCY_LOAD * report["loads"][RECORDS.name]["write"]["records_per_second"]
+            report |= self._measure_latency(clients, max_rate, self._records_that_fit(max_bytes, 1, 1))
         return report
 
-    def _write(
-        self, clients: ray_clients.RayClients, load: Load, max_records: int
-    ) -> tuple[Transfer, list[PartitionDescription]]:
+    def _write(self, clients: RayClients, load: Load, max_records: int) -> tuple[Transfer, list[PartitionDescription]]:
         """Returns what all clients have written, and the partitions once they have committed exactly those records."""
-        options = self._options
-        topic = self._topic_prefix + load.name
-        settings = {**self._settings, **options.producer_settings, **load.settings}
-        unit = self._partitions * (load.table_rows or 1)
-        write = partial(
-            ray_clients.write_for, options.seconds, topic, settings, options.size, load.table_rows, unit, max_records
-        )
-        timeout_s = options.seconds + STEP_GRACE_S
-        written = _total(clients.run(dict.fromkeys(range(len(self._nodes)), write), timeout_s, "write"))
+        topic = self._topics[load.name]
+        settings = {**self._options.producer_settings, **load.settings}
+        calls = {
+            client: clients.actors[client].write.remote(topic, settings, load is TABLES, self._partitions, max_records)
+            for client in range(len(self._nodes))
+        }
+        transfers = clients.results(calls, self._timeout_s, "write")
+        written = _total(transfers)
+        if min(transfer.seconds for transfer in transfers) < self._options.seconds / 2:
+            self._warnings.append(
+                f"A client reached its limit of {max_records:,} records early, so the write of {load.title} was only a "
+                "burst. The limit follows from --records and from the room on the disks."
+            )
 
         # With acks=0 or acks=1, the followers may still be copying records.
-        deadline_s = time.monotonic() + STEP_GRACE_S
-        while True:
-            partitions = self._admin.describe_topic(topic).partitions
-            stored = sum(partition.end_offset or 0 for partition in partitions)
-            if stored >= written.records or time.monotonic() > deadline_s:
-                break
-            time.sleep(0.1)
-        if stored != written.records:
+        partitions = _poll(lambda: self._describe(load), lambda found: _count_records(found) >= written.records)
+        if _count_records(partitions) != written.records:
             raise RayQueueError(
-                f"The clients wrote {written.records:,} records, but topic {topic!r} has {stored:,}. Check "
-                "'rayqueue status'."
+                f"The clients wrote {written.records:,} records, but topic {topic!r} has "
+                f"{_count_records(partitions):,}. Check 'rayqueue status'."
             )
-        if lagging := sorted({one for found in partitions for one in found.replicas if one not in found.isr}):
-            self._warnings.append(
-                f"The writes of {load.title} did not wait for the brokers {lagging}, which were out of sync."
-            )
+        self._check_replication(partitions)
         return written, partitions
 
     def _read(
-        self, clients: ray_clients.RayClients, load: Load, partitions: Sequence[PartitionDescription]
-    ) -> tuple[Transfer, list[BrokerShare]]:
-        """Returns what all clients have read, and the share of each broker."""
-        options = self._options
-        pairs = [(number, one) for number in range(len(self._nodes)) for one in partitions if one.end_offset]
+        self, clients: RayClients, load: Load, partitions: Sequence[PartitionDescription]
+    ) -> tuple[Transfer, dict[int, float], Counter[int]]:
+        """Returns what all clients have read, and for each broker its rate in MB/s and its number of subscriptions."""
+        pairs = [(client, one) for client in range(len(self._nodes)) for one in partitions if one.end_offset]
         remote_pairs = [
-            (number, one)
-            for number, one in pairs
-            if self._nodes[number].address != self._broker_addresses.get(one.leader)
+            (client, partition)
+            for client, partition in pairs
+            if self._nodes[client].address != self._broker_addresses.get(partition.leader)
         ]
-        pairs = remote_pairs or pairs
-        ends: dict[int, dict[int, int]] = {}
-        for number, partition in pairs:
-            ends.setdefault(number, {})[partition.partition] = partition.end_offset or 0
-        topic = self._topic_prefix + load.name
-        read = partial(ray_clients.read_for, options.seconds, topic, self._settings, options.size, load.table_rows)
-        results = clients.run(
-            {number: partial(read, ends[number]) for number in ends}, options.seconds + STEP_GRACE_S, "read"
-        )
+        subscriptions = remote_pairs or pairs
+        ends: defaultdict[int, dict[int, int | None]] = defaultdict(dict)
+        for client, partition in subscriptions:
+            ends[client][partition.partition] = partition.end_offset
+        topic = self._topics[load.name]
+        calls = {client: clients.actors[client].read.remote(topic, load is TABLES, ends[client]) for client in ends}
+        results = clients.results(calls, self._timeout_s, "read")
 
         total = _total([transfer for transfer, _ in results])
         rates: defaultdict[int, float] = defaultdict(float)
-        for _, by_partition in results:
-            for number, records in by_partition.items():
-                partition = partitions[number]
+        for _, records_by_partition in results:
+            for partition_id, records in records_by_partition.items():
+                partition = partitions[partition_id]
                 bytes_per_record = (partition.size or 0) / (partition.end_offset or 1)
                 rates[partition.leader] += records * bytes_per_record / total.seconds / 1e6
-        slow_brokers = find_slow_brokers(rates, Counter(partition.leader for _, partition in pairs))
-        shares = []
-        for broker in self._brokers:
-            leads = sum(partition.leader == broker.broker_id for partition in partitions)
-            figures: tuple[Any, ...] = ()
-            if (rate := rates.get(broker.broker_id)) is not None:
-                figures = round(rate, 2), round(rate / sum(rates.values()), 4), broker.broker_id in slow_brokers
-            shares.append(BrokerShare(broker.broker_id, broker.host, leads, *figures))
-        return total, shares
+        return total, rates, Counter(partition.leader for _, partition in subscriptions)
 
-    def _measure_latency(self, clients: ray_clients.RayClients, max_records: int) -> dict[str, Any]:
-        options = self._options
-        topic = self._topic_prefix + _LATENCY
-        records = min(max_records, max(1, round(options.rate * options.seconds)))
-        settings = {**self._settings, **options.producer_settings}
-        loads: dict[int, Any] = {
-            0: partial(ray_clients.send_timed, topic, settings, records, options.rate, options.size),
-            len(self._nodes): partial(ray_clients.receive_timed, topic, self._settings, records, options.rate),
+    def _describe_brokers(
+        self, partitions: Sequence[PartitionDescription], rates: Mapping[int, float], subscriptions: Mapping[int, int]
+    ) -> list[dict[str, Any]]:
+        """Returns the share of each broker in a read, and adds a warning for one that was slow or was not used."""
+        slow_brokers = find_slow_brokers(rates, subscriptions)
+        descriptions = []
+        for broker in self._brokers:
+            rate = rates.get(broker.broker_id)
+            if rate is None:
+                self._warnings.append(
+                    f"Broker {broker.broker_id} was not measured, because no client on another host has read from it. "
+                    "Raise --clients, --partitions or --records."
+                )
+            elif broker.broker_id in slow_brokers:
+                self._warnings.append(
+                    f"Broker {broker.broker_id} on {broker.host} is slower than the others, at {rate:,.2f} MB/s. It "
+                    "also limits the writes to the partitions that it replicates. Check its link and its load."
+                )
+            descriptions.append(
+                {
+                    "broker_id": broker.broker_id,
+                    "host": broker.host,
+                    "partitions": sum(partition.leader == broker.broker_id for partition in partitions),
+                    "megabytes_per_second": None if rate is None else round(rate, 2),
+                    "share": None if rate is None else round(rate / sum(rates.values()), 4),
+                    "is_slow": broker.broker_id in slow_brokers,
+                }
+            )
+        return descriptions
+
+    def _measure_latency(self, clients: RayClients, max_rate: float, max_records: int) -> dict[str, Any]:
+        topic = self._topics[LATENCY.name]
+        rate = min(self._options.rate, max(1, round(max_rate)))
+        # The sender first writes one record to each partition.
+        records = min(max_records - self._partitions, math.ceil(rate * self._options.seconds))
+        last = len(self._nodes)
+        sender = clients.actors[0]
+        receiver = clients.actors[last]
+        connections = {
+            0: sender.connect_sender.remote(topic, self._options.producer_settings, self._partitions),
+            last: receiver.connect_receiver.remote(topic, self._partitions),
         }
-        _, latencies = clients.run(loads, options.seconds + STEP_GRACE_S, "measure the latency")
-        measured = latencies[records // 10 :]  # The first records also wait for the connections.
-        return {
-            "rate": options.rate,
-            "latency_ms": {name: round(ms, 3) for name, ms in percentiles_ms(measured).items()},
-        }
+        clients.results(connections, self._timeout_s, "connect")
+        calls = {last: receiver.receive_timed.remote(records, rate), 0: sender.send_timed.remote(records, rate)}
+        latencies, _ = clients.results(calls, self._timeout_s, "measure the latency")
+        return {"rate": rate, "latency_ms": percentiles_ms(latencies)}
 
 
 def _choose_nodes(nodes: Sequence[NodeReport], broker_node_ids: set[str], clients: int | None) -> list[NodeReport]:
@@ -382,11 +396,16 @@ def find_slow_brokers(rates: Mapping[int, float], subscriptions: Mapping[int, in
     return find_low(rates) & find_low({one: rates[one] / subscriptions[one] for one in rates})
 
 
-def _describe_slow_broker(broker: BrokerShare) -> str:
-    return (
-        f"Broker {broker.broker_id} on {broker.host} is slower than the others, at {broker.megabytes_per_second:,.2f} "
-        "MB/s. It also limits the writes to the partitions that it replicates. Check its link, its disk and its load."
-    )
+def _poll(read: Callable[[], T], is_final: Callable[[T], bool]) -> T:
+    """Returns the first result of `read` that is final, or the last one after `STEP_GRACE_S`."""
+    deadline_s = time.monotonic() + STEP_GRACE_S
+    while not is_final(result := read()) and time.monotonic() < deadline_s:
+        time.sleep(0.1)
+    return result
+
+
+def _count_records(partitions: Sequence[PartitionDescription]) -> int:
+    return sum(partition.end_offset or 0 for partition in partitions)
 
 
 def _total(transfers: Sequence[Transfer]) -> Transfer:
@@ -395,18 +414,27 @@ def _total(transfers: Sequence[Transfer]) -> Transfer:
     return Transfer(sum(one.records for one in transfers), sum(one.size for one in transfers), seconds)
 
 
-def _print_report(setup: str, report: Mapping[str, Any]) -> None:
-    output.write(f"Measured with {setup}.\n")
+def _describe_setup(report: Mapping[str, Any]) -> str:
+    count = output.count_text
+    return (
+        f"{count(report['clients'], 'client')} on {count(len(report['hosts']), 'host')}, "
+        f"{count(report['partitions'], 'partition')} with {count(report['replication_factor'], 'replica')}, "
+        f"acks={report['acks']} and values of {report['size']:,} bytes"
+    )
+
+
+def print_report(report: Mapping[str, Any]) -> None:
+    """Prints the result of `ClusterMeasurement.run` as text."""
+    output.write(f"Measured with {_describe_setup(report)}.\n")
     rows: list[tuple[Any, ...]] = []
-    for load, verb in itertools.product(report["loads"].values(), ("write", "read")):
-        figures = load[verb]
+    for load, verb in itertools.product(THROUGHPUT_LOADS, ("write", "read")):
+        figures = report["loads"][load.name][verb]
         rates = f"{figures['records_per_second']:,.0f}", f"{figures['megabytes_per_second']:,.2f}"
-        rows.append((f"{verb} {load['title']}", *rates, f"{figures['records']:,}", f"{figures['seconds']:.1f}"))
+        rows.append((f"{verb} {load.title}", *rates, f"{figures['records']:,}", f"{figures['seconds']:.1f}"))
     columns = ("STEP", "RECORDS/S", "MB/S", "RECORDS", "SECONDS")
     output.table(columns, rows, right=columns[1:])
 
-    percentiles = ", ".join(f"{name} {value:.2f} ms" for name, value in report["latency_ms"].items())
-    output.write(f"\nEnd-to-end latency at {report['rate']:,g} records/s: {percentiles}\n")
+    output.write(f"\nEnd-to-end latency at {report['rate']:,g} records/s: {format_percentiles(report['latency_ms'])}\n")
 
     rows = []
     for broker in report["brokers"]:

@@ -287,7 +287,9 @@ def e2e(
     type=click.IntRange(min=1),
     help="Number of replicas. Default: the cluster's default.",
 )
-@click.option("--seconds", type=DurationType(0.1), default=7, show_default=True, help="Duration of each step.")
+@click.option(
+    "--seconds", type=DurationType(0.1, maximum=600), default=7, show_default=True, help="Duration of each step."
+)
 @click.option(
     "-n",
     "--records",
@@ -295,14 +297,20 @@ def e2e(
     help="Maximum number of records that all clients together write in a step. Default: as many as the time and the "
     "disks allow.",
 )
-@click.option("--size", type=int, default=100, show_default=True, help="Size of a value in bytes. The minimum is 16.")
+@click.option(
+    "--size", type=click.IntRange(16, 500_000), default=100, show_default=True, help="Size of a value in bytes."
+)
 @click.option(
     "--batch-records",
     type=click.IntRange(min=1),
-    help="Maximum number of records in each table. Default: as many as have 250 KB.",
+    help="Maximum number of records in each table. Default: as many as fit in 250 KB.",
 )
 @click.option(
-    "--rate", type=_POSITIVE_NUMBER, default=1000, show_default=True, help="Records per second in the latency step."
+    "--rate",
+    type=_POSITIVE_NUMBER,
+    default=1000,
+    show_default=True,
+    help="Records per second in the latency step. The command lowers it to a quarter of the rate of batched records.",
 )
 @_acks_option
 @_linger_option(0)
@@ -332,11 +340,10 @@ def cluster(
         rayqueue perf cluster --clients 8 --size 1000 --json
     """
     output.reserve_stdout()
-    from rayqueue.cli.perf.cluster import ClusterMeasurement, Options
+    from rayqueue.cli.perf.cluster import ClusterMeasurement, Options, print_report
     from rayqueue.data.connection import connect
     from rayqueue.ray_api import ray_session
 
-    _check_timed_size(options["size"])
     producer_settings = {"acks": acks, "linger.ms": linger, "compression.type": compression}
     with contextlib.ExitStack() as stack:
         try:
@@ -350,9 +357,13 @@ def cluster(
             ) from error
         metadata, settings = stack.enter_context(connect(connection.settings()))
         admin = stack.enter_context(connection.admin())
-        ClusterMeasurement(admin, metadata, settings, Options(**options, producer_settings=producer_settings)).run(
-            as_json
-        )
+        report = ClusterMeasurement(
+            admin, metadata, settings, Options(**options, producer_settings=producer_settings)
+        ).run()
+    if as_json:
+        output.write_json(report)
+    else:
+        print_report(report)
 
 
 def _check_timed_size(size: int) -> None:
@@ -415,12 +426,11 @@ def _progress(verb: str, total: int) -> Callable[[int], None]:
 
 
 def _print_summary(verb: str, transfer: Transfer, latency_kind: str, latencies: Sequence[int], as_json: bool) -> None:
-    from rayqueue.cli.perf.latency import percentiles_ms
+    from rayqueue.cli.perf.latency import format_percentiles, percentiles_ms
 
     latency_ms = percentiles_ms(latencies) if latencies else {}
     if as_json:
-        rounded = {name: round(value, 3) for name, value in latency_ms.items()}
-        output.write_json({**transfer.to_dict(), "latency_ms": rounded})
+        output.write_json({**transfer.to_dict(), "latency_ms": latency_ms})
         return
     output.write(
         f"{verb} {output.count_text(transfer.records, 'record')} ({transfer.size / 1e6:,.1f} MB) in "
@@ -428,5 +438,4 @@ def _print_summary(verb: str, transfer: Transfer, latency_kind: str, latencies: 
         f"{transfer.megabytes_per_second:,.1f} MB/s"
     )
     if latency_ms:
-        percentiles = ", ".join(f"{name} {value:.2f} ms" for name, value in latency_ms.items())
-        output.write(f"{latency_kind} latency: {percentiles}")
+        output.write(f"{latency_kind} latency: {format_percentiles(latency_ms)}")

@@ -12,7 +12,7 @@ import random
 import sys
 import time
 from array import array
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -86,4 +86,9 @@ def percentiles_ms(latencies_ns: Sequence[int]) -> dict[str, float]:
     """Returns `p50`, `p95`, `p99`, `p99.9` and `max` of the latencies, in milliseconds."""
     ranks = {"p50": 50, "p95": 95, "p99": 99, "p99.9": 99.9, "max": 100}
     values = np.percentile(latencies_ns, list(ranks.values()))
-    return {name: float(value) / 1e6 for name, value in zip(ranks, values, strict=True)}
+    return {name: round(float(value) / 1e6, 3) for name, value in zip(ranks, values, strict=True)}
+
+
+def format_percentiles(latency_ms: Mapping[str, float]) -> str:
+    """Returns the result of `percentiles_ms` as text."""
+    return ", ".join(f"{name} {value:.2f} ms" for name, value in latency_ms.items())

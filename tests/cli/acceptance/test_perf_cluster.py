@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 from collections.abc import Callable
@@ -44,13 +43,14 @@ def read_until(process: subprocess.Popen[str], text: str) -> str:
     return seen
 
 
-def perf_clients(ray_address: str) -> list[psutil.Process]:
-    """Returns the processes of the command's actors in the Ray instance of the tests."""
+def perf_clients(ray_address: str, method: str = "") -> list[psutil.Process]:
+    """Returns the processes of the command's actors in the Ray instance of the tests, or those in a method."""
+    title = f"PerfClient.{method}" if method else "PerfClient"
     port = ray_address.rpartition(":")[2]
     processes = list(psutil.process_iter(["cmdline", "name"]))
     raylets = [one for one in processes if one.info["name"] == "raylet" and f":{port}" in " ".join(one.info["cmdline"])]
     workers = [child for raylet in raylets for child in raylet.children(recursive=True)]
-    return [one for one in processes if one in workers and "PerfClient" in " ".join(one.info["cmdline"] or ())]
+    return [one for one in processes if one in workers and title in " ".join(one.info["cmdline"] or ())]
 
 
 def topic_of(env: Env, load: str) -> str:
@@ -99,12 +99,10 @@ def test_signal_removes_the_topics_and_the_actors(start_cluster, command_line, r
 def test_client_that_dies_is_an_error(start_cluster, command_line, ray_address) -> None:
     env = start_cluster()
 
-    with command_line(env).process(*COMMAND, "--seconds", 100, "-n", 1000) as process:
+    with command_line(env).process(*COMMAND, "--clients", 2, "--seconds", 100, "-n", 1000) as process:
         read_until(process, "[3/")
-        clients = perf_clients(ray_address)
-        assert clients
-        for client in clients:
-            os.kill(client.pid, signal.SIGKILL)
+        wait_until(lambda: len(perf_clients(ray_address, "read")) == 2, TIMEOUT, "both reads")
+        perf_clients(ray_address, "read")[0].kill()
         stdout, _ = process.communicate(timeout=TIMEOUT)
 
     assert (process.returncode, stdout) == (FAILURE, "")
@@ -125,10 +123,10 @@ def test_foreign_record_is_an_error(start_cluster, command_line) -> None:
     assert (process.returncode, stdout) == (FAILURE, "")
 
 
-def test_disk_without_room_is_rejected_before_any_write(start_cluster, command_line) -> None:
+def test_load_that_does_not_fit_is_rejected_before_any_write(start_cluster, command_line) -> None:
     env = start_cluster()
 
-    with command_line(env).process(*COMMAND, "--size", 10**12) as process:
+    with command_line(env).process(*COMMAND, "--size", 500_000, "--clients", 1000, "-p", 10) as process:
         _, stderr = process.communicate()
 
     assert process.returncode == FAILURE

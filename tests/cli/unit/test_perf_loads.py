@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import rayqueue
-from rayqueue.cli.perf.cluster import find_slow_brokers
-from rayqueue.cli.perf.ray_clients import read_for, write_for
+from rayqueue.cli.perf.cluster import EVENTS, find_slow_brokers
+from rayqueue.cli.perf.ray_clients import PerfClient
 from rayqueue.errors import RayQueueError
 from tests.support.env import Env
 
@@ -16,29 +16,40 @@ SIZE = 20
 LONG_S = 3600.0
 
 
-@pytest.mark.parametrize("table_rows", [None, 10])
-def test_write_stops_at_its_limit_and_read_repeats_the_partitions(env: Env, table_rows: int | None) -> None:
-    topic = env.topic(partitions=2)
-    settings = {"bootstrap.servers": env.servers}
+def new_client(env: Env, seconds: float) -> PerfClient:
+    return PerfClient({"bootstrap.servers": env.servers}, SIZE, table_rows=10, seconds=seconds)
 
-    written = write_for(LONG_S, topic, settings, SIZE, table_rows, unit=20, max_records=100)
+
+@pytest.mark.parametrize("uses_tables", [False, True])
+def test_write_stops_at_its_limit_and_read_takes_only_its_partitions(env: Env, uses_tables: bool) -> None:
+    topic = env.topic(partitions=2)
+
+    written = new_client(env, LONG_S).write(topic, {}, uses_tables, partitions=2, max_records=100)
     ends = {one.partition: one.end_offset for one in env.admin.describe_topic(topic).partitions}
-    read, by_partition = read_for(0.2, topic, settings, SIZE, table_rows, {1: ends[1]})
+    read, by_partition = new_client(env, 0.2).read(topic, uses_tables, {1: ends[1]})
 
     assert (written.records, ends) == (100, {0: 50, 1: 50})
     assert by_partition == {1: read.records}
 
 
-@pytest.mark.parametrize("table_rows", [None, 10])
-def test_read_rejects_a_value_that_was_not_written(env: Env, table_rows: int | None) -> None:
+def test_each_single_event_is_stored_as_one_batch(env: Env) -> None:
     topic = env.topic()
-    settings = {"bootstrap.servers": env.servers}
-    write_for(LONG_S, topic, settings, SIZE, table_rows, unit=10, max_records=10)
-    with rayqueue.Producer(settings) as producer:
+
+    new_client(env, LONG_S).write(topic, EVENTS.settings, uses_tables=False, partitions=1, max_records=200)
+
+    assert env.admin.describe_topic(topic).rows_per_batch == 1
+
+
+@pytest.mark.parametrize("uses_tables", [False, True])
+def test_read_rejects_a_value_that_was_not_written(env: Env, uses_tables: bool) -> None:
+    topic = env.topic()
+    client = new_client(env, LONG_S)
+    client.write(topic, {}, uses_tables, partitions=1, max_records=10)
+    with rayqueue.Producer(bootstrap_servers=env.servers) as producer:
         producer.produce(topic, bytes(SIZE))
 
     with pytest.raises(RayQueueError):
-        read_for(LONG_S, topic, settings, SIZE, table_rows, {0: 11})
+        client.read(topic, uses_tables, {0: 11})
 
 
 @pytest.mark.parametrize(
