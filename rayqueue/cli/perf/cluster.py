@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 import statistics
 import time
 import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -31,7 +32,7 @@ from rayqueue.cli.perf.throughput import Transfer
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import PartitionDescription
 from rayqueue.data.connection import MetadataClient
-from rayqueue.errors import RayQueueError, StorageError, UnknownTopicOrPartition
+from rayqueue.errors import RayQueueError, StorageError
 from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest
 from rayqueue.ray_api.environments import PROCESS_TIMEOUT_S
 
@@ -46,6 +47,8 @@ RECORD_OVERHEAD_BYTES = 32
 BATCH_OVERHEAD_BYTES = 1024
 # A broker is slow if it sends less than this fraction of the median of the other brokers.
 SLOW_BROKER_RATIO = 0.7
+# A consumer counts whole responses of about this size, which limits the precision of a short read on a slow link.
+RESPONSE_MEGABYTES = 1.0
 # A step may exceed its duration by this time. It is longer than a producer's timeout, whose error has the cause.
 STEP_GRACE_S = 150.0
 # The latency step sends at most this fraction of the rate of batched records. It would otherwise measure a backlog.
@@ -63,6 +66,7 @@ _TOPIC_CONFIG = {
     "retention.ms": "6h",
     "retention.records": -1,
 }
+_TOPIC_NAME = re.compile(r"rayqueue-perf-[0-9a-f]{8}-[a-z]+")
 
 
 @dataclass(frozen=True)
@@ -142,6 +146,9 @@ class ClusterMeasurement:
             RayQueueError: A client has failed, or the records that it has read are wrong.
             StorageError: A disk has too little room.
         """
+        if earlier := [topic.name for topic in self._status.topics if _TOPIC_NAME.fullmatch(topic.name)]:
+            command = f"'rayqueue topic delete {' '.join(earlier)}'"
+            output.info(for_this_cluster(f"Another run is active or was killed. In the latter case, run {command}."))
         with self._temporary_topics():
             replicas = len(self._describe(TABLES)[0].replicas)
             setup = {
@@ -180,18 +187,16 @@ class ClusterMeasurement:
             yield
         finally:
             with deferred_interrupts():
-                self._delete_topics(list(self._topics.values()))
+                self._delete_topics()
 
-    def _delete_topics(self, topics: Sequence[str]) -> None:
+    def _delete_topics(self) -> None:
         """Reports a failure without raising it, so that the user still gets the figures or the earlier error."""
-        for index, topic in enumerate(topics):
-            try:
-                with suppress(UnknownTopicOrPartition):
-                    self._admin.delete_topic(topic)
-            except RayQueueError as error:
-                command = f"'rayqueue topic delete {' '.join(topics[index:])}'"
-                output.info(for_this_cluster(f"Failed to delete the topics. {error} Run {command} later."))
-                return
+        output.info("Deleting the topics")
+        try:
+            for topic in set(self._topics.values()).intersection(self._admin.list_topics()):
+                self._admin.delete_topic(topic)
+        except RayQueueError as error:
+            output.info(f"Failed to delete the topics {self._topic_prefix}*. {error} The next run lists what is left.")
 
     def _describe(self, load: Load) -> list[PartitionDescription]:
         return self._admin.describe_topic(self._topics[load.name]).partitions
@@ -217,6 +222,8 @@ class ClusterMeasurement:
 
         # A group coordinator grants one byte until it has learned of a new topic.
         room = _poll(find_smallest_room, lambda size: size != 1)
+        if room == 0:
+            raise StorageError("A broker's disk is nearly full, so nothing was measured. Free some space first.")
         return min(room, MAX_BYTES_PER_BROKER * len(self._brokers)) // replicas
 
     def _records_that_fit(self, max_bytes: int, batch_records: int, clients: int) -> int:
@@ -323,7 +330,8 @@ class ClusterMeasurement:
         self, partitions: Sequence[PartitionDescription], rates: Mapping[int, float], subscriptions: Mapping[int, int]
     ) -> list[dict[str, Any]]:
         """Returns the share of each broker in a read, and adds a warning for one that was slow or was not used."""
-        slow_brokers = find_slow_brokers(rates, subscriptions)
+        precision = len(self._nodes) * RESPONSE_MEGABYTES / self._options.seconds
+        slow_brokers = find_slow_brokers(rates, subscriptions, precision)
         descriptions = []
         for broker in self._brokers:
             rate = rates.get(broker.broker_id)
@@ -364,7 +372,7 @@ class ClusterMeasurement:
         clients.results(connections, self._timeout_s, "connect")
         calls = {last: receiver.receive_timed.remote(records, rate), 0: sender.send_timed.remote(records, rate)}
         latencies, _ = clients.results(calls, self._timeout_s, "measure the latency")
-        return {"rate": rate, "latency_ms": percentiles_ms(latencies)}
+        return {"rate": rate, "latency_records": records, "latency_ms": percentiles_ms(latencies)}
 
 
 def _choose_nodes(nodes: Sequence[NodeReport], broker_node_ids: set[str], clients: int | None) -> list[NodeReport]:
@@ -374,26 +382,26 @@ def _choose_nodes(nodes: Sequence[NodeReport], broker_node_ids: set[str], client
     return list(itertools.islice(itertools.cycle(ordered), clients or min(len(ordered), MAX_DEFAULT_CLIENTS)))
 
 
-def find_slow_brokers(rates: Mapping[int, float], subscriptions: Mapping[int, int]) -> set[int]:
+def find_slow_brokers(rates: Mapping[int, float], subscriptions: Mapping[int, int], precision: float) -> set[int]:
     """Returns the brokers that have sent clearly less than the others.
 
-    If the consumers limit the rate, a broker with fewer partitions or consumers sends less without being slow. It
-    must therefore be behind both in its total and for each subscription.
+    If the consumers limit the rate, a broker with fewer partitions or consumers sends less without being slow. It must
+    therefore be behind both in its total and for each subscription.
 
     Args:
         rates: The rate at which each broker has sent, by its id.
         subscriptions: The number of pairs of a consumer and a partition that each broker has served.
+        precision: A difference of rates that can be an error of the measurement.
     """
-
-    def find_low(values: Mapping[int, float]) -> set[int]:
-        low = set()
-        for broker_id, value in values.items():
-            others = [values[other] for other in values if other != broker_id]
-            if others and value < SLOW_BROKER_RATIO * statistics.median(others):
-                low.add(broker_id)
-        return low
-
-    return find_low(rates) & find_low({one: rates[one] / subscriptions[one] for one in rates})
+    slow_brokers = set()
+    for broker_id, rate in rates.items():
+        if others := rates.keys() - {broker_id}:
+            usual_rate = statistics.median(rates[other] for other in others)
+            usual_rate_of_subscription = statistics.median(rates[other] / subscriptions[other] for other in others)
+            expected_rate = min(usual_rate, usual_rate_of_subscription * subscriptions[broker_id])
+            if rate < min(SLOW_BROKER_RATIO * expected_rate, expected_rate - precision):
+                slow_brokers.add(broker_id)
+    return slow_brokers
 
 
 def _poll(read: Callable[[], T], is_final: Callable[[T], bool]) -> T:
@@ -425,7 +433,7 @@ def _describe_setup(report: Mapping[str, Any]) -> str:
 
 def print_report(report: Mapping[str, Any]) -> None:
     """Prints the result of `ClusterMeasurement.run` as text."""
-    output.write(f"Measured with {_describe_setup(report)}.\n")
+    output.write(f"Measured with {_describe_setup(report)}.\nEach read repeats the records that were written.\n")
     rows: list[tuple[Any, ...]] = []
     for load, verb in itertools.product(THROUGHPUT_LOADS, ("write", "read")):
         figures = report["loads"][load.name][verb]
@@ -434,7 +442,8 @@ def print_report(report: Mapping[str, Any]) -> None:
     columns = ("STEP", "RECORDS/S", "MB/S", "RECORDS", "SECONDS")
     output.table(columns, rows, right=columns[1:])
 
-    output.write(f"\nEnd-to-end latency at {report['rate']:,g} records/s: {format_percentiles(report['latency_ms'])}\n")
+    sample = f"{output.count_text(report['latency_records'], 'record')} at {report['rate']:,g}/s"
+    output.write(f"\nEnd-to-end latency of {sample}: {format_percentiles(report['latency_ms'])}\n")
 
     rows = []
     for broker in report["brokers"]:

@@ -179,7 +179,8 @@ class RayClients:
             failure = f"Client {client} on node {self._nodes[client].address} failed to {action}."
             if isinstance(error, ray.exceptions.RayTaskError):
                 raise RayQueueError(f"{failure} {error.cause}")
-            raise RayQueueError(f"{failure} {last_line(error)} Check that the node is alive and has this release.")
+            cause = last_line(error).rstrip(".")
+            raise RayQueueError(f"{failure} {cause}. Check that the node is alive and has this release.")
         return [call.result() for call in self._calls.values()]
 
     def close(self) -> None:

@@ -132,3 +132,19 @@ def test_load_that_does_not_fit_is_rejected_before_any_write(start_cluster, comm
     assert process.returncode == FAILURE
     assert "[1/" not in stderr
     assert env.admin.list_topics() == []
+
+
+def test_topics_of_a_killed_run_can_be_deleted_as_the_next_run_advises(start_cluster, command_line) -> None:
+    env = start_cluster()
+    run = command_line(env)
+    with run.process(*COMMAND) as process:
+        read_until(process, "Measuring with")  # The end of the block sends SIGKILL.
+
+    with run.process(*COMMAND) as process:
+        advice = read_until(process, "Measuring with")
+        process.send_signal(signal.SIGINT)
+        process.wait(TIMEOUT)
+    assert env.admin.list_topics()
+    run.follow(advice, "delete")
+
+    assert env.admin.list_topics() == []

@@ -58,10 +58,11 @@ def test_read_rejects_a_value_that_was_not_written(env: Env, uses_tables: bool) 
         pytest.param([5, 4.5, 5.2], [4, 4, 4], set(), id="equal"),
         pytest.param([5, 2.5, 5], [4, 4, 4], {1}, id="half the speed"),
         pytest.param([5, 1], [2, 2], {1}, id="two brokers"),
+        pytest.param([0.5, 1, 1], [4, 4, 4], set(), id="too few responses"),
         pytest.param([5], [2], set(), id="one broker"),
         pytest.param([4, 4, 2], [4, 4, 2], set(), id="fewer partitions with busy consumers"),
         pytest.param([5, 5, 5], [4, 2, 2], set(), id="more partitions with full links"),
     ],
 )
 def test_only_a_broker_that_is_clearly_behind_is_slow(rates: list[float], subscriptions: list[int], slow: set) -> None:
-    assert find_slow_brokers(dict(enumerate(rates)), dict(enumerate(subscriptions))) == slow
+    assert find_slow_brokers(dict(enumerate(rates)), dict(enumerate(subscriptions)), precision=1) == slow
