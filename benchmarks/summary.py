@@ -12,8 +12,8 @@ from benchmarks.results import Results
 # The sections of the table. Each has the keys of its metrics, with labels that need no knowledge of the benchmarks.
 SECTIONS = {
     "Single events": {
-        "row_latency_10": "Latency from producer to consumer",
-        "rows_rate": "Write in a loop, which the producer batches",
+        "row_latency_10": "End-to-end latency",
+        "rows_rate": "Write in a loop, batched",
         "events_10_dicts": "Read as dicts",
         "events_10_dicts_to_msgspec": "The same if Kafka uses msgspec",
         "events_10_ray_data": "Read with Ray Data",
