@@ -26,7 +26,7 @@ from rayqueue.actors.process import GC_THRESHOLDS
 from tests.support.local_ray import QUIET_RAY, local_ray
 from tests.support.seeds import RUN_SEED
 
-pytest_plugins = ["tests.simulation.pinned_seeds", "tests.support.fixtures"]
+pytest_plugins = ["tests.crash_reports", "tests.simulation.pinned_seeds", "tests.support.fixtures"]
 
 # Makes the state machines in servers and clients check their invariants after every event. Subprocesses inherit it.
 os.environ.setdefault("RAYQUEUE_VALIDATE", "1")

@@ -13,6 +13,7 @@ from __future__ import annotations
 # after the wait. An import that the fork waits for may need such a lock.
 import concurrent.futures.thread  # noqa: F401
 import functools
+import gc
 import logging
 import os
 import sys
@@ -35,6 +36,9 @@ _IMPORT_FILE = "<frozen importlib._bootstrap>"
 _CACHED_PROPERTY_CODE = functools.cached_property.__get__.__code__
 _delaying_code: set[CodeType] = set()
 _inherited_connection = False
+# A thread holds this lock while it has disabled the garbage collector. A fork takes it too, so that no child starts
+# without the collector.
+_collector_lock = threading.RLock()
 
 
 def delays_forks(function: Function) -> Function:
@@ -64,9 +68,18 @@ def _is_in_unsafe_step(frame: FrameType | None) -> bool:
 
 
 def _has_unsafe_thread() -> bool:
-    stacks = sys._current_frames()
-    stacks.pop(threading.get_ident(), None)
-    return any(map(_is_in_unsafe_step, stacks.values()))
+    # Python 3.11 can collect garbage while it creates the object for another thread's frame. If a finalizer then
+    # releases the GIL, that thread leaves the frame, and the process corrupts its memory or deadlocks (gh-106883).
+    with _collector_lock:
+        was_enabled = gc.isenabled()
+        try:
+            gc.disable()
+            stacks = sys._current_frames()
+            stacks.pop(threading.get_ident(), None)
+            return any(map(_is_in_unsafe_step, stacks.values()))
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def _before_fork() -> None:
@@ -93,4 +106,10 @@ def _after_fork_in_child() -> None:
     _inherited_connection = is_ray_initialized()
 
 
+# The handlers before a fork run in reverse order, so the fork takes the lock after the wait.
+os.register_at_fork(
+    before=_collector_lock.acquire,
+    after_in_parent=_collector_lock.release,
+    after_in_child=_collector_lock._at_fork_reinit,  # type: ignore[attr-defined]
+)
 os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

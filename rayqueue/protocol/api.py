@@ -7,12 +7,11 @@ can change. Topic ids are 16 bytes, and timestamps are milliseconds since the ep
 
 from __future__ import annotations
 
-import threading
+import functools
 from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
-from rayqueue._internal.forks import delays_forks
 from rayqueue.errors import ProtocolError
 from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION, ApiMessage, in_version
 
@@ -41,23 +40,11 @@ TopicId = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 encode = msgspec.msgpack.Encoder().encode
 
-_decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
-_decoders_lock = threading.Lock()
 
-
+@functools.cache
 def decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
     """Returns the cached decoder of a message type."""
-    found = _decoders.get(message_type)
-    if found is None:
-        found = _decoders[message_type] = _build_decoder(message_type)
-    return found
-
-
-@delays_forks
-def _build_decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
-    # msgspec 0.22 can crash if two threads build a decoder for the same struct concurrently.
-    with _decoders_lock:
-        return msgspec.msgpack.Decoder(message_type)
+    return msgspec.msgpack.Decoder(message_type)
 
 
 def decode(data: bytes | memoryview, message_type: type[T]) -> T:

@@ -218,3 +218,34 @@ def test_exit_without_close_does_not_commit_the_record_in_progress(env: Env):
     env.fill(topic, 3)
     run_script(UNCLOSED_CONSUMER, env.servers, topic)
     assert env.read_numbers(topic, group_id=topic) == [0, 1, 2]
+
+
+FORKS_DURING_COLLECTIONS = """
+import faulthandler, gc, os, threading
+import rayqueue
+
+class Garbage:
+    def __init__(self):
+        self.cycle, self.is_collected = self, threading.Event()
+        self.thread = threading.Thread(target=self.is_collected.wait)
+        self.thread.start()
+
+    def __del__(self):
+        self.is_collected.set()
+        self.thread.join()
+
+faulthandler.dump_traceback_later(30, exit=True)
+for allocations in range(1, 30):
+    gc.set_threshold(1_000_000)
+    Garbage()
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    if (child := os.fork()) == 0:
+        os._exit(0 if gc.isenabled() else 1)
+    assert os.waitpid(child, 0)[1] == 0 and gc.isenabled()
+    gc.collect()
+"""
+
+
+def test_fork_survives_a_garbage_collection_during_which_a_thread_ends():
+    """A fork inspects the stacks of all threads. The script starts a collection at each allocation of that step."""
+    run_script(FORKS_DURING_COLLECTIONS)
