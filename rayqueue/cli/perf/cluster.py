@@ -42,6 +42,8 @@ MAX_DEFAULT_CLIENTS = 16
 PARTITIONS_PER_REPLICA_ACTOR = 2
 TABLE_BYTES = 250_000
 MAX_BYTES_PER_BROKER = 4 << 30
+# A disk must have room for this many records of each client in each partition.
+MIN_RECORDS_PER_PARTITION = 2
 # These estimates of the space that the log needs beyond the values are on the high side.
 RECORD_OVERHEAD_BYTES = 32
 BATCH_OVERHEAD_BYTES = 1024
@@ -159,7 +161,7 @@ class ClusterMeasurement:
                 "acks": self._options.producer_settings["acks"],
                 "size": self._options.size,
             }
-            max_bytes = self._find_room(replicas)
+            max_bytes = self._limit_to_requested_records(self._find_room(replicas))
             output.info(f"Measuring with {_describe_setup(setup)}.")
             output.info(
                 f"The topics {self._topic_prefix}* take at most {output.size_text(max_bytes * replicas)} on all disks "
@@ -226,12 +228,18 @@ class ClusterMeasurement:
             raise StorageError("A broker's disk is nearly full, so nothing was measured. Free some space first.")
         return min(room, MAX_BYTES_PER_BROKER * len(self._brokers)) // replicas
 
+    def _limit_to_requested_records(self, max_bytes: int) -> int:
+        """Lowers the bytes of one replica of all topics to the need of `--records`, or of the smallest run."""
+        if self._options.records is None:
+            return max_bytes
+        records = max(self._options.records, MIN_RECORDS_PER_PARTITION * self._partitions * len(self._nodes))
+        return min(max_bytes, len(LOADS) * records * estimate_record_bytes(self._options.size, batch_records=1))
+
     def _records_that_fit(self, max_bytes: int, batch_records: int, clients: int) -> int:
         """Returns the number of records that each of several clients can write to a topic of `max_bytes`."""
         size = self._options.size
-        bytes_per_record = size + RECORD_OVERHEAD_BYTES + math.ceil(BATCH_OVERHEAD_BYTES / batch_records)
-        records = max_bytes // bytes_per_record // clients
-        if records < 2 * self._partitions:
+        records = max_bytes // estimate_record_bytes(size, batch_records) // clients
+        if records < MIN_RECORDS_PER_PARTITION * self._partitions:
             raise StorageError(
                 f"A broker's disk has too little room for a measurement with values of {size:,} bytes. Free some "
                 "space, or lower --clients, --partitions or --size."
@@ -380,6 +388,11 @@ def _choose_nodes(nodes: Sequence[NodeReport], broker_node_ids: set[str], client
     usable = [node for node in nodes if not node.is_draining] or nodes
     ordered = sorted(usable, key=lambda node: (node.node_id not in broker_node_ids, node.address))
     return list(itertools.islice(itertools.cycle(ordered), clients or min(len(ordered), MAX_DEFAULT_CLIENTS)))
+
+
+def estimate_record_bytes(size: int, batch_records: int) -> int:
+    """Returns an upper bound for the disk space of a value of `size` bytes in a batch of `batch_records` records."""
+    return size + RECORD_OVERHEAD_BYTES + math.ceil(BATCH_OVERHEAD_BYTES / batch_records)
 
 
 def find_slow_brokers(rates: Mapping[int, float], subscriptions: Mapping[int, int], precision: float) -> set[int]:

@@ -62,7 +62,7 @@ def test_report_has_every_figure_and_nothing_is_left(start_cluster, command_line
     # The topics must not inherit defaults that would reject or delete their records.
     defaults = {"backup.uri": str(tmp_path / "backup"), "cleanup.policy": "compact"}
     env = start_cluster(brokers=3, config=defaults)
-    options = ("--clients", 2, "-p", 3, "-r", 2, "-n", 600, "--size", 50, "--seconds", 1, "--rate", 100, "--json")
+    options = ("--clients", 2, "-p", 3, "-r", 2, "-n", 600, "--size", 50, "--seconds", 1, "--rate", 1000, "--json")
 
     with command_line(env).process(*COMMAND, *options) as process:
         stdout, stderr = process.communicate()
@@ -75,6 +75,7 @@ def test_report_has_every_figure_and_nothing_is_left(start_cluster, command_line
     for load in report["loads"].values():
         assert 0 < load["write"]["records"] <= 600
         assert load["read"]["bytes"] == 50 * load["read"]["records"] > 0
+    assert 0 < report["latency_records"] <= 600
     assert 0 < report["latency_ms"]["p50"] <= report["latency_ms"]["max"]
     assert [broker["partitions"] for broker in report["brokers"]] == [1, 1, 1]
     assert sum(broker["share"] for broker in report["brokers"]) == pytest.approx(1, abs=0.001)

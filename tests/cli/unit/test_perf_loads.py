@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import rayqueue
-from rayqueue.cli.perf.cluster import EVENTS, find_slow_brokers
+from rayqueue.cli.perf.cluster import EVENTS, TABLES, THROUGHPUT_LOADS, Load, estimate_record_bytes, find_slow_brokers
 from rayqueue.cli.perf.ray_clients import PerfClient
 from rayqueue.errors import RayQueueError
 from tests.support.env import Env
@@ -13,11 +13,12 @@ from tests.support.env import Env
 pytestmark = pytest.mark.slow  # The modules import Ray.
 
 SIZE = 20
+TABLE_ROWS = 10
 LONG_S = 3600.0
 
 
 def new_client(env: Env, seconds: float) -> PerfClient:
-    return PerfClient({"bootstrap.servers": env.servers}, SIZE, table_rows=10, seconds=seconds)
+    return PerfClient({"bootstrap.servers": env.servers}, SIZE, TABLE_ROWS, seconds)
 
 
 @pytest.mark.parametrize("uses_tables", [False, True])
@@ -38,6 +39,17 @@ def test_each_single_event_is_stored_as_one_batch(env: Env) -> None:
     new_client(env, LONG_S).write(topic, EVENTS.settings, uses_tables=False, partitions=1, max_records=200)
 
     assert env.admin.describe_topic(topic).rows_per_batch == 1
+
+
+@pytest.mark.parametrize("load", THROUGHPUT_LOADS, ids=lambda load: load.name)
+def test_load_takes_no_more_disk_space_than_its_estimate(env: Env, load: Load) -> None:
+    topic, records = env.topic(partitions=2), 4000
+    batch_records = TABLE_ROWS if load is TABLES else load.min_batch_records
+
+    new_client(env, LONG_S).write(topic, load.settings, load is TABLES, partitions=2, max_records=records)
+
+    stored_bytes = sum(partition.size for partition in env.admin.describe_topic(topic).partitions)
+    assert records * SIZE < stored_bytes <= records * estimate_record_bytes(SIZE, batch_records)
 
 
 @pytest.mark.parametrize("uses_tables", [False, True])
