@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from functools import wraps
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -394,6 +395,75 @@ async def test_requests_that_together_exceed_the_memory_all_complete_within_it(r
         account = server.memory
         await wait_for(lambda: (account.arriving_bytes, account.held_bytes, account.response_bytes) == (0, 0, 0))
     assert 1 << 20 <= peak < count * size / 3
+
+
+@on_both_loops
+async def test_small_requests_that_fill_the_memory_do_not_block_a_large_one(run):
+    """Small requests need no budget, so they can use it up for as long as their clients like, as long polls do."""
+    async with serving(queued_max_bytes=1 << 20) as server, AsyncExitStack() as stack:
+        for _ in range(10):
+            polling = await stack.enter_async_context(raw_client(server))
+            polling.writer.write(frame(WAIT.key, []) * 10)
+        await wait_for(lambda: server.handled == 100)
+        assert server.memory.requests_are_full
+
+        async with raw_client(server) as other:
+            assert len((await other.call(frame(ECHO_BUFFERS.key, [], bytes(1 << 20))))[2]) == 1 << 20
+
+
+@on_both_loops
+async def test_large_request_waits_for_handlers_that_have_taken_the_memory(run):
+    async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as busy, raw_client(server) as other:
+        busy.writer.write(frame(WAIT.key, []) * 60)
+        await wait_for(lambda: server.handled == 60)
+
+        other.writer.write(frame(ECHO_BUFFERS.key, [], bytes(1 << 20)))
+        await wait_for(lambda: server.memory.large_waiters)
+        server.released.set()
+        assert len((await other.receive())[2]) == 1 << 20
+
+
+class Contenders:
+    """Connections that wait for the memory, after long polls within their allowances have used up the budget."""
+
+    def __init__(self) -> None:
+        self.account = memory.MemoryAccount(8 * memory.ALLOWANCE_BYTES)
+        self.resumed: list[memory.Charges] = []
+        self.polling = [memory.Charges(self.account, Mock()) for _ in range(5)]
+        for charges in self.polling:
+            charges.hold(memory.ALLOWANCE_BYTES)
+
+    def wait(self, charges: memory.Charges, size: int) -> None:
+        assert not charges.may_use(size)
+        charges.wait_to_read(size, lambda: self.resumed.append(charges))
+
+
+@on_both_loops
+async def test_small_request_waits_only_for_its_own_connection_and_delays_no_large_one(run):
+    contenders = Contenders()
+    small, large = contenders.polling[0], memory.Charges(contenders.account, Mock())
+
+    contenders.wait(small, 100)
+    contenders.wait(large, 1 << 20)
+    assert contenders.resumed == [large]
+
+    small.release(100)
+    assert contenders.account.requests_are_full and contenders.resumed == [large, small]
+
+
+@on_both_loops
+async def test_large_request_keeps_the_room_that_has_become_free_for_it(run):
+    contenders = Contenders()
+    busy, large = contenders.polling[0], memory.Charges(contenders.account, Mock())
+    busy.hold(1 << 20)
+    contenders.polling[1].release(memory.ALLOWANCE_BYTES)
+    contenders.wait(large, 1 << 20)
+    assert not contenders.resumed
+
+    busy.release((1 << 20) + memory.ALLOWANCE_BYTES)
+    assert contenders.resumed == [large] and not contenders.account.requests_are_full
+    busy.hold(1 << 20)  # Other requests arrive before the turn of the large one.
+    assert large.may_use(1 << 20)
 
 
 @on_both_loops

@@ -4,8 +4,10 @@ Only bytes that exist are charged. A request is charged as it arrives, and until
 charged from the read that produces it until it has been sent. Each direction has half of `queued.max.bytes`, so clients
 that do not read cannot block producers.
 
-* While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. Incomplete requests
-  could fill the budget and then wait for each other, so one connection at a time may finish its request.
+* While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. A small request,
+  which fits into that allowance, waits only until the earlier requests of its connection have finished.
+* Incomplete large requests could fill the budget and then wait for each other, so one connection at a time may finish
+  its request. None may while handlers hold half of the budget beyond the allowances, because they will free it.
 * Incomplete requests take memory from a pool only while their capacity fits into the budget.
 * While the responses exceed their budget, fetches read only a little at a time. At twice the budget, they wait.
 * While a budget is exceeded, a peer that keeps memory in use because it does not send or read is disconnected.
@@ -17,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from rayqueue.net.framing import SMALL_FRAME_BYTES
 
@@ -39,6 +41,13 @@ class ChargedConnection(Protocol):
         """Closes the connection because it has stalled."""
 
 
+class _Waiter(NamedTuple):
+    """The size that a waiting request needs, and the callback that resumes its connection."""
+
+    size: int
+    resume: Callable[[], None]
+
+
 class MemoryAccount:
     """The sums of the charges of all connections. `Charges` changes them.
 
@@ -47,11 +56,13 @@ class MemoryAccount:
         arriving_bytes: The size of the requests that have not reached a handler.
         reserved_bytes: The capacity of the incomplete frames that may use a memory pool.
         held_bytes: The size of the requests that handlers are using.
+        excess_held_bytes: The part of `held_bytes` that exceeds the allowances of the connections.
         response_bytes: The size of the responses that are being read or sent.
         unsent_bytes: The part of `response_bytes` that waits for the peers.
         requests_are_full: Whether the requests exceed their budget.
         waiting_for_peer: The connections that have arriving or unsent bytes.
-        waiting_to_read: The connections that wait for the budget, with the size that they need and their callback.
+        small_waiters: The connections that wait with a request that fits into the allowance.
+        large_waiters: The connections that wait with another request, the oldest first.
         waiting_to_respond: The futures of the fetches that wait for the budget.
         finishing: The connection that may finish its request although the budget is exceeded.
         evictions: The number of stalled connections that were closed.
@@ -62,11 +73,13 @@ class MemoryAccount:
         self.arriving_bytes = 0
         self.reserved_bytes = 0
         self.held_bytes = 0
+        self.excess_held_bytes = 0
         self.response_bytes = 0
         self.unsent_bytes = 0
         self.requests_are_full = False
         self.waiting_for_peer: dict[Charges, None] = {}
-        self.waiting_to_read: dict[Charges, tuple[int, Callable[[], None]]] = {}
+        self.small_waiters: dict[Charges, _Waiter] = {}
+        self.large_waiters: dict[Charges, _Waiter] = {}
         self.waiting_to_respond: list[asyncio.Future[None]] = []
         self.finishing: Charges | None = None
         self.evictions = 0
@@ -95,8 +108,10 @@ class MemoryAccount:
     def update(self) -> None:
         """Resumes the connections that can continue after a change, and starts looking for stalled ones."""
         self.requests_are_full = 2 * (self.arriving_bytes + self.held_bytes) >= self.limit_bytes
-        if self.waiting_to_read:
-            self._resume_readers()
+        if self.large_waiters and self.finishing is None:
+            self._let_one_finish()
+        if not self.requests_are_full and (self.small_waiters or self.large_waiters):
+            self._resume_all()
         if self.waiting_to_respond and not self.fetches_must_wait:
             waiting, self.waiting_to_respond = self.waiting_to_respond, []
             for future in waiting:
@@ -106,18 +121,25 @@ class MemoryAccount:
             self._check_is_scheduled = True
             asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._evict_stalled)
 
-    def _resume_readers(self) -> None:
-        waiting = self.waiting_to_read
-        if not self.requests_are_full:
-            self.waiting_to_read = {}
-            for _, resume in sorted(waiting.values(), key=lambda waiter: waiter[0]):
-                resume()
-        elif self.finishing is None and 4 * self.held_bytes < self.limit_bytes:
-            # The smallest and the oldest request alternate, so that neither kind waits for all of the others.
-            self._prefers_smallest = not self._prefers_smallest
-            chosen = min(waiting, key=lambda one: waiting[one][0]) if self._prefers_smallest else next(iter(waiting))
-            self.finishing = chosen
-            waiting.pop(chosen)[1]()
+    def _let_one_finish(self) -> None:
+        """Chooses a large request, also if the budget has room. Small requests could take that room before its turn."""
+        # The allowances do not count. Many long polls could otherwise keep every large request waiting for ever.
+        handlers_will_make_room = 4 * self.excess_held_bytes >= self.limit_bytes
+        if self.requests_are_full and handlers_will_make_room:
+            return
+        # The smallest and the oldest request alternate, so that neither kind waits for all of the others.
+        waiters = self.large_waiters
+        self._prefers_smallest = not self._prefers_smallest
+        chosen = min(waiters, key=lambda one: waiters[one].size) if self._prefers_smallest else next(iter(waiters))
+        self.finishing = chosen
+        waiters.pop(chosen).resume()
+
+    def _resume_all(self) -> None:
+        waiters = self.small_waiters | self.large_waiters
+        self.small_waiters.clear()
+        self.large_waiters.clear()
+        for waiter in waiters.values():
+            waiter.resume()
 
     def _evict_stalled(self) -> None:
         # Most responses never wait, so peers get less time to read when there are far too many bytes.
@@ -207,6 +229,7 @@ class Charges:
 
     def hold(self, size: int) -> None:
         """Charges memory that a handler uses for a request."""
+        self.account.excess_held_bytes += max(self._held + size, ALLOWANCE_BYTES) - max(self._held, ALLOWANCE_BYTES)
         self._held += size
         self.account.held_bytes += size
         self.account.update()
@@ -214,6 +237,9 @@ class Charges:
     def release(self, size: int) -> None:
         """Undoes `hold`."""
         self.hold(-size)
+        waiters = self.account.small_waiters
+        if self in waiters and self.may_use(waiters[self].size):
+            waiters.pop(self).resume()
 
     def may_use(self, size: int) -> bool:
         """Returns whether the connection may continue with a request that needs `size` bytes."""
@@ -222,7 +248,8 @@ class Charges:
 
     def wait_to_read(self, size: int, resume: Callable[[], None]) -> None:
         """Calls `resume` when the connection should check `may_use` again. The callback must not change the account."""
-        self.account.waiting_to_read[self] = size, resume
+        waiters = self.account.small_waiters if size <= ALLOWANCE_BYTES else self.account.large_waiters
+        waiters[self] = _Waiter(size, resume)
         self.account.update()
 
     def request_dispatched(self) -> None:
@@ -268,7 +295,8 @@ class Charges:
 
     def close(self) -> None:
         """Releases the bytes of the transport. Handlers release theirs when they finish."""
-        self.account.waiting_to_read.pop(self, None)
+        self.account.small_waiters.pop(self, None)
+        self.account.large_waiters.pop(self, None)
         self.set_arriving(0)
         self.release_frame()
         self.all_sent()
