@@ -7,7 +7,6 @@ can change. Topic ids are 16 bytes, and timestamps are milliseconds since the ep
 
 from __future__ import annotations
 
-import functools
 from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
@@ -40,11 +39,15 @@ TopicId = Annotated[bytes, msgspec.Meta(max_length=16)]
 
 encode = msgspec.msgpack.Encoder().encode
 
+_decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
 
-@functools.cache
+
 def decoder(message_type: type[T]) -> msgspec.msgpack.Decoder[T]:
     """Returns the cached decoder of a message type."""
-    return msgspec.msgpack.Decoder(message_type)
+    found = _decoders.get(message_type)
+    if found is None:
+        found = _decoders[message_type] = msgspec.msgpack.Decoder(message_type)
+    return found
 
 
 def decode(data: bytes | memoryview, message_type: type[T]) -> T:
