@@ -80,7 +80,9 @@ class QueueLeader:
 
     def has_blocked_producers(self, since_ms: int) -> bool:
         """Returns whether the queue is full, and has had no room for a producer at or after a monotonic time."""
-        if self._blocked_ms is None or self._blocked_ms < since_ms:
+        is_producer_waiting = self._room_lock.locked()
+        was_producer_blocked = self._blocked_ms is not None and self._blocked_ms >= since_ms
+        if not (is_producer_waiting or was_producer_blocked):
             return False
         return 0 < self._partition.config.queue_max_size <= self.share.serving_machine().waiting_count(self._log_end())
 
@@ -94,12 +96,12 @@ class QueueLeader:
         self.note_use()
         await self.share.loaded()
         if room:
-            self._blocked_ms = self.share.now().monotonic_ms
             try:
                 async with asyncio.timeout(max_wait_s):
                     await self._wait_for_room(room, max_wait_s)
             except TimeoutError:
                 pass  # The caller sees from the size that there is no room.
+            self._blocked_ms = self.share.now().monotonic_ms
         return self._size(self.share.readable_end)
 
     def _size(self, end_offset: int) -> QueueSizeResponse:

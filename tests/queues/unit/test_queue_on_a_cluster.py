@@ -125,6 +125,17 @@ def test_status_reports_a_full_queue_without_workers(cluster, admin):
             wait_for_finding(admin, queue, None)
 
 
+def test_producer_counts_as_blocked_during_its_whole_wait(cluster, admin, monkeypatch):
+    monkeypatch.setattr(monitor, "PATIENCE_MS", -1)  # The start of the wait is now always too long ago.
+    queue = Queue(1, bootstrap_servers=cluster.bootstrap_servers)
+    queue.put("first")
+    with ThreadPoolExecutor(1) as pool:
+        blocked = pool.submit(queue.put, "second", timeout=30)
+        wait_for_finding(admin, queue, "is full")
+        queue.get()
+        blocked.result()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["create", "purge"])
 def test_advice_for_a_full_queue_unblocks_its_producer(cluster, admin, remedy):
