@@ -3,7 +3,7 @@
 All RPCs share one sequence of versions, so a struct can be a part of several RPCs. Each connection uses the highest
 version that both ends support. A released struct changes in only one way, by a new last field with a default:
 
-    priority: Annotated[int, Since(5)] = 0
+    priority: Annotated[int, Since(6)] = 0
 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
@@ -21,8 +21,8 @@ import msgspec
 from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
-OLDEST_VERSION = 4
-NEWEST_VERSION = 5
+OLDEST_VERSION = 5
+NEWEST_VERSION = 6
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

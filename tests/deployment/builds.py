@@ -19,8 +19,8 @@ from rayqueue.protocol.versions import NEWEST_VERSION
 
 ROOT = Path(__file__).parents[2]
 
-PREVIOUS_RELEASE = "0.5.0"
-PREVIOUS_COMMIT = "8cba0a8b9630454c0c56e06f01e4d0dc1207ae40"
+PREVIOUS_RELEASE = "0.6.0"
+PREVIOUS_COMMIT = "9c12de2bf1c5fbf75695ac620c05d43f641be571"
 PREVIOUS_LEVEL = 4
 
 NEXT_RELEASE = "999.0.0"

@@ -25,7 +25,6 @@ from tests.formats.describe import FIELD, OPTIONAL, stable_path
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
-    "0.5.0": "c0a36113f56692db998acf2e6c48f9d632bd893319d70b76f36272b26849bf0e",
     "0.6.0": "100a3248b0fbebe6605432498af2b7119f8db354e9638d7dde328d3c4bf6ccae",
 }
 # No process serves both of these RPCs, and their key is published.
