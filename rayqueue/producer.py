@@ -31,6 +31,7 @@ from rayqueue.config.settings import merge
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
 from rayqueue.format.codec import RecordBuffer
+from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
 from rayqueue.protocol.groups import TRANSACTION_MARK
 from rayqueue.types import ConsumerGroupMetadata, Duration, TopicPartition
 
@@ -154,7 +155,10 @@ class BaseProducer(ABC, Generic[DriverT]):
             arguments = (state, value, key, partition, headers, timestamp, on_delivery)
             record = self._call(partial(self._core.prepare_record, *arguments))
         value, key, partition, headers, timestamp, size = record
+        version = value.schema.version if state.typed else UNTYPED_VERSION
         while (batch := state.open_batch) is not None and (records := batch.records) is not None:
+            if batch.schema_version != version:
+                break
             row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
             if row >= 0:
                 return future_type(batch, row)
@@ -164,7 +168,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         records = RecordBuffer(size, state.typed)
         row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
         assert row == 0
-        batch = TopicBatch(state, records, size, self._core.context)
+        batch = TopicBatch(state, records, size, self._core.context, None, version)
         return self._call(partial(self._core.append, batch, future_type(batch, row)))
 
     # The operations behind the transaction methods of both producers
@@ -642,7 +646,15 @@ class InternalProducer(Producer):
         """Fetches the metadata of a known topic, within `request.timeout.ms`."""
         self._driver.run(self._core.refresh_topic(name))
 
-    append_table = Producer._append_table
+    def append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
+        """Queues the parts of a table that the caller has converted and routed.
+
+        If a schema change gives a name another meaning before the rows are appended, they fail with `SchemaMismatch`.
+        Only the caller can convert them again, because it has resolved some of their names itself.
+        """
+        for batch in batches:
+            batch.is_convertible = False
+        return self._append_table(topic, batches)
 
 
 def warn_not_closed(undelivered: int) -> None:

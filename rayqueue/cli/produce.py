@@ -21,7 +21,7 @@ from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
 if TYPE_CHECKING:
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
     from rayqueue.format.schema.log_schema import LogSchema
-    from rayqueue.producer import Producer
+    from rayqueue.producer import InternalProducer
     from rayqueue.record_text.input_records import InputRecord
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
@@ -141,7 +141,7 @@ def produce(
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
     from rayqueue.format.schema.log_schema import LogSchema
-    from rayqueue.producer import Producer
+    from rayqueue.producer import InternalProducer
 
     with closing(MetadataClient(AdminConfig.parse(settings))) as client:
         metadata = client.topic(topic, auto_create=True)
@@ -149,14 +149,10 @@ def produce(
         raise unknown_partition(metadata, partition)  # Fail before reading any input.
     schema = LogSchema(metadata.schema)
 
-    def latest_schema() -> LogSchema:
-        with closing(MetadataClient(AdminConfig.parse(settings))) as client:
-            return LogSchema(client.topic(topic).schema)
-
     stdin = sys.stdin.buffer
     if stdin.isatty() and not quiet:
         output.info("Type one record per line. Press Ctrl-D to finish.")
-    producer = Producer(
+    producer = InternalProducer(
         {**settings, "client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
     )
     futures: Iterator[RecordFuture | BatchFuture]
@@ -164,7 +160,7 @@ def produce(
     if schema.typed:
         chunks = read_text_lines(stdin) if key_separator else read_json_lines(stdin)
         is_lenient = metadata.configs.get("schema.validation") == "lenient"
-        futures = _send_tables(producer, topic, chunks, parser, latest_schema, is_lenient)
+        futures = _send_tables(producer, topic, chunks, parser, is_lenient)
     else:
         chunks = read_json_lines(stdin) if input_format == "json" else read_lines(stdin)
         futures = _send_records(producer, topic, chunks, parser)
@@ -300,7 +296,7 @@ class LineParser:
 
 
 def _send_records(
-    producer: Producer, topic: str, chunks: Iterable[Chunk], parser: LineParser
+    producer: InternalProducer, topic: str, chunks: Iterable[Chunk], parser: LineParser
 ) -> Iterator[RecordFuture]:
     for chunk in chunks:
         for _, record in parser.parse(*chunk):
@@ -315,12 +311,7 @@ def _parse_chunk(parser: LineParser, chunk: Chunk, advice: str) -> dict[int, Inp
 
 
 def _send_tables(
-    producer: Producer,
-    topic: str,
-    chunks: Iterable[Chunk],
-    parser: LineParser,
-    latest_schema: Callable[[], LogSchema],
-    is_lenient: bool,
+    producer: InternalProducer, topic: str, chunks: Iterable[Chunk], parser: LineParser, is_lenient: bool
 ) -> Iterator[BatchFuture]:
     """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it.
 
@@ -329,24 +320,31 @@ def _send_tables(
     from rayqueue.format.json.json_columns import InvalidJson
     from rayqueue.record_text.input_records import RecordConverter
 
+    core = producer.core
     converter = RecordConverter(parser.schema)
     for chunk in chunks:
         advice = f"Nothing was written from {chunk.unit.lower()} {chunk.first} on, so continue the input there."
-        while lines := _parse_chunk(parser, chunk, advice):
+        while True:
+            target, _ = producer.call_core(core.find_topic, topic)
+            schema = parser.schema = target.schema
+            if schema is not converter.schema:
+                converter = RecordConverter(schema)
+            lines = _parse_chunk(parser, chunk, advice)
+            if not lines:
+                break
             records = [record if is_lenient else record.original() for record in lines.values()]
             try:
                 table = converter.to_table(records)
             except InvalidJson as error:
-                parser.schema = latest_schema()
-                if parser.schema.version <= converter.schema.version:
+                producer.refresh_topic(topic)
+                if target.schema is schema:
                     raise SchemaMismatch(f"{chunk.unit} {list(lines)[error.index]}: {error} {advice}") from None
-                converter = RecordConverter(parser.schema)
                 continue
             rows: defaultdict[int | None, list[int]] = defaultdict(list)
             for index, record in enumerate(records):
                 rows[record.partition].append(index)
             for partition, indices in rows.items():
-                yield producer.produce_batch(
-                    topic, table if len(rows) == 1 else table.take(indices), partition=partition
-                )
+                producer.call_core(core.find_topic, topic, partition)
+                stored = target.convert_parsed(table if len(rows) == 1 else table.take(indices), schema)
+                yield producer.append_table(topic, core.route_table(target, stored, partition))
             break

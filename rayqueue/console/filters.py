@@ -170,7 +170,7 @@ def _column_test(layout: StorageLayout, name: str, condition: FilterCondition) -
 
 def _current_path(struct: SchemaField, path: str) -> str:
     """Replaces the former names in a path, so that a running tail and a saved link survive a rename."""
-    for name, field in (struct.former_names | {child.name: child for child in struct.children}).items():
+    for name, field in struct.fields_by_name.items():
         if not field.dropped and path == name:
             return field.name
         if not field.dropped and path.startswith(f"{name}."):

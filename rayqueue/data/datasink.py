@@ -146,7 +146,7 @@ def write_dataset(
             _check_schema(pa.schema(field for field in schema if field.name not in omitted), info, target)
         write_id = client.run(client.metadata.call_broker(INIT_PRODUCER_ID, Empty())).producer_id
         starts = client.list_offsets(topic, dict.fromkeys(range(len(info.partitions)), LATEST_TIMESTAMP))
-        create_sink = partial(TopicDatasink, target, omitted, write_id)
+        create_sink = partial(TopicDatasink, target, omitted, write_id, schema_version=info.schema.version)
         lookup = f"rayqueue.written_by({topic!r}, {write_id})"
         log.info("Started write %d to topic %s", write_id, topic)
         try:
@@ -271,10 +271,13 @@ class TopicDatasink(Datasink[TaskResult]):
         omitted: The names of the columns that are not written.
         write_id: The id of the write.
         transaction: The transaction that the tasks join, or None.
+        schema_version: The version of the topic's schema when the write started.
 
     Attributes:
         results: The result of the successful run of each task, once the write is complete.
     """
+
+    _schema_version: int | None = None  # The pickle from a driver of release 0.6 lacks it.
 
     def __init__(
         self,
@@ -282,7 +285,9 @@ class TopicDatasink(Datasink[TaskResult]):
         omitted: frozenset[str],
         write_id: int,
         transaction: AddWriterRequest | None,
+        schema_version: int | None = None,
     ) -> None:
+        self._schema_version = schema_version
         self._target = target
         self._omitted = omitted
         self._write_id = write_id
@@ -310,7 +315,7 @@ class TopicDatasink(Datasink[TaskResult]):
                 for start in range(0, len(table), STRIPE_ROWS):
                     yield rows[start : start + STRIPE_ROWS]
 
-        with RowWriter(self._target) as writer:
+        with RowWriter(self._target, self._schema_version) as writer:
             if self._transaction is None:
                 producer_id = task_producer_id(self._write_id, ctx.task_idx)
             else:

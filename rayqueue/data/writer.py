@@ -295,12 +295,17 @@ def without_columns(table: Any, names: Collection[str]) -> Any:
 class RowWriter:
     """Writes rows to a topic. One thread at a time may write, and any thread may call `stop`.
 
+    Args:
+        target: The topic.
+        schema_version: The version of the topic's schema when the job started, or None for that of the first attempt.
+
     Attributes:
         expiry_warning: The warning for rows that were already older than the topic's retention, or an empty string.
     """
 
-    def __init__(self, target: WriteTarget) -> None:
+    def __init__(self, target: WriteTarget, schema_version: int | None = None) -> None:
         self.expiry_warning = ""
+        self._schema_version = schema_version
         self._target = target
         self._config = ProducerConfig.parse(target.connection)
         self._driver = BlockingDriver(self._config, "rayqueue-writer")
@@ -340,7 +345,9 @@ class RowWriter:
             written = sum(next_sequences.values())
             attempts_without_progress = 0 if written > most_written else attempts_without_progress + 1
             most_written = max(most_written, written)
-            self._attempt = attempt = _Attempt(self._target, identity._replace(next_sequences=next_sequences))
+            assert self._schema_version is not None
+            identity = identity._replace(next_sequences=next_sequences)
+            self._attempt = attempt = _Attempt(self._target, identity, self._schema_version)
             try:
                 driver.check_usable()  # `stop` may have missed the new attempt.
                 outcome = attempt.write(rows)
@@ -356,7 +363,8 @@ class RowWriter:
                     "fewer tasks, or raise the setting."
                 ) from outcome
             can_resume = outcome.retriable or isinstance(outcome, (OutOfOrderSequence, DeliveryTimeout))
-            if not can_resume or attempts_without_progress >= MAX_ATTEMPTS_WITHOUT_PROGRESS:
+            is_outdated = isinstance(outcome, SchemaMismatch) and attempt.has_seen_schema_change()
+            if not (can_resume or is_outdated) or attempts_without_progress >= MAX_ATTEMPTS_WITHOUT_PROGRESS:
                 raise outcome
             log.info("Resuming the write to topic %s after an error: %s", self._target.topic, outcome)
             driver.run(driver.scheduler.sleep(driver.network.backoff(attempts_without_progress)))
@@ -367,6 +375,8 @@ class RowWriter:
         metadata = self._driver.metadata
         info = await metadata.topic(target.topic)
         target.check(info)
+        if self._schema_version is None:
+            self._schema_version = info.schema.version
 
         async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[ProducerResult]:
             request = DescribeProducersRequest([ProducerQuery(q.topic_id, q.partition, producer_id) for q in batch])
@@ -389,10 +399,15 @@ class RowWriter:
 
 
 class _Attempt(InternalProducer):
-    """A producer with a fixed identity that makes one pass over the rows."""
+    """A producer with a fixed identity that makes one pass over the rows.
 
-    def __init__(self, target: WriteTarget, identity: FixedIdentity) -> None:
+    `job_version` is the version of the schema with which the earlier attempts may have routed the rows.
+    """
+
+    def __init__(self, target: WriteTarget, identity: FixedIdentity, job_version: int) -> None:
         self._target = target
+        self._job_version = job_version
+        self._first_version = job_version
         self._fixed_identity = identity
         self._futures: deque[BatchFuture] = deque()
         self._topic: ProducerTopic | None = None
@@ -411,6 +426,7 @@ class _Attempt(InternalProducer):
         except RayQueueError as error:
             return error
         self._topic = topic
+        self._first_version = topic.schema.version
         router = RowRouter(topic, target.partitions, self._fixed_identity)
         for table in rows():
             try:
@@ -419,6 +435,10 @@ class _Attempt(InternalProducer):
             except RayQueueError as error:
                 return error
         return next(filter(None, (future.exception() for future in self._futures)), count)
+
+    def has_seen_schema_change(self) -> bool:
+        """Returns whether the schema has changed during the attempt, so that the next one may convert the rows."""
+        return self._topic is not None and self._topic.schema.version > self._first_version
 
     def exceeded_producer_limit(self) -> bool:
         """Returns whether the last response of a leader was that it has no place for this producer."""
@@ -433,6 +453,8 @@ class _Attempt(InternalProducer):
             table = table.reset_index(timestamp_column, drop=True)
         # Ray Data pickles the values for which it infers no Arrow type. They come from the caller's own job.
         batch = topic.convert_table(table, self._target.key_column, allow_pickle=True)
+        if topic.schemas.latest > self._job_version:
+            topic.check_routing(self._job_version)  # With other keys, the attempt would skip the wrong rows.
         for rows, destination in router.route(batch, partitions):
             self._futures.append(self.append_table(topic.name, self.core.split_table(topic, rows, destination)))
             while self._futures and self._futures[0].done():

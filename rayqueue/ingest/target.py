@@ -78,9 +78,11 @@ class Target:
     @property
     def topic(self) -> ProducerTopic:
         """The producer's view of the target."""
-        if self._topic is None:
-            self._topic = self._wait.retry(partial(self._producer.find_target, self.name))
-        return self._topic
+        return self._topic or self._find_topic()
+
+    def _find_topic(self) -> ProducerTopic:
+        self._topic = topic = self._wait.retry(partial(self._producer.find_target, self.name))
+        return topic
 
     def refresh(self) -> None:
         """Fetches the target's schema, partitions and settings."""
@@ -122,6 +124,7 @@ class Target:
             UnreadableFile: The target lacks a column that all rows of a file have.
             SchemaMismatch: The rows lack a column that the target requires.
         """
+        self._find_topic()  # The producer fetches the schema if it may have missed a change.
         try:
             rows = self._convert_all(raw, parse)
         except (UnknownFields, *_ROW_ERRORS):
@@ -132,7 +135,8 @@ class Target:
 
     def _convert_all(self, raw: pa.Table, parse: Parse) -> pa.RecordBatch:
         topic = self.topic
-        rows = topic.convert_table(parse(raw, topic.schema))
+        schema = topic.schema
+        rows = topic.convert_parsed(parse(raw, schema), schema)
         check_rows(topic, rows)
         return rows
 

@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
+from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage, Since
 
@@ -48,6 +49,8 @@ UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 
 # The limit for the compressed batches of one request after decompression. It does not apply to the first one.
 MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
+# The correlation id of a response that has a `SchemaNotice`. The ids of requests are not negative.
+NOTICE_CORRELATION_ID = -1
 
 
 class ProduceBatch(ApiMessage, gc=False):
@@ -66,6 +69,8 @@ class ProduceBatch(ApiMessage, gc=False):
         adds_partition: Whether the producer uses version 2 of the transaction protocol (KIP-890). The batch then adds
             its partition to the transaction, and each transaction starts with the sequence number 0.
         delay_ms: The time after the append at which a queue may deliver the records.
+        schema_check: When the batch is outdated. Except with `NONE`, the connection also gets each `SchemaNotice`
+            for the topic from now on.
     """
 
     topic_id: TopicId
@@ -86,6 +91,7 @@ class ProduceBatch(ApiMessage, gc=False):
     transactional_id: Name = ""
     adds_partition: bool = False
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    schema_check: Annotated[SchemaCheck, Since(6, ignorable=True)] = SchemaCheck.NONE
 
 
 class ProduceRequest(ApiMessage, gc=False):
@@ -119,15 +125,24 @@ class ProduceResult(ApiMessage, gc=False):
     schema_version: int = 0
 
 
+class SchemaNotice(ApiMessage):
+    """Announces the current version of a topic's schema to a producer that has written an older one."""
+
+    topic_id: bytes
+    version: int
+
+
 class ProduceResponse(ApiMessage, gc=False):
     """Has one result for each batch of the request.
 
     Attributes:
         throttle_ms: The time for which a quota makes the server wait before it reads the next request (KIP-219).
+        notice: The content of a response with `NOTICE_CORRELATION_ID`, which belongs to no request.
     """
 
     results: list[ProduceResult]
     throttle_ms: int = 0
+    notice: Annotated[SchemaNotice | None, Since(6)] = None
 
 
 # Fetching

@@ -59,18 +59,22 @@ class RowValidator:
         schema: The version of the topic's schema.
         topic: The topic's name, for error messages.
         keeps_dicts: Whether `validate_record` must return a `TypedValue`, because the caller reads its columns.
+        translated_names: A set that receives the former names in the rows. See `FormerNames.note_translation`.
 
     Attributes:
         writer: The extension's writer, which validates the usual rows, or None.
     """
 
-    def __init__(self, schema: LogSchema, topic: str, keeps_dicts: bool = False) -> None:
+    def __init__(
+        self, schema: LogSchema, topic: str, keeps_dicts: bool = False, translated_names: set[str] | None = None
+    ) -> None:
         self.schema = schema
         self.writer = None if keeps_dicts else _create_writer(schema)
         self._topic = topic
         self._types = schema.declared
         self._names = frozenset(self._types)
         self._former_names = schema.former_names
+        self._translated_names = translated_names
         self._checks = [(name, column.field.nullable, fast_check(column)) for name, column in self._types.items()]
 
     def validate(self, row: Any, is_partial: bool = False) -> tuple[dict[str, Any], int]:
@@ -89,7 +93,7 @@ class RowValidator:
             )
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
-                row = self._former_names.translate_value(row)
+                row = self._former_names.translate_value(row, self._translated_names)
         if not self._names.issuperset(row):
             unknown = row.keys() - self._names
             raise SchemaMismatch(

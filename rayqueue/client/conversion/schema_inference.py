@@ -111,7 +111,7 @@ def _missing_fields(existing: SchemaField, values: _Values, path: tuple[str, ...
         yield from _missing_fields(existing.children[0], values.items, path)
     if not existing.is_struct:
         return
-    known = existing.former_names | {child.name: child for child in existing.children}
+    known = existing.fields_by_name
     for name, nested in values.fields.items():
         if name not in known:
             notes: list[str] = []

@@ -66,6 +66,9 @@ class TableConverter:
         topic: The topic's name, for error messages.
         key_serializer: The producer's key serializer. A topic with a key column ignores it.
         value_serializer: The producer's value serializer. A typed topic ignores it.
+        translated_names: A set that receives the names of the metadata columns in the data, and its former names. See
+            `FormerNames.note_translation`.
+        ignored_names: A set that receives the names of the levels of an index for which a typed topic has no column.
     """
 
     def __init__(
@@ -75,8 +78,12 @@ class TableConverter:
         *,
         key_serializer: Serializer | None = None,
         value_serializer: Serializer | None = None,
+        translated_names: set[str] | None = None,
+        ignored_names: set[str] | None = None,
     ) -> None:
         self.schema = schema
+        self._translated_names = set() if translated_names is None else translated_names
+        self._ignored_names = set() if ignored_names is None else ignored_names
         self._fields = {field.name: field for field in (*schema.stored(OPTIONAL_COLUMNS), *schema.stored())}
         self._timestamp_column = schema.names.timestamp
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
@@ -120,7 +127,9 @@ class TableConverter:
         rows = table.num_rows
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
-                fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
+                fields, translated = self._former_names.translate_columns(
+                    list(table.schema), table.columns, self._translated_names
+                )
             table = pa.Table.from_arrays(translated, schema=pa.schema(fields))
         if inherited is not None and inherited.num_rows >= rows:
             table = self._with_inherited(table, inherited.slice(0, rows))
@@ -259,7 +268,7 @@ class TableConverter:
         translated = column.copy()
         with explaining_conflicts(self._topic):
             for position, value in enumerate(column):
-                translated[position] = nested.translate_value(value)
+                translated[position] = nested.translate_value(value, self._translated_names)
         return translated
 
     def _from_arrays(
@@ -272,6 +281,7 @@ class TableConverter:
         for name, (_, column) in zip(names, columns, strict=True):
             current = self._current_name(name)
             if current is None:  # The column only keeps the number of rows.
+                self._translated_names.add(name)
                 arrays.append(pa.nulls(len(column)))
                 fields.append(pa.field(name, pa.null()))
                 continue
@@ -296,6 +306,8 @@ class TableConverter:
             name = index_column_name(level_name, level, names)
             if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
+            elif level_name is not None and self.schema.typed:
+                self._ignored_names.add(name)
         return self._from_arrays(columns, _from_pandas_array)
 
     def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
@@ -345,6 +357,7 @@ class TableConverter:
 
     def _plan(self, schema: pa.Schema, key_column: str | None) -> _Plan:
         plan = _Plan((schema, key_column), {}, set())
+        self._translated_names.update(name for name in schema.names if name in self.schema.names)
         for position, (name, kind) in enumerate(zip(schema.names, schema.types, strict=True)):
             is_label = self._is_position(name, kind) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:

@@ -259,6 +259,10 @@ class NodeConnection:
         self._streams[self._correlation_id] = api, on_response
         return self._correlation_id
 
+    def listen(self, api: Api[Any, Any], correlation_id: int, on_response: ResponseHandler) -> None:
+        """Works like `open_stream` for the responses that a server sends without a request, under a fixed id."""
+        self._streams[correlation_id] = api, on_response
+
     def _send_setup(self, api: Api[Any, Any], request: Any, on_response: ResponseHandler) -> None:
         """Sends a request that opens the connection. Each one waits for the previous one, so they share their id."""
         self.pending[SETUP_CORRELATION_ID] = api, on_response, self._setup_deadline

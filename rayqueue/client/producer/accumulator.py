@@ -38,6 +38,7 @@ new batch under the lock.
 
 from __future__ import annotations
 
+import math
 import time
 import weakref
 from collections import defaultdict, deque
@@ -51,6 +52,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.name_changes import convert_by_name, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
 from rayqueue.client.conversion.table_converter import TableConverter
@@ -62,7 +64,7 @@ from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partiti
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, BatchLayout
+from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, OPTIONAL_COLUMNS, BatchLayout
 from rayqueue.format.codec import NAME as CODEC_NAME
 from rayqueue.format.codec import (
     SMALL_BATCH_BYTES,
@@ -76,9 +78,9 @@ from rayqueue.format.codec.plain import TableCopier
 from rayqueue.format.codec.types import Rows, row_array
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
-from rayqueue.format.log.projection import projection
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, timestamp_position
+from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
+from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
 
@@ -141,6 +143,9 @@ class ProducerTopic:
 
     Attributes:
         schemas: The versions of the topic's schema that the producer knows.
+        announced_version: The latest version that a leader has announced. The metadata may not have it yet.
+        notifier: The open connection on which a leader announces new versions, or None.
+        schema_checked_at: The time at which the producer last asked for the schema because it may be outdated.
         row_validator: Validates single rows against the current version.
         partition_column: The current name of the column whose hash determines the partition, or None if the record
             key determines it.
@@ -164,6 +169,11 @@ class ProducerTopic:
     def __init__(self, info: TopicInfo, config: ProducerConfig, random: Random | None = None) -> None:
         self.name = info.name
         self.schemas = SchemaHistory(info.schema)
+        self.announced_version = 0
+        self.notifier: NodeConnection | None = None
+        self.schema_checked_at = -math.inf
+        self._translated_names: defaultdict[int, set[str]] = defaultdict(set)  # By schema version.
+        self._ignored_names: set[str] = set()
         self.typed = info.typed
         self.partitioner = Partitioner(random.getrandbits(31) if random else 0)
         self.partition_function = config.partitioner if callable(config.partitioner) else None
@@ -180,18 +190,29 @@ class ProducerTopic:
     def _adopt_schema(self) -> None:
         schema = self.schemas.current
         config = self.config
-        self.row_validator = RowValidator(schema, self.name, keeps_dicts=self.partition_function is not None)
-        self.row_writer = self.row_validator.writer
+        # All rows of a buffer have one version, so the rows of the new version start a new batch.
+        self.open_batch = None
+        for batch in list(self.pending):
+            if batch.records is not None:
+                batch.records.seal()
+        keeps_dicts = self.partition_function is not None
+        validator = RowValidator(schema, self.name, keeps_dicts, self._translated_names[schema.version])
+        self.row_validator, self.row_writer = validator, validator.writer
         converts_values = self.row_writer is None if self.typed else config.value_serializer
         self.accepts_arguments = not (converts_values or self.partition_function or config.key_serializer)
         nodes, buffers = schema.count_nodes_and_buffers(0)
         self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * nodes
         self._metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
-        self._converter = TableConverter(
+        self._converter = self._create_converter(schema)
+
+    def _create_converter(self, schema: LogSchema) -> TableConverter:
+        return TableConverter(
             schema,
             self.name,
-            key_serializer=make_serializer(config.key_serializer, "key"),
-            value_serializer=make_serializer(config.value_serializer, "value"),
+            key_serializer=make_serializer(self.config.key_serializer, "key"),
+            value_serializer=make_serializer(self.config.value_serializer, "value"),
+            translated_names=self._translated_names[schema.version],
+            ignored_names=self._ignored_names,
         )
 
     @property
@@ -239,6 +260,47 @@ class ProducerTopic:
         table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
         self.check_sizes(table)
         return table
+
+    def convert_parsed(self, table: pa.Table, schema: LogSchema) -> pa.RecordBatch:
+        """Works like `convert_table` for rows that the caller has parsed with a version, which the result keeps.
+
+        A later version would hide from the leader that the caller has resolved the names with an earlier one.
+        """
+        converter = self._converter
+        if converter.schema.version != schema.version:
+            converter = self._create_converter(schema)
+        rows = converter.convert(table, time.time_ns() // 1_000_000)
+        self.check_sizes(rows)
+        return rows
+
+    # Schema changes
+
+    @property
+    def schema_check(self) -> SchemaCheck:
+        """The changes after which the batches of a typed topic need `convert_by_name`."""
+        return SchemaCheck.VERSION if self._ignored_names else SchemaCheck.NAMES
+
+    def is_outdated(self, version: int) -> bool:
+        """Returns whether a leader that has the latest known version would reject a batch of this version."""
+        return self.schemas.is_outdated(version, self.schema_check)
+
+    def convert_by_name(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """Returns the outdated rows of one partition in the current version. See `name_changes.convert_by_name`."""
+        old = self.schemas.version_of(rows)
+        self.check_routing(old.version)
+        lost_names = self._translated_names[old.version] | self._ignored_names
+        return convert_by_name(rows, old, self.schema, self.name, lost_names, self.config.max_request_size)
+
+    def check_routing(self, version: int) -> None:
+        """Raises `SchemaMismatch` if a row may have another key or partition now than in an earlier version."""
+        schema = self.schema
+        key_ids = [column.id for column in schema.root.children if column.name == schema.key_column]
+        routing_ids = {*key_ids, self.partition_field_id}
+        for name, old, new in self.schemas.version(version).conversion(reassigned_names, schema):
+            if old is not None and routing_ids & {old.id, new.id}:
+                raise outdated_names(self.name, name)
+
+    # Tables
 
     def check_sizes(self, table: pa.RecordBatch) -> None:
         """Raises `RecordTooLarge` if a row of a converted table exceeds `max.message.bytes`."""
@@ -289,24 +351,24 @@ class ProducerTopic:
         return not self.typed or (self.row_writer is not None and records.row_writer is self.row_writer)
 
     def build_table(self, records: RecordBuffer) -> pa.RecordBatch:
-        """Returns single records as one batch. If the schema has changed between them, it has the latest version."""
+        """Returns single records as one batch, in the version with which they were validated."""
         if not self.typed:
             return records.to_table()
         if self.codec_can_write(records):
             return _read_encoded(records, self.schema)
         # The extension has declined some rows, or the schema has changed. Each group of rows is converted at once.
         values = records.rows()
-        groups: defaultdict[tuple[LogSchema, type], list[int]] = defaultdict(list)
+        schema = values[0].schema
+        groups: defaultdict[type, list[int]] = defaultdict(list)
         for row, value in enumerate(values):
-            groups[value.schema, type(value)].append(row)
-        schema = max((source for source, _ in groups), key=attrgetter("version"))
+            groups[type(value)].append(row)
         parts = []
-        for (source, form), rows in groups.items():
+        for form, rows in groups.items():
             if form is TypedValue:
-                part = pa.record_batch(to_columns(source, [values[row].row for row in rows]), list(source.declared))
+                columns = to_columns(schema, [values[row].row for row in rows])
             else:
-                part = _read_encoded(records.select(rows), source)
-            parts.append(projection(source, 0, schema, tuple(schema.declared)).apply(part))
+                columns = _read_encoded(records.select(rows), schema).columns[: len(schema.declared)]
+            parts.append(pa.record_batch(columns, list(schema.declared)))
         table = parts[0]
         if len(parts) > 1:
             order = pa.py_buffer(np.argsort(np.concatenate(list(groups.values()))))
@@ -382,6 +444,7 @@ class TopicBatch:
         size: The size of the source, in bytes.
         context: The `futures.FutureContext` of the producer.
         destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
+        schema_version: For a buffer, the version of all of its rows.
 
     Attributes:
         is_table: Whether the records are the rows of a table, and not those of `produce`.
@@ -392,6 +455,7 @@ class TopicBatch:
         overhead: The further share for the objects that hold the records. It includes that of the waiting slices.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
+        is_convertible: Whether the producer may convert the records again by name after a schema change.
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
         slices: The slices, or None until the batch has been partitioned.
@@ -406,14 +470,22 @@ class TopicBatch:
 
     __slots__ = (
         "__weakref__", "_locations", "any_partition", "callbacks", "completed", "context", "count", "created",
-        "destination", "is_table", "noticed_rows", "overhead", "queued", "records", "shares_memory", "size", "slices",
-        "source", "timestamps", "topic", "topic_id", "uncopied", "waiters",
+        "destination", "is_convertible", "is_table", "noticed_rows", "overhead", "queued", "records", "schema_version",
+        "shares_memory", "size", "slices", "source", "timestamps", "topic", "topic_id", "uncopied", "waiters",
     )  # fmt: skip
 
     def __init__(
-        self, topic: ProducerTopic, source: Any, size: int, context: Any, destination: int | Int64Array | None = None
+        self,
+        topic: ProducerTopic,
+        source: Any,
+        size: int,
+        context: Any,
+        destination: int | Int64Array | None = None,
+        schema_version: int = 0,
     ) -> None:
         self.topic = topic
+        self.schema_version = schema_version
+        self.is_convertible = True
         self.is_table = type(source) is not RecordBuffer
         self.records = None if self.is_table else source
         self.source = source
@@ -762,6 +834,26 @@ class PartitionQueue:
         middle = len(batch.slices) // 2
         self.sequence.split(batch, [self._encode(batch.slices[:middle]), self._encode(batch.slices[middle:])])
 
+    def convert_batch(self, batch: ProducerBatch) -> None:
+        """Encodes an outdated batch in the current version. It keeps its sequence number.
+
+        Raises:
+            RayQueueError: The records cannot be converted again.
+        """
+        topic = self.topic
+        if not all(piece.batch.is_convertible for piece in batch.slices):
+            raise outdated_names(topic.name)
+        original = self._encode(batch.slices)  # The batch itself may be the result of an earlier conversion.
+        layout = BatchLayout(original.schema_version, original.attributes & OPTIONAL_COLUMNS)
+        rows = topic.convert_by_name(pa.ipc.read_record_batch(original.message, topic.schemas.stored(layout)))
+        new = _encode_tables(topic, batch.slices, [rows], topic.layout_of(rows))
+        # These statements contain no call, so a signal handler cannot run between them.
+        batch.message = new.message
+        batch.crc = new.crc
+        batch.attributes = new.attributes
+        batch.schema_version = new.schema_version
+        batch.decompressed_size = new.decompressed_size
+
     def _encode(self, slices: list[BatchSlice]) -> ProducerBatch:
         topic = self.topic
         first = slices[0]
@@ -812,7 +904,9 @@ class RecordAccumulator:
         """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
         topic = batch.topic
         records = batch.records
-        open_batch = batch if records is not None and batch.size < topic.max_batch_size else None
+        # The schema can change while the caller validates the first record. Later records then have the new version.
+        can_grow = batch.size < topic.max_batch_size and batch.schema_version == topic.schemas.latest
+        open_batch = batch if records is not None and can_grow else None
         reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
         room = 0 if open_batch is None else max(0, reservation - batch.size)
         if slices := batch.slices:

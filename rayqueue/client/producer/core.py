@@ -69,6 +69,10 @@ MAX_ABORT_WAIT_S = 3.0
 
 # The longest time that a call waits to learn whether the schema that has rejected its data is outdated.
 SCHEMA_CHECK_S = 2.0
+# A call waits at most this long for a schema that may have changed. The leader then still rejects outdated names.
+SCHEMA_REFRESH_S = 0.5
+# The shortest time between two such waits, unless a leader announces a new version.
+SCHEMA_REFRESH_INTERVAL_S = 1.0
 
 # These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
 _REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
@@ -179,8 +183,10 @@ class ProducerCore:
             The value, the key, the partition, the headers, the timestamp and the size for `RecordBuffer.append`.
 
         Raises:
-            WouldBlock: The value does not match the schema, which may be outdated.
+            WouldBlock: The schema may be outdated.
         """
+        if topic.typed:
+            self._check_schema_is_current(topic)
         given = value
         validator = topic.row_validator
         try:
@@ -240,12 +246,35 @@ class ProducerCore:
         self, topic: ProducerTopic, version: int, error: RayQueueError, timeout: float | None
     ) -> None:
         """Returns if the topic has a version after `version`, and raises `error` otherwise."""
-        if topic.schema.version == version and self.topics.get(topic.name) is topic:
-            lookup = self._look_up(topic.name)
-            if lookup.last_error is None:  # During an outage, invalid data is rejected without waiting.
-                await self._scheduler.wait(lookup, min(SCHEMA_CHECK_S, math.inf if timeout is None else timeout))
+        if topic.schema.version == version:
+            await self._wait_for_schema(topic, SCHEMA_CHECK_S, timeout)
         if topic.schema.version == version:
             raise error
+
+    def _check_schema_is_current(self, topic: ProducerTopic) -> None:
+        """Makes a write wait for the schema if a leader has announced a new version, or if no leader would have.
+
+        Raises:
+            WouldBlock: The caller should wait for the schema before it converts its data.
+        """
+        is_outdated = topic.announced_version > topic.schemas.latest
+        # A producer that has records is already connecting, and must not slow down during a failover.
+        may_have_missed_notice = topic.notifier is None and not self.accumulator.incomplete
+        if not (is_outdated or may_have_missed_notice):
+            return
+        if self._scheduler.now() - topic.schema_checked_at >= SCHEMA_REFRESH_INTERVAL_S:
+            raise WouldBlock(partial(self._refresh_schema, topic))
+
+    async def _refresh_schema(self, topic: ProducerTopic, timeout: float | None) -> None:
+        await self._wait_for_schema(topic, SCHEMA_REFRESH_S, timeout)
+        topic.schema_checked_at = self._scheduler.now()
+
+    async def _wait_for_schema(self, topic: ProducerTopic, limit: float, timeout: float | None) -> None:
+        """Fetches the metadata of a topic, and waits until the smaller of two times has passed, in seconds."""
+        if self.topics.get(topic.name) is topic:
+            lookup = self._look_up(topic.name)
+            if lookup.last_error is None:  # During an outage, the call continues without waiting.
+                await self._scheduler.wait(lookup, min(limit, math.inf if timeout is None else timeout))
 
     def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
         if size > topic.max_message_bytes:
@@ -409,7 +438,7 @@ class ProducerCore:
         """Returns a topic, and the validated number of the partition that the caller chose, or None.
 
         Raises:
-            WouldBlock: The topic or the partition is not in the cached metadata.
+            WouldBlock: The topic or the partition is not in the cached metadata, or the schema may be outdated.
         """
         if not isinstance(name, str):
             raise TypeError(
@@ -423,6 +452,8 @@ class ProducerCore:
         topic = self.topics.get(name)
         if topic is None or (partition or 0) >= topic.partition_count:
             raise WouldBlock(partial(self._wait_for_metadata, name, partition or 0))
+        if topic.typed:
+            self._check_schema_is_current(topic)
         return topic, partition
 
     async def refresh_topic(self, name: str) -> None:

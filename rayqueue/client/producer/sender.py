@@ -49,6 +49,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     RequestTimeout,
     SchemaMismatch,
+    UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
 )
@@ -58,6 +59,7 @@ from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
+    NOTICE_CORRELATION_ID,
     PRODUCE,
     ProduceBatch,
     ProduceRequest,
@@ -76,7 +78,7 @@ LEADER_CHECK_S = 0.5
 WRITE_CHECK_S = 0.001
 
 # These errors suggest that the metadata is outdated. Only the metadata can show that a topic was deleted.
-_STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition)
+_STALE_METADATA_ERRORS = (NotLeaderOrFollower, FencedLeaderEpoch, UnknownTopicOrPartition, UnknownSchemaVersion)
 # A single record can make the leader reject its whole batch with one of these errors.
 _RECORD_ERRORS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
 
@@ -153,6 +155,7 @@ class Sender:
         if self._config.enable_idempotence and self._identity is None and self._producer_id == NO_PRODUCER:
             await self._request_producer_id()
         topic = ProducerTopic(info, self._config, self._network.random)
+        topic.schema_checked_at = self._scheduler.now()
         self._update_topic(topic, info)
         self.topics[name] = topic
         self._metadata.track(self.topics)
@@ -195,6 +198,8 @@ class Sender:
     def _update_topic(self, topic: ProducerTopic, info: TopicInfo) -> None:
         topic.update(info)
         topic.last_seen = self._scheduler.now()
+        if topic.announced_version > topic.schemas.latest:  # The broker has applied less metadata than the leader.
+            self._metadata.request_update()
         for number in range(len(topic.queues), len(info.partitions)):
             queue = PartitionQueue(topic, number)
             if self._identity is not None:
@@ -214,6 +219,18 @@ class Sender:
                     for batch in queue.sequence.batches:
                         batch.request = None
                     self._accumulator.ready[queue] = None
+
+    def _on_notice(self, response: ProduceResponse, _: Sequence[Buffer]) -> None:
+        notice = response.notice
+        for topic in self.topics.values():
+            if notice is not None and notice.topic_id == topic.info.topic_id:
+                self._on_announced_version(topic, notice.version)
+
+    def _on_announced_version(self, topic: ProducerTopic, version: int) -> None:
+        if version > max(topic.announced_version, topic.schemas.latest):
+            topic.announced_version = version
+            topic.schema_checked_at = -math.inf
+            self._metadata.request_update()
 
     def _replace_topic(self, topic: ProducerTopic, info: TopicInfo | None) -> None:
         """Handles a topic that was deleted, and possibly created again.
@@ -247,6 +264,8 @@ class Sender:
         self._accumulator.reset_topic(topic)
         self.policy.on_topic_replaced(topic)
         if compatible and info is not None:
+            topic.announced_version = 0
+            topic.notifier = None
             self._update_topic(topic, info)
 
     # Scheduling
@@ -364,6 +383,7 @@ class Sender:
                 self.request_run()
             else:
                 self._windows[connection] = 0
+                connection.listen(PRODUCE, NOTICE_CORRELATION_ID, self._on_notice)
                 connection.on_close(partial(self._on_disconnected, connection))
                 connection.opened.add_done_callback(partial(self._on_connected, connection))
 
@@ -380,6 +400,9 @@ class Sender:
         self.request_run()
 
     def _on_disconnected(self, connection: NodeConnection) -> None:
+        for topic in self.topics.values():
+            if topic.notifier is connection:
+                topic.notifier = None
         if self._windows.pop(connection, None) is None:
             return
         now = self._scheduler.now()
@@ -463,6 +486,12 @@ class Sender:
                     else:
                         del ready[queue]  # The outcome of an earlier batch makes the partition ready again.
                     continue
+                topic = queue.topic
+                if encoded.schema_version < topic.schemas.latest and topic.is_outdated(encoded.schema_version):
+                    if not in_caller:
+                        self._convert(queue, encoded)
+                    self.request_run()
+                    continue
                 size = len(encoded.message)
                 if request is None:
                     request = requests[connection] = InFlightRequest(connection, now)
@@ -484,6 +513,13 @@ class Sender:
                 return
             for request in requests.values():
                 self._send(request)
+
+    def _convert(self, queue: PartitionQueue, batch: ProducerBatch) -> None:
+        """Converts a batch that a leader has rejected as outdated, or would reject. `name_changes` has the rule."""
+        try:
+            queue.convert_batch(batch)
+        except Exception as error:
+            self._on_error(queue, batch, _encoding_error(queue.topic, error).with_traceback(None), False)
 
     def _send(self, request: InFlightRequest) -> None:
         config = self._config
@@ -510,8 +546,11 @@ class Sender:
             if transactional_id:
                 header.transactional_id = transactional_id
                 header.adds_partition = True
-            headers.append(header)
             topic = queue.topic
+            if topic.typed:
+                header.schema_check = topic.schema_check
+                topic.notifier = connection
+            headers.append(header)
             self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
             batch.open_attempts += 1
             counters.batches += 1
@@ -580,8 +619,8 @@ class Sender:
                 queue.sequence.acknowledge(batch)
                 queue.failures = 0
                 queue.last_error = None
-                if result.schema_version > queue.topic.schemas.latest:
-                    self._metadata.request_update()  # The leader converts each batch until the producer has caught up.
+                if result.schema_version > queue.topic.schemas.latest:  # A leader of release 0.6 sends no notice.
+                    self._on_announced_version(queue.topic, result.schema_version)
                 if request.sent_at > queue.topic.last_seen:
                     queue.topic.last_seen = request.sent_at
             if queue.slices or queue.sequence.batches:

@@ -77,16 +77,22 @@ class SchemaField:
         return not self.metadata and is_list(self.type)
 
     @property
+    def fields_by_name(self) -> dict[str, SchemaField]:
+        """For a struct, the field that each current or former name means. That field may have been dropped."""
+        return self.former_names | {child.name: child for child in self.children}
+
+    @property
     def path(self) -> str:
         """The names from the column down to this field, joined by dots. Items of lists and maps have no name."""
-        return ".".join(self._names())
+        return ".".join(self.names())
 
     @property
     def short_path(self) -> str:
         """The `path` with its long names shortened, so that the text for many changes stays small."""
-        return ".".join(name[:_MAX_DESCRIBED_LENGTH] for name in self._names())
+        return ".".join(name[:_MAX_DESCRIBED_LENGTH] for name in self.names())
 
-    def _names(self) -> Iterable[str]:
+    def names(self) -> Iterable[str]:
+        """Returns the names that `path` joins."""
         names = []
         field = self
         while field.parent is not None:

@@ -10,6 +10,7 @@ Source: the Apache Iceberg table specification ("Name Mapping").
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -54,17 +55,31 @@ class FormerNames:
         nested = {child.name: names for child in field.children if (names := cls.of(child)) is not None}
         return cls(field, nested, None) if nested or field.former_names else None
 
-    def translate_value(self, value: Any) -> Any:
+    def note_translation(self, former_name: str, translated: set[str] | None) -> None:
+        """Adds a former name to a set, with the names of the field that receives its value and of the enclosing ones.
+
+        If any of these names gets another meaning, the translated data no longer shows where the value belongs.
+        """
+        if translated is not None:
+            translated.update([former_name, self.current[former_name] or former_name], self._field.names())
+
+    def translate_value(self, value: Any, translated: set[str] | None = None) -> Any:
         """Returns a Python value with current names. The value is not modified.
+
+        Args:
+            value: A value of this field.
+            translated: A set for `note_translation`, or None.
 
         Raises:
             ConflictingNames: Two names of a field have different values, and neither of them is None.
         """
         if self._items is None:
             if isinstance(value, Mapping):
-                return self._translate_mapping(value)
-            return list(self._translate_mapping(dict(value)).items()) if _is_struct_as_pairs(value) else value
-        translate = self._items.translate_value
+                return self._translate_mapping(value, translated)
+            if _is_struct_as_pairs(value):
+                return list(self._translate_mapping(dict(value), translated).items())
+            return value
+        translate = partial(self._items.translate_value, translated=translated)
         if self._field.is_map and isinstance(value, Mapping):
             return {key: translate(item) for key, item in value.items()}
         if not isinstance(value, (list, tuple)) and getattr(value, "dtype", None) != np.object_:
@@ -73,26 +88,32 @@ class FormerNames:
             return [translate(item) for item in value]
         return [[pair[0], translate(pair[1])] if _is_pair(pair) else pair for pair in value]
 
-    def _translate_mapping(self, mapping: Mapping[Any, Any]) -> dict[Any, Any]:
-        translated: dict[Any, Any] = {}
+    def _translate_mapping(self, mapping: Mapping[Any, Any], translated: set[str] | None) -> dict[Any, Any]:
+        result: dict[Any, Any] = {}
         former_name = {}
         for given, value in mapping.items():
             name: Any = self.current.get(given, given)
-            if name is None and given in self.current:
-                continue
-            if name != given:
+            if given in self.current:
+                if value is not None:
+                    self.note_translation(given, translated)
+                if name is None:
+                    continue
                 former_name[name] = given
             if name in self.nested:
-                value = self.nested[name].translate_value(value)
-            known = translated.get(name)
+                value = self.nested[name].translate_value(value, translated)
+            known = result.get(name)
             if known is None:
-                translated[name] = value
+                result[name] = value
             elif value is not None and not _equal(known, value):
                 raise ConflictingNames(self._field.child_path(name), former_name[name])
-        return translated
+        return result
 
-    def translate_columns(self, fields: list[pa.Field], columns: list[Any]) -> tuple[list[pa.Field], list[Any]]:
+    def translate_columns(
+        self, fields: list[pa.Field], columns: list[Any], translated: set[str]
+    ) -> tuple[list[pa.Field], list[Any]]:
         """Returns the fields of a struct or a table, and their arrays or chunked arrays, with current names.
+
+        `translated` is a set for `note_translation`.
 
         Raises:
             ConflictingNames: Two names of a field have different values in a row, and neither of them is null.
@@ -102,10 +123,12 @@ class FormerNames:
         given_names: dict[str, tuple[str, int]] = {}
         for field, column in zip(fields, columns, strict=True):
             name = self.current.get(field.name, field.name)
+            if field.name in self.current and column.null_count < len(column):
+                self.note_translation(field.name, translated)
             if name is None:
                 continue
             if name in self.nested:
-                column = self.nested[name]._translate_column(column)
+                column = self.nested[name]._translate_column(column, translated)
             renamed = field.with_name(name).with_type(column.type)
             given, position = given_names.setdefault(name, (field.name, len(new_fields)))
             if given == field.name:  # This also keeps a name that occurs twice, which the caller rejects.
@@ -120,24 +143,24 @@ class FormerNames:
                     raise ConflictingNames(self._field.child_path(name), given if given != name else field.name)
         return new_fields, new_columns
 
-    def _translate_column(self, column: Any) -> Any:
+    def _translate_column(self, column: Any, translated: set[str]) -> Any:
         if not isinstance(column, pa.ChunkedArray):
-            return self._translate_array(column)
-        return pa.chunked_array([self._translate_array(column.combine_chunks())])
+            return self._translate_array(column, translated)
+        return pa.chunked_array([self._translate_array(column.combine_chunks(), translated)])
 
-    def _translate_array(self, array: pa.Array) -> pa.Array:
+    def _translate_array(self, array: pa.Array, translated: set[str]) -> pa.Array:
         kind = array.type
         if self._items is None and pa.types.is_struct(kind):
-            fields, children = self.translate_columns(list(kind), children_of(array))
+            fields, children = self.translate_columns(list(kind), children_of(array), translated)
             return with_children(array, pa.struct(fields), children)
         if self._items is None or not (is_list(kind) or pa.types.is_map(kind)):
             return array
         (items,) = children_of(array)
         if not self._field.is_map:
-            items = self._items._translate_array(items)
+            items = self._items._translate_array(items, translated)
         elif pa.types.is_struct(items.type) and items.type.num_fields == 2:
             keys, values = children_of(items)
-            values = self._items._translate_array(values)
+            values = self._items._translate_array(values, translated)
             entries = pa.struct([items.type.field(0), items.type.field(1).with_type(values.type)])
             items = with_children(items, entries, [keys, values])
         return with_children(array, with_fields(kind, [kind.field(0).with_type(items.type)]), [items])

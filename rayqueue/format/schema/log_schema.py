@@ -67,6 +67,7 @@ from rayqueue.format.schema.schema_changes import (
     UNTYPED,
     AddField,
     FieldChange,
+    SchemaCheck,
     SchemaDefinition,
     WidenField,
 )
@@ -341,6 +342,37 @@ class LogSchema:
         return [name for name, column in self.declared.items() if not column.field.nullable]
 
 
+class ReassignedName(NamedTuple):
+    """A name in a struct or in the root, with the field that it meant and the one that it means now.
+
+    Either field may have been dropped. `old` is None if the name was that of a metadata column.
+    """
+
+    name: str
+    old: SchemaField | None
+    new: SchemaField
+
+
+def reassigned_names(old: LogSchema, new: LogSchema) -> list[ReassignedName]:
+    """Returns the names of a version that have another meaning in a later one. Call it through `old.conversion`.
+
+    A name changes its meaning if two fields exchange their names, or if a field takes a former name or the name of a
+    metadata column. It keeps its meaning if its field is only renamed, widened or dropped.
+    """
+    new_structs = {field.id: field for field in new.root.walk() if field.is_struct}
+    reassigned = []
+    for struct in old.root.walk():
+        if struct.id not in new_structs:
+            continue
+        meanings: dict[str, SchemaField | None] = dict.fromkeys(old.names if struct is old.root else ())
+        new_meanings = new_structs[struct.id].fields_by_name
+        for name, field in (meanings | struct.fields_by_name).items():
+            new_field = new_meanings.get(name)
+            if new_field is not None and (field is None or field.id != new_field.id):
+                reassigned.append(ReassignedName(name, field, new_field))
+    return reassigned
+
+
 class SchemaHistory:
     """All versions of a topic's schema. It is thread-safe.
 
@@ -390,6 +422,12 @@ class SchemaHistory:
             versions = {number: kept for number, kept in versions.items() if number == self.latest}
         self._versions = {**versions, version: schema}
         return schema
+
+    def is_outdated(self, version: int, check: SchemaCheck) -> bool:
+        """Returns whether a batch of a version fails a check. It raises the errors of `version`."""
+        if check is SchemaCheck.NONE or version >= self.latest:
+            return False
+        return check is SchemaCheck.VERSION or bool(self.version(version).conversion(reassigned_names, self.current))
 
     def version_of(self, batch: pa.RecordBatch) -> LogSchema:
         """Returns the version of a batch whose schema comes from `LogSchema.stored`."""

@@ -16,6 +16,7 @@ Source: the Apache Iceberg table specification ("Schema Evolution").
 
 from __future__ import annotations
 
+import enum
 from typing import Annotated
 
 import msgspec
@@ -34,6 +35,22 @@ MAX_CHANGES = 3000
 MAX_SCHEMA_BYTES = 256 * 1024
 # The limit for the size of all changes of a topic, which every client of the topic receives with its metadata.
 MAX_HISTORY_BYTES = 512 * 1024
+
+
+class SchemaCheck(enum.IntEnum):
+    """The schema changes after which the leader rejects a batch with `UnknownSchemaVersion`.
+
+    The leader converts any other batch of an older version by field id.
+
+    Attributes:
+        NONE: No change. A producer of release 0.6 would repeat the rejected batch until it expires.
+        NAMES: A change that has given a name another meaning.
+        VERSION: Every change, because the producer has ignored data under a name that a new column may have.
+    """
+
+    NONE = 0
+    NAMES = 1
+    VERSION = 2
 
 
 class _Change(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

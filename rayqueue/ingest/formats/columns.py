@@ -66,7 +66,7 @@ def find_new_fields(columns: pa.Schema, schema: LogSchema, keeps_null_types: boo
 
 
 def _new_fields(fields: Iterable[pa.Field], struct: SchemaField, path: tuple[str, ...]) -> Iterator[NewField]:
-    known = known_fields(struct)
+    known = struct.fields_by_name
     for field in fields:
         existing = known.get(field.name)
         kind = field.type
@@ -80,11 +80,6 @@ def _new_fields(fields: Iterable[pa.Field], struct: SchemaField, path: tuple[str
                 existing = existing.children[-1]
             if existing.is_struct and pa.types.is_struct(kind):
                 yield from _new_fields(kind, existing, nested_path)
-
-
-def known_fields(struct: SchemaField) -> dict[str, SchemaField]:
-    """Returns the fields of a struct by their current and former names, including the dropped fields."""
-    return struct.former_names | {child.name: child for child in struct.children}
 
 
 def current_name(name: str, schema: LogSchema) -> str | None:
@@ -212,7 +207,7 @@ def _check_json(values: list[Any], field: SchemaField) -> None:
     if not values or field.dropped:
         return
     if field.is_struct:
-        for name, child in known_fields(field).items():
+        for name, child in field.fields_by_name.items():
             _check_json([value.get(name) for value in values], child)
     elif field.is_list:
         _check_json([item for value in values for item in value], field.children[0])
@@ -235,7 +230,7 @@ def check_array(values: pa.Array, field: SchemaField) -> None:
     if given == kind or field.dropped or values.null_count == len(values):
         return
     if field.is_struct and pa.types.is_struct(given):
-        known = known_fields(field)
+        known = field.fields_by_name
         for name, nested in zip(given.names, values.flatten(), strict=True):
             if name in known:
                 check_array(nested, known[name])

@@ -27,7 +27,7 @@ from rayqueue.format.schema.column_types import ColumnType, value_offsets, with_
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.row_sizes import row_sizes
 from rayqueue.ingest.formats.checksum import AUXILIARY_PREFIX
-from rayqueue.ingest.formats.columns import SchemaInference, check_array, known_fields
+from rayqueue.ingest.formats.columns import SchemaInference, check_array
 from rayqueue.ingest.formats.reader import FileReader, check_values, single_array
 from rayqueue.ingest.formats.streams import BLOCK_BYTES, MAX_ROW_BYTES, UnreadableFile, row_too_large
 from rayqueue.ingest.formats.text_values import UnfitRows
@@ -118,7 +118,7 @@ class ParquetReader(FileReader):
     def _parse_rows(self, raw: pa.Table, schema: LogSchema) -> pa.Table:
         raw = self._selected(_with_exact_times(raw, may_round=False))
         check_values(raw)
-        for name, field in known_fields(schema.root).items():
+        for name, field in schema.root.fields_by_name.items():
             if (field.is_inferred or field.children) and raw.schema.get_field_index(name) >= 0:
                 check_array(single_array(raw[name]), field)
         return raw.replace_schema_metadata(None)  # `TableConverter` would look for the index of pandas in it.

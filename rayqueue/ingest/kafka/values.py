@@ -30,7 +30,6 @@ from rayqueue.ingest.formats import (
     parse_objects,
     sample_objects,
 )
-from rayqueue.ingest.formats.columns import known_fields
 from rayqueue.ingest.target import Converted, Target
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.types import TIMESTAMP_CREATE_TIME
@@ -137,7 +136,7 @@ def _select_fields(decoded: pa.Table, schema: LogSchema) -> pa.Table:
     errors = decoded.columns[-1].drop_null()
     if len(errors):
         raise UnfitRows(errors[0].as_py())
-    known = known_fields(schema.root)
+    known = schema.root.fields_by_name
     used = []
     for name in decoded.column_names[:-1]:
         if name in known or decoded[name].null_count < decoded.num_rows:

@@ -569,7 +569,7 @@ def _tiering_records(
 
 
 def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: ControllerContext) -> ControllerResult:
-    """Adds a version to a topic's schema. The response waits for the connected replica actors.
+    """Adds a version to a topic's schema. The response waits for the replica actors that are not fenced.
 
     `partition.by` follows its column through a rename, in the same entry of the metadata log.
     """
@@ -582,9 +582,11 @@ def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: Cont
         return _failed(request.name, error)
     if request.validate_only:
         return _validated([NamedError(topic.name)])
-    waits = {topic.name: _hosting_actors(state, topic).copy}
+    hosting = _hosting_actors(state, topic)
+    # A leader that has not reached a new coordinator yet would still accept writes with the old meaning of the names.
+    waits = {topic.name: lambda: hosting.intersection(state.replica_actors) - state.fenced_actors}
     progress = "The schema was changed, but the change is not in effect on every replica yet."
-    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, False)
+    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, True)
 
 
 def _was_applied(schema: SchemaDefinition, request: AlterSchemaRequest) -> bool:

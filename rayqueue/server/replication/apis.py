@@ -35,6 +35,7 @@ from rayqueue.protocol import replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
+from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.quotas import QuotaType
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.quotas import to_throttle_ms
@@ -66,7 +67,7 @@ _SAMPLE_BYTES = 256 << 10  # The widths of columns are estimated from this much 
 
 
 class ProduceSession:
-    """The produce requests of one connection, which are answered in their order."""
+    """The produce requests of one connection, which are answered in their order, and its notices of schema changes."""
 
     def __init__(self, manager: ReplicaManager, server: Server, native: NativeSession) -> None:
         self._manager = manager
@@ -76,6 +77,9 @@ class ProduceSession:
         self._in_flight: deque[tuple[int, DelayedProduce, float, rpc.ProduceRequest]] = deque()
         self._durations = server.request_durations[rpc.PRODUCE.name]
         self._on_complete = partial(manager.context.defer, manager.context.responses, self._respond)
+        self._known_versions: dict[bytes, int] = {}  # The schema version that the producer knows of, by topic id.
+        manager.schema_listeners[self._send_notices] = None
+        connection.on_close(partial(manager.schema_listeners.pop, self._send_notices))
 
     def handle(
         self, native: NativeSession, correlation_id: int, request: rpc.ProduceRequest, buffers: list[Buffer]
@@ -98,6 +102,9 @@ class ProduceSession:
         if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
             connection.charges.hold(size)
             on_written = partial(connection.charges.release, size)
+        for batch in request.batches:
+            if batch.schema_check and batch.topic_id not in self._known_versions:
+                self._subscribe(batch)
         connection.request_started()
         delayed = self._manager.append(
             connection,
@@ -110,6 +117,28 @@ class ProduceSession:
             on_written=on_written,
         )
         self._in_flight.append((correlation_id, delayed, started_s, request))
+
+    def _subscribe(self, batch: rpc.ProduceBatch) -> None:
+        """Starts the notices for the topic of a batch. The first one follows at once if the batch is not current."""
+        caller = self._connection.peer.caller
+        is_hosted = (batch.topic_id, batch.partition) in self._manager.partitions
+        if is_hosted and (caller is None or caller.may(Operation.WRITE, ResourceType.TOPIC, batch.topic_id)):
+            self._known_versions[batch.topic_id] = batch.schema_version
+            self._send_notice(batch.topic_id)
+
+    def _send_notices(self) -> None:
+        for topic_id in list(self._known_versions):
+            self._send_notice(topic_id)
+
+    def _send_notice(self, topic_id: bytes) -> None:
+        """Announces a newer version. This process may no longer host the topic, but it has the metadata of all."""
+        topic = self._manager.context.metadata.topics_by_id.get(topic_id)
+        if topic is None:
+            del self._known_versions[topic_id]
+        elif topic.schema.version > self._known_versions[topic_id]:
+            self._known_versions[topic_id] = topic.schema.version
+            response = rpc.ProduceResponse([], notice=rpc.SchemaNotice(topic_id, topic.schema.version))
+            self._native.respond(rpc.PRODUCE, rpc.NOTICE_CORRELATION_ID, response)
 
     def _respond(self) -> None:
         frames: list[Buffer] = []

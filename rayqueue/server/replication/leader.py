@@ -29,6 +29,7 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
     UnknownLeaderEpoch,
+    UnknownSchemaVersion,
 )
 from rayqueue.format.batch_header import (
     DEAD_LETTER_BATCH,
@@ -315,6 +316,11 @@ class Leader:
                 raise InvalidTransactionState(
                     f"Producer {batch.producer_id} has an open transaction, so it cannot write outside of it."
                 )
+        if duplicate is None and pending.is_outdated:
+            raise UnknownSchemaVersion(
+                f"The schema of topic {self._partition.topic.name!r} has changed since the producer converted the "
+                f"records to version {batch.schema_version}. Produce them again."
+            )
         if duplicate is None and self._partition.remote is not None and not batch.transactional_id:
             self._check_not_shutting_down()
         if duplicate is None and self._context.metadata.holds:

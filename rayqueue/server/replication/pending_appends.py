@@ -81,6 +81,7 @@ class PendingBatch(msgspec.Struct):
         validated: The result of the validation, or None while it runs on another thread.
         transaction_number: The number under which the transaction coordinator has confirmed the batch, or None.
         limits_records: Whether `max.message.bytes` applies to each record.
+        is_outdated: Whether the batch has failed its `schema_check`. The leader still acknowledges it as a duplicate.
     """
 
     request: DelayedProduce
@@ -90,3 +91,4 @@ class PendingBatch(msgspec.Struct):
     validated: ValidatedBatch | RayQueueError | None
     transaction_number: int | None = None
     limits_records: bool = True
+    is_outdated: bool = False

@@ -42,6 +42,7 @@ class ProducerQuota:
 
     def add(self, producer_id: int, origin: Origin) -> None:
         """Counts a new producer for a client."""
+        self.remove(producer_id)  # The leader may have rejected an earlier attempt after it had counted the producer.
         host, _ = self.origins[producer_id] = origin
         self._counts.update((origin, host))
 

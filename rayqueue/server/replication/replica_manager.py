@@ -143,6 +143,7 @@ class ReplicaManager:
         partitions: The hosted partitions, by topic id and partition number.
         unclean_start: Whether bytes that the previous process did not flush may be lost. It must be set before the
             first metadata is applied.
+        schema_listeners: The functions to call after the schema of any topic may have changed.
     """
 
     def __init__(
@@ -156,6 +157,7 @@ class ReplicaManager:
         self.context = context
         self.partitions: dict[PartitionKey, Partition] = {}
         self.unclean_start = True
+        self.schema_listeners: dict[Callable[[], None], None] = {}
         self._slot = slot
         self._controller = ControllerChannel(context, slot, call_controller)
         self._fetchers = ReplicaFetcherManager(context, connector)
@@ -384,8 +386,10 @@ class ReplicaManager:
                         "decompression. Send fewer batches in one request."
                     )
                 decompressed_bytes += size  # A batch that turns out to be invalid has caused the same work.
+                batch = pending.batch
+                pending.is_outdated = partition.topic.schemas.is_outdated(batch.schema_version, batch.schema_check)
                 return partition.topic.validator.validate(
-                    pending.batch, data, partition.config, wall_ms, columns, limits_records=pending.limits_records
+                    batch, data, partition.config, wall_ms, columns, limits_records=pending.limits_records
                 )
             except RayQueueError as error:
                 return error.with_traceback(None)
@@ -481,6 +485,8 @@ class ReplicaManager:
         for topic_id, topic in self._topics.items():
             if (stored := state.topics_by_id.get(topic_id)) is not None:
                 topic.schemas.update(stored.schema)
+        for listener in list(self.schema_listeners):
+            listener()
 
     def _apply_next_partitions(self) -> None:
         state = self.context.metadata

@@ -116,12 +116,14 @@ class OutputProducer(InternalProducer):
         check()
 
     def accepts(self, checkpoint: Checkpoint) -> bool:
-        """Fetches the settings of the topics, and returns whether the records of a checkpoint still pass the checks."""
+        """Fetches the metadata of the topics, and returns whether the records of a checkpoint still pass the checks."""
         for name in list(self.core.topics):
             self.refresh_topic(name)
         try:
             for result in checkpoint.results:
                 target = self.find_target(result.topic)
+                if target.is_outdated(target.schemas.version_of(result.rows).version):
+                    return False
                 target.check_sizes(result.rows)
                 check_rows(target, result.rows)
             for letter in checkpoint.letters:
@@ -197,8 +199,8 @@ def commit(
             # The group has given a partition to another worker, which processes these records again.
             must_rewind = isinstance(error.__cause__, _OWNERSHIP_ERRORS)
             if isinstance(error.__cause__, _REJECTIONS):
-                # A setting has changed since the check, so processing the records again finds those that fail now. If
-                # all still pass, a broker's clock or metadata differs, and new calls would only give the same results.
+                # A setting or the meaning of a name has changed since the check, so the records are processed again.
+                # If all still pass, a broker's clock or metadata differs, and new calls would give the same results.
                 must_rewind = not wait.retry(partial(producer.accepts, checkpoint))
             if must_rewind:
                 log.warning("A worker of a stage continues from its last commit after this error: %s", error)

@@ -1,0 +1,96 @@
+"""The second conversion of rows that a producer has converted before it learned of a schema change.
+
+A write gets the meaning that its names have when the leader appends it. For example, a producer converts the row
+`{"lat": 59.9, "lon": 10.7}` while an operator exchanges the two names. The leader rejects the batch. The producer then
+converts the stored columns again, like a table with the names `lat` and `lon`, and so each value keeps its name.
+
+That works only if the stored columns still show what the application has written. Otherwise the rows fail.
+"""
+
+# Decision: A producer converts a rejected batch again from its stored columns. It remembers the names that it has
+#   translated or ignored for each version of the schema, and not for each batch.
+# Reason: Keeping the application's data until the acknowledgement would cost every write a second copy.
+# Cost: A batch that is in flight during such a change can fail because an earlier batch has used the name.
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pyarrow as pa
+
+from rayqueue.client.conversion.decoding import with_declared_types
+from rayqueue.client.conversion.table_converter import TableConverter
+from rayqueue.errors import RecordTooLarge, SchemaMismatch
+from rayqueue.format.log.projection import layout_converter
+from rayqueue.format.schema.fields import SchemaField
+from rayqueue.format.schema.log_schema import LogSchema, reassigned_names
+
+# A field with another type may have changed what it was given. For example, float32 rounds a number, and a timestamp
+# interprets an integer.
+_EXACT_TYPES = (
+    pa.types.is_boolean,
+    pa.types.is_integer,
+    pa.types.is_float64,
+    pa.types.is_decimal,
+    pa.types.is_string,
+    pa.types.is_large_string,
+    pa.types.is_binary,
+    pa.types.is_large_binary,
+)
+
+
+def convert_by_name(
+    rows: pa.RecordBatch, old: LogSchema, new: LogSchema, topic: str, lost_names: Collection[str], max_added_bytes: int
+) -> pa.RecordBatch:
+    """Returns stored rows in a later version, in which each value has the name under which it was written.
+
+    Args:
+        rows: A batch of the version `old`.
+        old: The version of the rows.
+        new: The version of the result.
+        topic: The topic's name, for error messages.
+        lost_names: The names that the first conversion may have translated or ignored.
+        max_added_bytes: The limit for the nulls of the new fields.
+
+    Raises:
+        SchemaMismatch: The rows no longer have a value as it was written, or the value does not fit its new field.
+        RecordTooLarge: The nulls of the new fields exceed the limit.
+    """
+    for name in new.root.fields_by_name.keys() - old.root.fields_by_name.keys():
+        if name in lost_names:
+            raise outdated_names(topic, name)
+    for name, old_field, new_field in old.conversion(reassigned_names, new):
+        if name in lost_names or (old_field is not None and _may_have_changed_values(rows, old_field, new_field)):
+            raise outdated_names(topic, name)
+    attributes = old.attributes_of(rows)
+    if layout_converter(old, attributes, new, attributes).added_bytes(rows) > max_added_bytes:
+        raise RecordTooLarge(
+            f"Topic {topic!r} has gained fields whose nulls make the records too large for max.request.size. Produce "
+            "them again."
+        )
+    metadata_names = dict(zip(old.names, new.names, strict=True))
+    table = with_declared_types(pa.Table.from_batches([rows]), old.declared)
+    table = table.rename_columns([metadata_names.get(name, name) for name in table.column_names])
+    return TableConverter(new, topic).convert(table, now_ms=0)  # Every row has its timestamp.
+
+
+def outdated_names(topic: str, name: str | None = None) -> SchemaMismatch:
+    """Returns the error for rows that cannot be converted again. `name` is the name that prevents it, if one does."""
+    subject = "a name" if name is None else f"the name {name!r}"
+    return SchemaMismatch(
+        f"A change of the schema of topic {topic!r} has given {subject} another meaning after the producer had "
+        "converted the records. Produce them again.",
+        field=name,
+    )
+
+
+def _may_have_changed_values(rows: pa.RecordBatch, old: SchemaField, new: SchemaField) -> bool:
+    """Returns whether the rows may have other values in the field `old` than a write to `new` would have stored."""
+    if old.dropped or new.dropped:
+        return False
+    old_type, new_type = (field.to_field().with_name("").with_nullable(True) for field in (old, new))
+    is_exact = not old.metadata and any(has_type(old.type) for has_type in _EXACT_TYPES)
+    if is_exact or old_type.equals(new_type, check_metadata=True):
+        return False
+    column_name, *_ = old.names()
+    return bool(rows.column(column_name).null_count < rows.num_rows)

@@ -1,0 +1,353 @@
+"""A simulated cluster for a typed topic, whose processes learn of each schema change at different times.
+
+The clients are the real producer and the real output of a stage. The leaders use the real validation, the real checks
+of sequence numbers and of outdated batches, and a model of the notices. Each request, response and notice can be late.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from random import Random
+from typing import Any
+
+import pyarrow as pa
+
+from rayqueue._internal.clock import wall_ms
+from rayqueue.client.network.client import NetworkClient, NodeConnection
+from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.client.network.scheduler import Operation, TaskScheduler
+from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.futures import FutureContext, RecordFuture
+from rayqueue.config.broker import BrokerConfig
+from rayqueue.config.topic import TopicConfig
+from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownSchemaVersion
+from rayqueue.format.batch_header import OPTIONAL_COLUMNS, BatchHeader
+from rayqueue.format.schema.fields import SchemaField
+from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.net import framing
+from rayqueue.producer import Producer
+from rayqueue.protocol.api import HANDSHAKE, Empty, HandshakeResponse, Identity, encode
+from rayqueue.protocol.controller import (
+    INIT_PRODUCER_ID,
+    METADATA,
+    InitProducerIdResponse,
+    MetadataResponse,
+    PartitionInfo,
+    TopicInfo,
+)
+from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, GroupCoordinatorAddress
+from rayqueue.protocol.replica import (
+    NOTICE_CORRELATION_ID,
+    PRODUCE,
+    ProduceBatch,
+    ProduceResponse,
+    ProduceResult,
+    SchemaNotice,
+)
+from rayqueue.protocol.transactions import END_TRANSACTION, INIT_TRANSACTIONS, RENEW_TRANSACTION, ProducerIdAndEpoch
+from rayqueue.server.replication.log_validator import LogValidator
+from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.stage.worker.output import OutputProducer
+from tests.typed_topics.simulation.model import Model
+
+TOPIC = "t"
+TOPIC_ID = bytes(16)
+BROKER = "broker"
+LEADERS = ("a", "b")
+PARTITIONS = 3
+_TOPIC_CONFIG = TopicConfig.parse({})
+_APIS = {
+    api.key: api
+    for api in (
+        HANDSHAKE,
+        METADATA,
+        INIT_PRODUCER_ID,
+        PRODUCE,
+        FIND_GROUP_COORDINATOR,
+        INIT_TRANSACTIONS,
+        END_TRANSACTION,
+        RENEW_TRANSACTION,
+    )
+}
+
+
+@dataclass
+class StoredRow:
+    """A row in a log.
+
+    Attributes:
+        values: The numbers by field id, without nulls.
+        leader_version: The latest version that the leader knew at the append.
+        transaction: The producer id and the epoch of its transaction, or None.
+    """
+
+    id: int
+    values: dict[int, float]
+    leader_version: int
+    transaction: tuple[int, int] | None
+
+
+@dataclass
+class Partition:
+    leader: str
+    leader_epoch: int = 0
+    rows: list[StoredRow] = field(default_factory=list)
+    producers: ProducerStateManager = field(default_factory=ProducerStateManager)
+
+
+class Cluster:
+    """One broker, two hosts that lead the partitions, and the connections of all clients.
+
+    Attributes:
+        schemas: The versions that each host has applied.
+        outcomes: Whether each transaction that has ended was committed.
+        counts: The number of events of each kind, which show that a run has reached them.
+    """
+
+    def __init__(self, random: Random) -> None:
+        self.now = 0.0
+        self.model = Model(random)
+        self.schemas = {host: SchemaHistory(self.model.definition) for host in (BROKER, *LEADERS)}
+        self.partitions = [Partition(LEADERS[number % 2]) for number in range(PARTITIONS)]
+        self.outcomes: dict[tuple[int, int], bool] = {}
+        self.counts: Counter[str] = Counter()
+        self.has_faults = True
+        self.drivers: list[Driver] = []
+        self.links: list[Link] = []
+        self._random = random
+        self._last_producer_id = 0
+        self._validators = {host: LogValidator(self.schemas[host], BrokerConfig.parse({})) for host in LEADERS}
+
+    @property
+    def returned_version(self) -> int:
+        """The latest version whose change has returned, because all hosts have applied it."""
+        return min(schemas.latest for schemas in self.schemas.values())
+
+    def change_schema(self) -> None:
+        """Makes a random change, and returns when `alter_topic_schema` would. No client runs in the meantime."""
+        self.model.change()
+        for host in self.schemas:
+            self._apply_schema(host)
+
+    def step(self) -> None:
+        """Delivers a message, lets time pass, advances a schema change, or causes a fault."""
+        random = self._random
+        self.links = [link for link in self.links if link.requests or not link.connection.closed]
+        deliveries = [link.serve for link in self.links if link.requests]
+        deliveries += [link.deliver for link in self.links if link.responses and not link.connection.closed]
+        weights = [70 if deliveries else 0, 20, 4, *([0.5, 0.5, 0.3] if self.has_faults else [0, 0, 0])]
+        (event,) = random.choices(["message", "time", "apply", "change", "disconnect", "elect"], weights)
+        if event == "message":
+            random.choice(deliveries)()
+        elif event == "time":
+            self.now += random.choice([0.001, 0.01, 0.05])
+        elif event == "apply":
+            self._apply_schema(random.choice(list(self.schemas)))
+        elif event == "change":
+            self.model.change()
+        elif event == "disconnect" and self.links:
+            random.choice(self.links).disconnect()
+        elif event == "elect":
+            partition = random.choice(self.partitions)
+            partition.leader = random.choice(LEADERS)
+            partition.leader_epoch += 1
+        for driver in self.drivers:
+            driver.process()
+
+    def _apply_schema(self, host: str) -> None:
+        self.schemas[host].update(self.model.definition)
+        for link in self.links:
+            link.send_notice()
+
+    def respond(self, link: Link, key: int, request: Any, messages: list[Any]) -> Any:
+        if key == HANDSHAKE.key:
+            versions = {api.key: (api.min_version, api.max_version) for api in _APIS.values()}
+            return HandshakeResponse(Identity("replica", "cluster", 0, link.host), versions, 64)
+        if key == METADATA.key:
+            partitions = [
+                PartitionInfo(number, 0, partition.leader_epoch, [0], [0], partition.leader, 1, "")
+                for number, partition in enumerate(self.partitions)
+            ]
+            topic = TopicInfo(TOPIC, TOPIC_ID, self.schemas[BROKER].definition, {}, partitions)
+            return MetadataResponse("cluster", 0, [], "", 0, 0, [topic])
+        if key == PRODUCE.key:
+            results = [self._append(link, *batch) for batch in zip(request.batches, messages, strict=True)]
+            return ProduceResponse(results)
+        if key == FIND_GROUP_COORDINATOR.key:
+            return GroupCoordinatorAddress(broker_id=0, host=BROKER, port=1, incarnation="", leader_epoch=0, shard=0)
+        if key == END_TRANSACTION.key:
+            producer_id, epoch = request.producer.producer_id, request.producer.producer_epoch
+            self.outcomes[producer_id, epoch] = request.is_commit
+            return ProducerIdAndEpoch(producer_id, epoch + 1)
+        if key == RENEW_TRANSACTION.key:
+            return Empty()
+        self._last_producer_id += 1
+        kind = ProducerIdAndEpoch if key == INIT_TRANSACTIONS.key else InitProducerIdResponse
+        return kind(self._last_producer_id, 0)
+
+    def _append(self, link: Link, batch: ProduceBatch, message: bytes) -> ProduceResult:
+        schemas = self.schemas[link.host]
+        partition = self.partitions[batch.partition]
+        if batch.schema_check and link.known_version is None:
+            link.known_version = batch.schema_version
+            link.send_notice()
+        identity = batch.producer_id, batch.producer_epoch, batch.base_sequence
+        try:
+            if partition.leader != link.host:
+                raise NotLeaderOrFollower("Another host leads the partition.")
+            self._validators[link.host].validate(batch, message, _TOPIC_CONFIG, wall_ms())
+            if (original := partition.producers.check(*identity, batch.record_count)) is not None:
+                self.counts["duplicates"] += 1
+                return ProduceResult(original.base_offset, -1, schema_version=schemas.latest)
+            if self.is_outdated(schemas, batch):
+                self.counts["outdated batches"] += 1
+                raise UnknownSchemaVersion("The batch is outdated.")
+        except RayQueueError as error:
+            return ProduceResult(-1, -1, error.code, str(error))
+        schema = schemas.version(batch.schema_version)
+        rows = pa.ipc.read_record_batch(pa.py_buffer(message), schema.stored(batch.attributes & OPTIONAL_COLUMNS))
+        transaction = identity[:2] if batch.transactional_id else None
+        start = len(partition.rows)
+        for row in rows.to_pylist():
+            values = _by_field_id(row, schema.root)
+            partition.rows.append(StoredRow(values.pop(1), values, schemas.latest, transaction))
+        end = len(partition.rows)
+        partition.producers.append(BatchHeader(start, end - 1, end - start, 0, *identity, 0, 0, 0, 0), 0, end)
+        return ProduceResult(start, -1, schema_version=schemas.latest)
+
+    def is_outdated(self, schemas: SchemaHistory, batch: ProduceBatch) -> bool:
+        return schemas.is_outdated(batch.schema_version, batch.schema_check)
+
+    def committed_rows(self) -> list[StoredRow]:
+        rows = [row for partition in self.partitions for row in partition.rows]
+        return [row for row in rows if row.transaction is None or self.outcomes.get(row.transaction)]
+
+
+def _by_field_id(row: dict[str, Any], struct: SchemaField) -> dict[int, Any]:
+    values = {}
+    for child in struct.children:
+        if (value := row[child.name]) is not None:
+            values |= _by_field_id(value, child) if child.children else {child.id: value}
+    return values
+
+
+class Link:
+    """A connection in memory. Its requests can still arrive after the client has closed it.
+
+    Attributes:
+        known_version: The schema version that the producer knows of, or None if the connection gets no notices.
+    """
+
+    in_foreground = False
+    unsent_bytes = 0
+
+    def __init__(self, cluster: Cluster, driver: Driver, connection: NodeConnection) -> None:
+        self.connection = connection
+        self.host = connection.endpoint.host
+        self.known_version: int | None = None
+        self.requests: deque[bytes] = deque()
+        self.responses: deque[bytes] = deque()
+        self._cluster = cluster
+        self._driver = driver
+        cluster.links.append(self)
+
+    def write(self, pieces: list[Any]) -> None:
+        self.requests.append(b"".join(pieces))
+
+    def close(self) -> None:
+        pass
+
+    def serve(self) -> None:
+        frame = memoryview(self.requests.popleft())
+        key, _, correlation_id, name_length = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
+        body, messages = framing.split_body(frame, framing.REQUEST_HEADER_END + max(0, name_length), True)
+        self._respond(correlation_id, self._cluster.respond(self, key, _APIS[key].decode_request(body), messages))
+
+    def send_notice(self) -> None:
+        version = self._cluster.schemas[self.host].latest
+        if self.known_version is not None and version > self.known_version:
+            self.known_version = version
+            self._respond(NOTICE_CORRELATION_ID, ProduceResponse([], notice=SchemaNotice(TOPIC_ID, version)))
+
+    def _respond(self, correlation_id: int, response: Any) -> None:
+        self.responses += framing.build_frame(framing.RESPONSE_HEADER.pack(correlation_id, 0), encode(response))
+
+    def deliver(self) -> None:
+        frame = self.responses.popleft()
+        self.connection.receive_buffer[: len(frame)] = frame
+        self._driver.process(partial(self.connection.bytes_received, len(frame)))
+
+    def disconnect(self) -> None:
+        self._driver.process(partial(self.connection.close, BrokerNotAvailable("The connection was reset.")))
+
+
+class Driver:
+    """Runs one client on the simulated cluster. While the client waits, all other clients and hosts continue."""
+
+    forked = False
+    started = False  # The clients have no callbacks.
+
+    def __init__(self, cluster: Cluster, producer: Producer) -> None:
+        self.scheduler = TaskScheduler(lambda: cluster.now)
+        self.lock = threading.RLock()
+        self._cluster = cluster
+        network = NetworkClient(producer._config, self.scheduler, partial(Link, cluster, self), seed=0)
+        core = ProducerCore(producer._config, ClusterMetadata(network), self.lock, FutureContext(self, lambda: None))
+        producer._driver, producer._core, producer._topics = self, core, core.topics
+        producer._future_type = RecordFuture
+        cluster.drivers.append(self)
+
+    def process(self, event: Callable[[], object] = lambda: None) -> None:
+        self.scheduler.busy = True
+        event()
+        self.scheduler.run_due()
+        self.scheduler.busy = False
+
+    def submit(self, operation: Operation[Any]) -> None:
+        self.scheduler.spawn(operation)
+
+    def run(self, operation: Operation[Any]) -> Any:
+        task = self.scheduler.start(operation)
+        deadline = self._cluster.now + 1000
+        while not task.done:
+            assert self._cluster.now < deadline, "A client is stuck."
+            self._cluster.step()
+        return task.result()
+
+
+class SimulatedProducer(Producer):
+    def __init__(self, cluster: Cluster, **settings: Any) -> None:
+        self._cluster = cluster
+        super().__init__(bootstrap_servers=f"{BROKER}:1", **settings)
+
+    def _open(self) -> None:
+        Driver(self._cluster, self)
+
+    def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
+        """Waits without the real clock, which would make the run depend on the machine."""
+        while True:
+            try:
+                return call()
+            except WouldBlock as blocked:
+                self._driver.run(blocked.wait(None))
+
+    def flush(self, timeout: Any = None) -> int:
+        if timeout == 0:
+            self._driver.submit(self._core.flush(0))
+            return len(self)
+        return self._driver.run(self._core.flush(timeout))
+
+    def __del__(self) -> None:
+        """A run that has found a problem leaves its records behind."""
+
+
+class SimulatedOutput(OutputProducer):
+    _open, _call, flush, __del__ = (vars(SimulatedProducer)[name] for name in ("_open", "_call", "flush", "__del__"))
+
+    def __init__(self, cluster: Cluster, spec: Any) -> None:
+        self._cluster = cluster
+        super().__init__(spec, {"bootstrap_servers": f"{BROKER}:1", "transactional_id": "stage"})
