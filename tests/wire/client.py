@@ -16,6 +16,7 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.data.connection import MetadataClient
 from rayqueue.format.log.batches import decode, unpack_entries
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE
 from rayqueue.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, Endpoint, TopicInfo, TopicSpec
 from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest
@@ -85,6 +86,7 @@ class Batch:
     schema_version: int = 0
     transactional_id: str = ""
     adds_partition: bool = True
+    schema_check: SchemaCheck = SchemaCheck.NONE
 
     def header(self) -> ProduceBatch:
         crc = crc_of(self.message) if self.crc is None else self.crc
@@ -100,6 +102,7 @@ class Batch:
             self.schema_version,
             transactional_id=self.transactional_id,
             adds_partition=self.adds_partition,
+            schema_check=self.schema_check,
         )
 
 

@@ -1,4 +1,7 @@
-"""No history of a schema, and no batch that names one of its versions, can exhaust a server or a reader."""
+"""No history of a schema, and no batch that names one of its versions, can exhaust a server or a reader.
+
+The leader also announces each change to its producers, and rejects their outdated batches.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import gc
 import os
 import tracemalloc
 import weakref
+from dataclasses import replace
 
 import pyarrow as pa
 import pytest
@@ -26,14 +30,16 @@ from rayqueue.format.schema.schema_changes import (
     FieldChange,
     MakeOptional,
     RenameField,
+    SchemaCheck,
     SchemaUpdate,
 )
 from rayqueue.format.schema.schemas import serialize_schema, timestamp_array
 from rayqueue.protocol.controller import ALTER_SCHEMA, CREATE_TOPICS, AlterSchemaRequest, CreateTopicsRequest, TopicSpec
+from rayqueue.protocol.replica import PRODUCE, SchemaNotice
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.support.env import unique_name
 from tests.support.schemas import typed_definition
-from tests.wire.client import TIME, Batch, WireClient, error_of
+from tests.wire.client import TIME, TIMEOUT_S, Batch, WireClient, error_of, produce, send
 
 PLACE = pa.struct({"x": pa.int8()})
 # The field ids are 1 for `a`, 2 for `place` and 3 for `place.x`.
@@ -121,3 +127,28 @@ def test_old_batches_of_different_lengths_share_the_nulls_of_a_wide_field():
     read = projection(old, 0, history.current, ("a", "new", "timestamp")).apply_in_slices(batches)
     assert pa.total_allocated_bytes() - before < 20 << 20
     assert [batch["new"].null_count for batch in read] == list(range(1, 300))
+
+
+def test_leader_rejects_an_outdated_batch_unless_it_is_a_duplicate_or_asks_for_no_check(wire: WireClient):
+    spec = TopicSpec(unique_name("t"), 1, -1, {}, serialize_schema(COLUMNS), "")
+    wire.call_coordinator(CREATE_TOPICS, CreateTopicsRequest([spec]))
+    topic = wire.client.topic(spec.name, refresh=True)
+    rows = pa.record_batch([pa.array([1], pa.int8()), pa.nulls(1, PLACE), timestamp_array([TIME])], names=list("abc"))
+    first = Batch(
+        topic.topic_id, rows.serialize(), producer=(7, 0, 0), schema_version=1, schema_check=SchemaCheck.NAMES
+    )
+    second = replace(first, producer=(7, 0, 1))
+    notified, of_release_0_6 = wire.connect(topic), wire.connect(topic)
+    assert produce(notified, first).base_offset == 0
+
+    swap = (RenameField(1, "place"), RenameField(2, "a"))
+    wire.call_coordinator(ALTER_SCHEMA, AlterSchemaRequest(topic.name, topic.topic_id, 1, swap, 0, 30_000))
+
+    late = wire.connect(topic)
+    send(late, [second], acks=0)
+    for connection in (notified, late):
+        assert PRODUCE.decode_response(connection.receive(TIMEOUT_S)[0]).notice == SchemaNotice(topic.topic_id, 2)
+    duplicate = produce(notified, first)
+    assert (duplicate.error, duplicate.base_offset) == (0, 0)
+    assert produce(notified, second).error == errors.UnknownSchemaVersion.code
+    assert produce(of_release_0_6, replace(second, schema_check=SchemaCheck.NONE)).base_offset == 1

@@ -309,7 +309,8 @@ class BatchFuture(_DeliveryFuture, frozen=True):
         acknowledged = sum(count for _, _, count in self._acknowledged)
         written = acknowledged + sum(len(piece.rows) for piece in slices if piece.error is None)
         total = acknowledged + sum(batch.count for batch in self._batches)
-        error = type(cause)(f"{cause} ({written} of the {total} records of this call were written)")
+        error = copy_error(cause)
+        error.args = (f"{cause} ({written} of the {total} records of this call were written)",)
         error.__cause__ = cause
         return error
 

@@ -104,6 +104,8 @@ def test_running_commands_follow_a_schema_change(cli, env):
         env.admin.alter_topic_schema(topic, rename={"city": "town"}, drop=["km"], add={"tip": "int64"})
         assert send({"city": "Rome", "km": 2}) == {"town": "Rome", "tip": None}
         assert send({"city": "Bern", "km": 3, "tip": 4}) == {"town": "Bern", "tip": 4}
+        env.admin.alter_topic_schema(topic, add={"km": "int64"})
+        assert send({"city": "Graz", "km": 5}) == {"town": "Graz", "tip": None, "km": 5}
 
 
 @pytest.mark.slow

@@ -60,6 +60,9 @@ class FakeSchemas:
     def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
         return {name.rstrip("!"): not name.endswith("!") for name in schema.first_columns.decode().split(",")}
 
+    def evolve(self, schema: SchemaDefinition, changes: Any, max_record_bytes: float) -> dict[str, str]:
+        return {name: name for name in self.columns(schema)}
+
 
 def dump(state: ClusterState) -> dict[str, Any]:
     """Returns the part of the state that comes from the log, in a form that can be compared."""

@@ -19,10 +19,12 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.schema.schema_changes import MakeOptional
 from rayqueue.metadata.records import GROUPS, GroupActorRecord, PartitionRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol.controller import (
     AlterConfigRequest,
+    AlterSchemaRequest,
     CreateInternalTopic,
     CreatePartitionsRequest,
     DeleteTopicsRequest,
@@ -358,6 +360,18 @@ def test_config_change_times_out_if_not_applied(small_cluster: Harness) -> None:
     small_cluster.advance(100)
     (result,) = small_cluster.responses[call].results
     assert result.error == RequestTimeout.code
+
+
+def test_schema_change_waits_for_a_disconnected_leader_until_it_is_fenced(small_cluster: Harness) -> None:
+    small_cluster.change(create(TopicSpec("a", 1, 3, {}, b"x", "")))
+    topic = small_cluster.state.topics["a"]
+    leader = topic.partitions[0].leader
+    small_cluster.disconnect(small_cluster.incarnation(leader))
+    call = small_cluster.send(AlterSchemaRequest("a", topic.topic_id, 1, (MakeOptional(1),), 0))
+    small_cluster.apply_all()
+    assert call in small_cluster.pending
+    small_cluster.fence(leader)
+    assert errors(small_cluster.responses[call]) == [OK]
 
 
 def test_first_flushed_topic_waits_for_the_actors_that_do_not_host_it(small_cluster: Harness) -> None:

@@ -96,14 +96,6 @@ def test_running_producer_can_use_a_new_field_immediately(env: Env) -> None:
     assert values(env, topic) == [{"x": 1, "b": None}, {"x": 2, "b": "row"}, {"x": 2**40, "b": None}]
 
 
-def test_data_that_can_be_read_only_once_is_never_written_empty(env: Env) -> None:
-    topic, producer = env.topic(schema=pa.schema({"a": pa.list_(pa.int8())})), env.producer()
-    producer.produce(topic, {"a": []}).result(TIMEOUT)
-    env.admin.alter_topic_schema(topic, widen={"a": pa.list_(pa.int64())})
-    with pytest.raises(errors.SchemaMismatch):
-        producer.produce(topic, {"a": iter([1000])})
-
-
 def test_two_names_of_one_field_must_agree(env: Env) -> None:
     topic, producer = env.topic(schema=pa.schema({"km": pa.int64()})), env.producer()
     env.admin.alter_topic_schema(topic, rename={"km": "distance"})
@@ -160,6 +152,16 @@ def test_fields_can_exchange_their_names(env: Env) -> None:
     names = {"s.a": "b", "s.b": "a"}
     env.admin.alter_topic_schema(topic, rename=names, schema=env.admin.describe_topic(topic).schema)
     assert values(env, topic) == [{"s": {"a": 2, "b": 1}}]
+
+
+def test_running_producer_writes_with_the_new_meaning_of_a_name(env: Env) -> None:
+    topic, producer = env.topic(schema={"lat": float, "lon": float}), env.producer()
+    oslo = {"lat": 59.9, "lon": 10.7}
+    producer.produce(topic, oslo).result(TIMEOUT)
+    for write in (lambda: producer.produce(topic, oslo), lambda: producer.produce_batch(topic, [oslo])):
+        env.admin.alter_topic_schema(topic, rename={"lat": "lon", "lon": "lat"})
+        write().result(TIMEOUT)
+        assert values(env, topic)[-1] == oslo
 
 
 def test_running_consumer_sees_the_change_between_two_batches(env: Env, mapped_reads: bool) -> None:

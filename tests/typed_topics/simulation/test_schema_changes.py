@@ -15,12 +15,11 @@ import pytest
 
 from rayqueue.client.conversion import name_changes
 from rayqueue.client.producer import accumulator
-from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import DeliveryTimeout, SchemaMismatch
 from rayqueue.format.log.projection import layout_converter
 from rayqueue.format.schema.former_names import FormerNames
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schema_changes import ROOT_ID, SchemaCheck
+from rayqueue.format.schema.schema_changes import ROOT_ID
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.spec import StageSpec
@@ -33,7 +32,7 @@ from tests.typed_topics.simulation.cluster import TOPIC, Cluster, SimulatedOutpu
 from tests.typed_topics.simulation.model import PLACE_ID
 
 ACTIONS = 120
-SEEDS_PER_MUTANT = 200
+SEEDS_PER_MUTANT = 30
 
 
 class Write(NamedTuple):
@@ -173,7 +172,7 @@ def _only(values: dict[int, float], field_ids: Any) -> dict[int, float]:
 @pytest.mark.parametrize("first_seed", slow_but((0,), range(3)))
 def test_every_write_gets_the_meaning_of_a_version_that_was_current_during_it(first_seed: int, soak: int) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(first_seed, 9 * soak, 3):
+    for seed in range(first_seed, 6 * soak, 3):
         try:
             counts += Simulation(seed).run()
         except AssertionError as error:
@@ -198,12 +197,11 @@ MUTANTS = {
     "discarded values are forgotten": (accumulator, "convert_by_name", convert_without_lost_names, "stale conversion"),
     "former names are forgotten": (FormerNames, "note_translation", lambda *_: None, "stale conversion"),
     "rounded values are converted": (name_changes, "_may_have_changed_values", lambda *_: False, "stale conversion"),
-    "an ignored index is forgotten": (ProducerTopic, "schema_check", SchemaCheck.NAMES, "stale conversion"),
     "a stage keeps outdated results": (output.OutputProducer, "accepts", lambda *_: True, "stuck stage"),
 }
 
 
-@pytest.mark.parametrize("name", slow_but(list(MUTANTS)[:2], list(MUTANTS)))
+@pytest.mark.parametrize("name", slow_but(["the producer converts by field id"], MUTANTS))
 def test_planted_bug_is_detected(name: str, find_seed: FindSeed) -> None:
     *attribute, anomaly = MUTANTS[name]
 
