@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,7 +22,7 @@ from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
-from rayqueue.data.ray_options import check_retries, check_write
+from rayqueue.data.ray_options import check_retries, check_write, take_task_options
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import (
     STRIPE_ROWS,
@@ -39,7 +40,7 @@ from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.protocol.transactions import AddWriterRequest
 from rayqueue.ray_api.environments import HEAD_RESOURCE
-from rayqueue.ray_api.private import operators_with_retry_lists, uses_ray_client
+from rayqueue.ray_api.private import copy_with_own_context, operators_with_retry_lists, uses_ray_client
 
 if TYPE_CHECKING:
     from ray.data.datasource.datasink import WriteResult
@@ -87,7 +88,8 @@ def write_topic(
             `ray.data.read_kafka`, unless you pass `key_column`. After `map` or `map_batches`, Ray does not know that.
         producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`. For an atomic write,
             the default of `transaction.timeout.ms` is 30 seconds. It does not limit the duration of the write.
-        ray_remote_args: Options for the write tasks, as in `ray.data.Dataset.write_datasink`.
+        ray_remote_args: Options for the write tasks, such as `label_selector`. Ray plans to accept only those that are
+            parameters of `ray.data.Dataset.write_datasink`.
         concurrency: The maximum number of concurrent write tasks.
         **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
 
@@ -96,7 +98,7 @@ def write_topic(
 
     Raises:
         ConfigError: An option of Ray Data could lose rows, such as `max_errored_blocks`, a list in `retry_exceptions`,
-            or a `checkpoint_config` for an atomic write.
+            or a `checkpoint_config` for an atomic write. Or the installed Ray lacks an option in `ray_remote_args`.
         UnknownTopicOrPartition: The topic does not exist.
         SchemaMismatch: A column or a value does not fit the topic. If a task has detected that, the exception is also a
             `WriteFailed`.
@@ -123,8 +125,8 @@ def write_dataset(
 ) -> TopicWrite:
     """Implements `write_topic` and `TopicStream.write`.
 
-    `options` contains the arguments of `write_datasink`, and `omitted` names columns that are not written. A stream
-    passes the same `expiry_warnings` for all its datasets, so that it warns only once.
+    `options` contains `ray_remote_args` and `concurrency`, and `omitted` names columns that are not written. A
+    stream passes the same `expiry_warnings` for all its datasets, so that it warns only once.
     """
     if not isinstance(dataset, Dataset):
         raise ConfigError(
@@ -134,6 +136,7 @@ def write_dataset(
     check_no_address(topic)
     check_write(dataset.context, is_atomic=plan is not None)
     check_retries(dataset.context, operators_with_retry_lists(dataset))
+    options = _write_arguments(**options)
     schema = _known_schema(dataset)
     if keep_partitions is None:
         keep_partitions = key_column is None and schema is not None and _is_from_kafka(schema)
@@ -179,6 +182,12 @@ def write_dataset(
         return TopicWrite(write_id, sum(result.rows for result in results), written)
 
 
+def _write_arguments(ray_remote_args: Mapping[str, Any] | None, concurrency: int | None) -> dict[str, Any]:
+    """Returns the arguments of `write_datasink`, whose options differ between versions of Ray."""
+    parameters = inspect.signature(Dataset.write_datasink).parameters.keys() - {"self", "datasink", "concurrency"}
+    return {**take_task_options({"ray_remote_args": ray_remote_args}, parameters), "concurrency": concurrency}
+
+
 def _execute(dataset: Dataset, sink: TopicDatasink, options: Mapping[str, Any]) -> list[TaskResult]:
     """Executes the write and returns the results of its tasks. Through Ray Client, a task on the head node does it."""
     if not uses_ray_client():
@@ -214,7 +223,8 @@ def _in_order(dataset: Dataset, options: Mapping[str, Any]) -> tuple[Dataset, Ma
         raise ConfigError(
             "Concurrent tasks cannot keep the order of a partition. Omit concurrency, or pass keep_partitions=False."
         )
-    ordered = Dataset.copy(dataset, _deep_copy=True)  # The caller's dataset keeps its execution options.
+    copy = copy_with_own_context(dataset)  # The caller's dataset keeps its execution options.
+    ordered = dataset if copy is None else copy
     ordered.context.execution_options.preserve_order = True
     return ordered, {**options, "concurrency": 1}
 

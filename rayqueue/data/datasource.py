@@ -43,7 +43,7 @@ from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.ray_options import check_checkpoint_column, check_errors_are_not_skipped
+from rayqueue.data.ray_options import check_checkpoint_column, check_errors_are_not_skipped, take_task_options
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
     IsolationLevel,
@@ -160,7 +160,7 @@ def read_topic(
     check_no_address(topic)
     ray_session.attach_for_dataset()
     names = column_names(columns)
-    ray_options = _take_ray_options(options)
+    ray_options = take_task_options(options, _RAY_OPTIONS)
     settings = {name: options.pop(name) for name in list(options) if AdminConfig.find(name)}
     with connect(settings) as (client, connection):
         connection |= {"isolation_level": isolation_level, "value_format": value_format}
@@ -201,27 +201,6 @@ def read_topic(
     if private.uses_ray_client():
         private.check_before_execution(dataset, _reject_ray_client)
     return dataset
-
-
-def _take_ray_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Removes the options of the read tasks from `options`, and returns them as arguments of `read_datasource`.
-
-    Ray has deprecated `ray_remote_args` for reads, so its entries become named arguments wherever Ray has one.
-    """
-    remote_args = dict(options.pop("ray_remote_args", None) or {})
-    arguments = {name: remote_args.pop(name) for name in _RAY_OPTIONS & remote_args.keys()}
-    for name in _RAY_OPTIONS & options.keys():
-        if (value := options.pop(name)) is not None:  # As in Ray, a named option overrides an entry.
-            arguments[name] = value
-    # The user has passed an option such as max_retries, which Ray accepts only in the deprecated way.
-    if remote_args:
-        if "ray_remote_args" not in _RAY_OPTIONS:
-            raise ConfigError(
-                f"Ray {ray.__version__} does not support the options {sorted(remote_args)} for read tasks. Remove them "
-                "from ray_remote_args. To choose the nodes, use label_selector."
-            )
-        arguments["ray_remote_args"] = remote_args
-    return arguments
 
 
 def _field_for_ray(column: ColumnType) -> pa.Field:

@@ -1,4 +1,4 @@
-"""Rejects the options of Ray Data with which an execution would lose rows without an error.
+"""Passes options to Ray Data, and rejects those with which an execution would lose rows without an error.
 
 An option may repeat or reorder work, because read tasks and write tasks can run any number of times. It must not hide a
 failure, and it must not record rows as done before they are committed.
@@ -20,10 +20,40 @@ caller can still change that copy, and a union replaces it. The checks therefore
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any
 
+import ray
+
 from rayqueue.errors import ConfigError
+
+
+def take_task_options(options: dict[str, Any], parameters: Set[str]) -> dict[str, Any]:
+    """Removes the options of the tasks from `options`, and returns them as arguments of Ray's read or write function.
+
+    Ray plans to remove `ray_remote_args`, so its entries become named arguments wherever Ray has one.
+
+    Args:
+        options: The user's options.
+        parameters: The names of the options that the function has in the installed Ray.
+
+    Raises:
+        ConfigError: The function has no way to receive an entry of `ray_remote_args`.
+    """
+    remote_args = dict(options.pop("ray_remote_args", None) or {})
+    arguments = {name: remote_args.pop(name) for name in remote_args.keys() & parameters}
+    for name in options.keys() & parameters:
+        if (value := options.pop(name)) is not None:  # As in Ray, a named option overrides an entry.
+            arguments[name] = value
+    # The user has passed an option such as max_retries, which Ray accepts only in the deprecated way.
+    if remote_args:
+        if "ray_remote_args" not in parameters:
+            raise ConfigError(
+                f"Ray {ray.__version__} does not support the options {sorted(remote_args)} for these tasks. Remove "
+                "them from ray_remote_args. To choose the nodes, use label_selector."
+            )
+        arguments["ray_remote_args"] = remote_args
+    return arguments
 
 
 def check_errors_are_not_skipped(context: Any) -> None:

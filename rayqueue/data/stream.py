@@ -326,7 +326,7 @@ class TopicStream(Generic[T]):
             topic: The name of a topic in the stream's cluster.
             key_column: For an untyped topic, the column to use as the key instead of `key`.
             producer_config: Settings for the tasks' producers, as in `write_topic`.
-            ray_remote_args: Options for the write tasks.
+            ray_remote_args: Options for the write tasks, as in `write_topic`.
             concurrency: The maximum number of concurrent write tasks.
 
         Returns:

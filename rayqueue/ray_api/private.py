@@ -620,6 +620,18 @@ def declare_size(dataset: Any, rows: int, size_bytes: int) -> None:
 
 @_if_missing(
     None,
+    "A write that keeps the partitions leaves preserve_order set on the dataset that you have passed.",
+    "ray.data:Dataset.copy",
+)
+def copy_with_own_context(dataset: Any) -> Any:
+    """Returns a copy of a dataset, whose `DataContext` can change without affecting the original."""
+    from ray.data import Dataset
+
+    return Dataset.copy(dataset, _deep_copy=True)
+
+
+@_if_missing(
+    None,
     "Executing a dataset through Ray Client fails with Ray's own error, which gives no advice.",
     "ray.data._internal.execution.execution_callback:ExecutionCallback",
     "ray.data:DataContext.custom_execution_callback_classes",
