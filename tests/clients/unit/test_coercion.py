@@ -103,13 +103,15 @@ def test_lossy_value_is_rejected(value: Any, kind: pa.DataType) -> None:
         ({}, pa.struct([("x", pa.int32())]), {"x": None}),
         ({"k": 1}, pa.map_(pa.string(), pa.int32()), [("k", 1)]),
         ([["k", b"v"]], pa.map_(pa.string(), pa.binary()), [("k", b"v")]),
-        ({AT.replace(tzinfo=None): Decimal("1.5")}, pa.map_(pa.timestamp("us"), pa.decimal128(5, 2)), None),
+        (
+            {AT.replace(tzinfo=None): Decimal("1.5")},
+            pa.map_(pa.timestamp("us"), pa.decimal128(5, 2)),
+            [(AT.replace(tzinfo=None), Decimal("1.50"))],
+        ),
     ],
 )
 def test_lossless_value_is_accepted(value: Any, kind: pa.DataType, stored: Any) -> None:
-    found = exact_array([value, None], kind).to_pylist()
-    assert found[1] is None
-    assert stored is None or found[0] == stored
+    assert exact_array([value, None], kind).to_pylist() == [stored, None]
 
 
 def test_converted_values_can_be_converted_again() -> None:

@@ -77,7 +77,7 @@ def test_topics_of_one_request_are_independent(cluster: Harness) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [OK, ".", "..", "a b", "a/b", "../x", "ä", "a\n", "a\x00", "x" * 250, "__consumer_offsets"]
+    "name", ["", ".", "..", "a b", "a/b", "../x", "ä", "a\n", "a\x00", "x" * 250, "__consumer_offsets"]
 )
 def test_invalid_name_is_rejected(cluster: Harness, name: str) -> None:
     assert failure(cluster, spec(name)).error == InvalidTopic.code
