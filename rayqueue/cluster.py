@@ -545,7 +545,8 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: Duration = 600.0) -> list[str]:
 
     Raises:
         ConfigError: A node lacks this release, or another restart or upgrade is in progress. Nothing was changed.
-        UnsupportedVersion: This release does not support the cluster's feature level. Nothing was changed.
+        UnsupportedVersion: This release does not support the cluster's feature level, or the cluster runs a release
+            before the previous one. Nothing was changed.
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
         RequestTimeout: The cluster was not healthy before a step. The remaining processes keep their release.
         RayQueueError: A process failed to start with this release. The remaining processes keep their release.

@@ -325,13 +325,14 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         finding = f"cannot import rayqueue {version}".rstrip() + f" ({import_error})"
     else:
         release = Release(version, *result.pop("levels"))
-        is_compatible = release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level
+        shares_level = release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level
+        is_compatible = shares_level and not release.is_outdated
         result["has_node_monitor"] = is_compatible
         if unsupported:
             return dataclasses.replace(node, error=UnsupportedVersion(f"On node {node}: {unsupported}"), **result)
         if is_compatible:
             return dataclasses.replace(node, is_usable=True, release=release, **result)
-        finding = f"has rayqueue {version}, which has no feature level in common with this release"
+        finding = f"has rayqueue {version}, which cannot run in one cluster with this release"
     advice = f"Install rayqueue=={rayqueue.__version__} on that node, or add it to the job's runtime_env."
     return dataclasses.replace(node, error=ConfigError(f"Node {node} {finding}. {advice}"), **result)
 

@@ -27,6 +27,7 @@ from rayqueue.errors import (
     MissingDependency,
     RayQueueError,
     StorageError,
+    UnsupportedVersion,
 )
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -103,6 +104,7 @@ class _Upgrade:
         except RayQueueError as error:
             raise type(error)(f"{error} Nothing was changed. See 'rayqueue status'.") from error
         THIS_RELEASE.check_level(cluster.controller.feature_level)
+        self._check_releases(cluster)
         self._check_extras(cluster)
         self._down_member = self._replaceable_down_member(cluster)
         members = self._plan(cluster)
@@ -123,6 +125,17 @@ class _Upgrade:
         return members
 
     # Planning
+
+    def _check_releases(self, cluster: ClusterOverview) -> None:
+        """Raises `UnsupportedVersion` if a recreated member could not exchange messages with the other members."""
+        releases = [one.release for one in cluster.coordinators] + [one.release for one in cluster.brokers]
+        for release in releases:
+            if release.is_outdated:
+                raise UnsupportedVersion(
+                    f"The cluster runs rayqueue {release.version}, which is too old for a rolling upgrade to "
+                    f"{THIS_RELEASE.version}. Nothing was changed. Upgrade to each release in between. You can also "
+                    "run 'rayqueue shutdown' with the old release, and then 'rayqueue start' with this one."
+                )
 
     def _check_extras(self, cluster: ClusterOverview) -> None:
         """Raises `MissingDependency` if the node of a broker lacks an extra that the cluster needs."""

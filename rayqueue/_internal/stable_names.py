@@ -12,7 +12,7 @@ When you move or rename such a class, add it to `_MOVED`. `tests/formats` fails 
 # Decision: `_internal/stable_names.py` lists the classes that an earlier release pickled or documented under another
 #   path. An import hook resolves those paths, and `Portable` and the queue's handles write them. The old modules do not
 #   exist as files.
-# Reason: Ray and queues keep pickles across an upgrade, and both releases must read them. Release 0.5 writes these
+# Reason: Ray and queues keep pickles across an upgrade, and both releases must read them. Release 0.6 writes these
 #   paths. Empty modules at the old paths would show a reader two layouts.
 # Cost: A type checker does not find the old paths.
 

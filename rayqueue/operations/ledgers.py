@@ -131,7 +131,7 @@ def _rewrite(session: Session, source: StageStatus, failed_in: str, keys: list[b
 
 
 def _await_documents(session: Session, target: Consumer, source: StageStatus, uris: set[str]) -> None:
-    """Waits for a new record of each document. A request can have no effect, as on a source of release 0.5."""
+    """Waits for a new record of each document. A request has no effect if no source reads its file."""
     deadline_s = time.monotonic() + REWRITE_TIMEOUT_S
     while uris:
         session.driver.check_usable()
@@ -141,7 +141,7 @@ def _await_documents(session: Session, target: Consumer, source: StageStatus, ur
         elif time.monotonic() > deadline_s:
             raise RequestTimeout(
                 f"The dead letters remain, because no source has written {min(uris)!r} within {REWRITE_TIMEOUT_S:g} s. "
-                f"The source must be running with this release, its pattern must match the file, and 'rayqueue ingest "
+                f"The source must be running, its pattern must match the file, and 'rayqueue ingest "
                 f"list {shlex.quote(source.label)}' must not report the file. Check that, and repeat the request."
             )
 

@@ -25,6 +25,8 @@ from rayqueue.protocol.versions import FrozenApiMessage
 FIRST_LEVEL = 1
 # The release that raises a cluster from each level that is too low to the next level.
 _RAISED_BY = {1: "release 0.3", 2: "release 0.4", 3: "release 0.5"}
+# The oldest release whose processes can exchange messages with those of this release.
+_OLDEST_PEER = (0, 6)
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -33,6 +35,12 @@ class Release(FrozenApiMessage, frozen=True):
     version: str
     min_level: int
     max_level: int
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the release is older than the previous one. It can still have a level in common with this one."""
+        major, minor = self.version.split(".")[:2]
+        return (int(major), int(minor)) < _OLDEST_PEER
 
     def supports(self, level: int) -> bool:
         """Returns whether the release can be a part of a cluster with this feature level."""
@@ -54,7 +62,8 @@ class Release(FrozenApiMessage, frozen=True):
                 f"{', and then again with '.join(releases)}. Install that release on all nodes. Run 'rayqueue start' "
                 "with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' if it is "
                 "running. Run 'rayqueue upgrade --finalize', and deploy your applications and stages again. Finally, "
-                f"install rayqueue {self.version}, and run 'rayqueue upgrade'. See docs/upgrades.md."
+                f"run 'rayqueue shutdown', install rayqueue {self.version}, and run 'rayqueue start'. See "
+                "docs/upgrades.md."
             )
 
 

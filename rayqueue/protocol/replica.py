@@ -12,7 +12,7 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -58,7 +58,7 @@ class ProduceBatch(ApiMessage, gc=False):
         attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
         schema_version: The version of the topic's schema with which the producer encoded the batch.
-        position: Unused. It keeps the layout of release 0.5.
+        position: Unused. It keeps the layout of release 0.6.
         size: Unused, like `position`.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
@@ -482,7 +482,7 @@ class SkippedResult(ApiMessage):
     count: int = 0
     error: int = 0
     message: str = ""
-    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
+    usage: DiskUsage | None = None
 
 
 class CountSkippedResponse(ApiMessage):
@@ -618,7 +618,7 @@ class LogDescription(ApiMessage):
     last_stable_offset: int
     last_marker_offset: int
     local_start: int = 0
-    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
+    usage: DiskUsage | None = None
 
 
 class DescribeLogsResponse(ApiMessage):
@@ -635,7 +635,6 @@ DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, 
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
 FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, IntervalsResponse)
 VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
-# A producer of 0.5 sends the key 10,110 to a server that offers it, so no other RPC can have that key.
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)

@@ -22,6 +22,9 @@ ROOT = Path(__file__).parents[2]
 PREVIOUS_RELEASE = "0.6.0"
 PREVIOUS_COMMIT = "9c12de2bf1c5fbf75695ac620c05d43f641be571"
 PREVIOUS_LEVEL = 4
+# The last release that supports a lower level. Its processes cannot run in one cluster with those of the checkout.
+OUTDATED_RELEASE = "0.5.0"
+OUTDATED_COMMIT = "8cba0a8b9630454c0c56e06f01e4d0dc1207ae40"
 
 NEXT_RELEASE = "999.0.0"
 NEXT_LEVEL = THIS_RELEASE.max_level + 1
@@ -137,23 +140,31 @@ def copy_of_checkout(directory: Path, version: str = THIS_RELEASE.version) -> Bu
 
 
 def previous_release(directory: Path) -> Build:
-    """Returns the previous release from the repository's history, or skips the test if that is not available."""
+    return _from_history(directory, PREVIOUS_RELEASE, PREVIOUS_COMMIT)
+
+
+def outdated_release(directory: Path) -> Build:
+    return _from_history(directory, OUTDATED_RELEASE, OUTDATED_COMMIT)
+
+
+def _from_history(directory: Path, version: str, commit: str) -> Build:
+    """Returns a release from the repository's history, or skips the test if that is not available."""
     if shutil.which("git") is None:
-        pytest.skip(f"The test builds release {PREVIOUS_RELEASE} from the repository's history, which requires git.")
+        pytest.skip(f"The test builds release {version} from the repository's history, which requires git.")
     git = ["git", "-C", str(ROOT)]
-    lookup = subprocess.run([*git, "cat-file", "-e", PREVIOUS_COMMIT], capture_output=True, text=True)
+    lookup = subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, text=True)
     if lookup.returncode != 0:
         pytest.skip(
-            f"Git does not find commit {PREVIOUS_COMMIT[:8]}, which is release {PREVIOUS_RELEASE}. Use a full clone, "
+            f"Git does not find commit {commit[:8]}, which is release {version}. Use a full clone, "
             f"or run 'git fetch --unshallow'. {lookup.stderr.strip()}"
         )
     directory.mkdir()
     archive = directory / "sources.zip"
-    subprocess.run([*git, "archive", "-0", "--output", archive, PREVIOUS_COMMIT, "rayqueue", "actors"], check=True)
+    subprocess.run([*git, "archive", "-0", "--output", archive, commit, "rayqueue", "actors"], check=True)
     shutil.unpack_archive(archive, directory)
     (directory / "actors").rename(directory / "rayqueue" / "actors")
     (directory / "sitecustomize.py").write_text(_ISOLATION)
-    return Build(directory, PREVIOUS_RELEASE)
+    return Build(directory, version)
 
 
 def next_release(directory: Path) -> Build:

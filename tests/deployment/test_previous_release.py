@@ -17,14 +17,14 @@ import pytest
 import ray
 
 import rayqueue
-from rayqueue.cluster import finalize_upgrade
+from rayqueue.cluster import finalize_upgrade, upgrade
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors, private
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.testing import wait_until
 from tests.deployment import application
 from tests.deployment.acceptance.test_data_directory import contents
-from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, previous_release
+from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, outdated_release, previous_release
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
 from tests.support.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
@@ -384,10 +384,9 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
 
 
 @pytest.mark.slow
-def test_directory_that_was_never_finalized_is_rejected_until_the_previous_release_finalizes_it(
-    old, data_dir, tmp_path
-):
-    lower = previous_release(tmp_path / "lower")
+def test_directory_that_was_never_finalized_is_rejected_until_an_older_release_finalizes_it(data_dir, tmp_path):
+    lower, outdated = outdated_release(tmp_path / "lower"), outdated_release(tmp_path / "outdated")
+    outdated.compile()
     lower.replace("protocol/features.py", r"max_level=\d+", f"max_level={PREVIOUS_LEVEL - 1}")
     lower.python("-c", f"import rayqueue\nwith rayqueue.testing.InProcessCluster({str(data_dir)!r}): pass")
     before = contents(data_dir)
@@ -396,10 +395,16 @@ def test_directory_that_was_never_finalized_is_rejected_until_the_previous_relea
     assert (contents(data_dir), named_actors.actor_names(NAME)) == (before, [])
 
     # These are the steps in the error.
-    start_cluster(old, data_dir, brokers=1)
+    start_cluster(outdated, data_dir, brokers=1)
     with pytest.raises(rayqueue.errors.UnsupportedVersion):
         rayqueue.start(NAME, data_dir=data_dir)
-    old.command("upgrade", "--finalize", "--name", NAME)
+    outdated.command("upgrade", "--finalize", "--name", NAME)
+    # The level now fits, but the running processes are too old for a rolling upgrade.
+    actors = named_actors.find_each(named_actors.actor_names(NAME))
+    with pytest.raises(rayqueue.errors.UnsupportedVersion):
+        upgrade(NAME)
+    assert named_actors.find_each(named_actors.actor_names(NAME)) == actors
+    outdated.command("shutdown", "--name", NAME)
     assert rayqueue.start(NAME, data_dir=data_dir).status().feature_level == THIS_RELEASE.min_level
 
 

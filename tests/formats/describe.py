@@ -177,7 +177,7 @@ def _portable_fields(kind: type) -> dict[str, bool]:
         for field in dataclasses.fields(kind)
     }
     if issubclass(kind, Config):
-        # `portable.rebuild` gives every setting its default. Release 0.5 has published most settings as required.
+        # `portable.rebuild` gives every setting its default. Release 0.6 has published most settings as required.
         for name, setting in kind.settings().items():
             if setting.level > 4 or name.startswith("backup."):
                 fields[setting.attribute] = True

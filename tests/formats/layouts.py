@@ -359,7 +359,7 @@ def _stages_on_ray() -> Layouts:
         yield from describe.dict_of_fields(f"{version}: {kind.__name__}", kind)
     yield f"{version}: Verdict", encoding(Verdict)
     yield f"{version}: Phase", encoding(stage_messages.Phase)
-    # Only the values are sent. Release 0.5 has published them under the former name of the class.
+    # Only the values are sent. Release 0.6 has published them under the former name of the class.
     yield f"{version}: LoanResponse", encoding(stage_messages.PreemptionResponse)
 
 

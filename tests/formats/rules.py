@@ -31,11 +31,7 @@ DIGESTS = {
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
 # No supported release depends on these layouts. A layout of stored data never belongs here.
 # Each entry is the start of their names.
-RETIRED: tuple[str, ...] = (
-    # A producer of 0.5 uses the socket if the handshake does not list this RPC.
-    "request 10110 ShareMemory",
-    "response 10110 ShareMemory",
-)
+RETIRED: tuple[str, ...] = ()
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
 _LEVEL = re.compile(r"level (\d+):")

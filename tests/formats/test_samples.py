@@ -379,7 +379,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_5, 4), (SAMPLE_0_6, 4)], ids=["data-0.5", "data-0.6"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4)], ids=["data-0.6"])
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -400,7 +400,7 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_6], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

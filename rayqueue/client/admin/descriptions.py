@@ -144,7 +144,7 @@ class TopicDescription:
         read_only: Whether the topic was restored read-only, so that it shows the files of another cluster.
         rows_per_batch: The average number of records in a batch on the leaders' disks. Aborted records count, and
             transaction markers do not. It is `None` if those disks have no records, if a log has been compacted, or
-            if a leader did not respond or runs release 0.5.
+            if a leader did not respond.
         bytes_per_record: The average disk space of those records on one replica, in bytes. It includes the indexes
             and the markers. It is `None` in the same cases.
     """

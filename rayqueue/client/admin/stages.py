@@ -78,8 +78,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         failed_files: The number of the shard's files that need a person.
         missed: The number of deleted offsets that the stage has skipped with `on_missing="earliest"`.
         ignored_files: The number of the shard's ignored files that look like data.
-        changed_files: The number of its failed files that no longer begin with their written rows. Release 0.5 ignores
-            this key of the JSON, so it needs no feature level.
+        changed_files: The number of its failed files that no longer begin with their written rows.
     """
 
     target: str

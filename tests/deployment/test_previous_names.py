@@ -1,0 +1,97 @@
+"""The previous release knows the names that the checkout sends to it: those of functions, and those of settings."""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from types import FunctionType, ModuleType
+
+import pytest
+
+from rayqueue.actors import deployment
+from rayqueue.protocol.controller import MetadataRequest
+from tests.controller.unit.harness import Harness
+from tests.deployment.builds import Build, previous_release
+
+# The position of the function among the arguments of `run_on_node` and `call_on_node`.
+FUNCTION_ARGUMENT = 2
+IMPORT = "import sys\nfor path in sys.argv[1:]: exec('from ' + path.replace(':', ' import '))"
+PARSE = "import json, sys\nfrom rayqueue.config.topic import TopicConfig\nTopicConfig.parse(json.loads(sys.argv[1]))"
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory) -> Build:
+    return previous_release(tmp_path_factory.mktemp("releases") / "old")
+
+
+def sent_functions(tree: ast.AST) -> Iterator[ast.expr]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call):
+            callee, *arguments = node.args if ast.unparse(node.func) == "partial" else [node.func, *node.args]
+            if ast.unparse(callee).endswith(("run_on_node", "call_on_node")):
+                yield arguments[FUNCTION_ARGUMENT]
+
+
+def imported_paths(tree: ast.AST) -> dict[str, str]:
+    """Returns the path of each name that a `from` statement imports, such as {"Voter": "rayqueue.metadata:Voter"}."""
+    statements = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
+    return {one.asname or one.name: f"{node.module}:{one.name}" for node in statements for one in node.names}
+
+
+def global_paths(tree: ast.AST, module: ModuleType) -> Iterator[str]:
+    """Yields the functions and classes that some code takes from its module. A pickle refers to them by their paths."""
+    for node in ast.walk(tree):
+        value = None
+        if isinstance(node, ast.Name):
+            value = vars(module).get(node.id)
+        elif isinstance(node, ast.Attribute):
+            value = getattr(vars(module).get(ast.unparse(node.value)), node.attr, None)
+        if isinstance(value, type | FunctionType):
+            yield f"{value.__module__}:{value.__qualname__}"
+
+
+def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
+    """Yields what another node imports to run the functions that a module sends to it."""
+    for caller in ast.parse(Path(str(module.__file__)).read_text()).body:
+        nested = {node.name: node for node in ast.walk(caller) if isinstance(node, ast.FunctionDef)}
+        imported = imported_paths(caller)
+        for function in sent_functions(caller):
+            name = ast.unparse(function)
+            owner, _, attribute = name.partition(".")
+            if name in nested:  # Ray sends the code of a nested function.
+                for statement in nested[name].body:
+                    yield from imported_paths(statement).values()
+                    yield from global_paths(statement, module)
+            elif name in imported:
+                yield imported[name]
+            elif owner in imported:
+                yield f"{imported[owner].replace(':', '.')}:{attribute}"
+            else:
+                yield from global_paths(function, module)
+
+
+def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old: Build):
+    files = Path(deployment.__file__).parent.glob("[!_]*.py")
+    modules = [importlib.import_module(f"{deployment.__name__}.{file.stem}") for file in files]
+    paths = {path for module in modules for path in paths_on_other_nodes(module) if path.startswith("rayqueue")}
+    # The search finds an import inside a sent function, a global name inside one, and a function that is sent by name.
+    assert paths >= {
+        "rayqueue.actors.process:wait_for_ray_workers",
+        "rayqueue.actors.deployment.portable:Portable",
+        "rayqueue.actors.coordinator_directory:inspect_replica",
+        "rayqueue.actors.coordinator_directory:recover_quorum",
+        "rayqueue.actors.coordinator_directory:settings_for_start",
+    }
+    old.python("-c", IMPORT, *sorted(paths))
+
+
+def test_stages_of_the_previous_release_accept_the_settings_of_a_topic(old: Build):
+    """The cluster has the highest feature level, as it does after `rayqueue upgrade --finalize`."""
+    cluster = Harness()
+    cluster.broker(0)
+    cluster.create("clicks")
+    (topic,) = cluster.call(MetadataRequest(["clicks"])).topics
+    old.python("-c", PARSE, json.dumps(topic.configs))
