@@ -54,7 +54,7 @@ jobs:
         with: { go-version: stable, cache: false }
       - if: matrix.make == 'compat'
         uses: mamba-org/setup-micromamba@v2
-      - if: matrix.make == 'soak-tests' # One test of train_iterator needs PyTorch, which is too large for an extra.
+      - if: matrix.make == 'soak-tests' # Some tests of tensors need PyTorch, which is too large for an extra.
         run: make install && .venv/bin/python -m pip install --no-cache-dir torch
       - if: matrix.soak
         run: echo RAYQUEUE_SOAK=${{ matrix.soak }} >> "$GITHUB_ENV"

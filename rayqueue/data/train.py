@@ -30,7 +30,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import blake2b
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from queue import SimpleQueue
 from typing import Any, Literal, NoReturn
 
@@ -46,6 +46,7 @@ from rayqueue.client.conversion.batch_formats import (
     convert_columns,
     parse_batch_format,
 )
+from rayqueue.client.conversion.decoding import column_to_storage
 from rayqueue.client.conversion.tables import TopicLayout, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
@@ -63,7 +64,7 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.column_types import ColumnType, is_list, list_lengths
 from rayqueue.format.schema.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
@@ -119,9 +120,9 @@ def train_iterator(
             `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a
             dict from column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n`
-            has shape `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Ragged tensors
-            become a NumPy array of arrays, or a list of PyTorch tensors. NumPy arrays may be read-only. PyTorch
-            supports numbers, booleans and times (as int64).
+            has shape `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Lists and ragged
+            tensors become a NumPy array of arrays, or a list with one PyTorch tensor for each row. NumPy arrays may be
+            read-only. PyTorch supports numbers, booleans and times (as int64).
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
             thousand records and mixes up to 16 blocks in each batch.
@@ -623,22 +624,42 @@ def batch_converter(batch_format: BatchFormat | Literal["torch"]) -> Callable[[p
 
 
 def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
+    def convert(rows: Any) -> Any:
+        # An array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.
+        return list(map(convert, rows)) if isinstance(rows, list) else torch.from_numpy(rows.copy())
+
+    return convert(_to_numbers(column, kind, nan_is_null=pa.types.is_floating(kind.storage)))
+
+
+def _to_numbers(column: pa.ChunkedArray, kind: ColumnType, nan_is_null: bool) -> list[Any] | npt.NDArray[Any]:
+    """Returns one array for a column whose rows have one shape, and otherwise a list with the result for each row.
+
+    For example, the rows [1, 2] and [3] of a list column become [array([1, 2]), array([3])].
+    """
     name = kind.field.name
-    if column.null_count and not pa.types.is_floating(kind.storage):
+    if column.null_count and not nan_is_null:
         raise SchemaMismatch(
             f"Column {name!r} has {column.null_count} nulls, which a tensor of {kind} cannot represent. Use "
             "batch_format='pyarrow', and fill the nulls with collate=.",
             field=name,
         )
+    if kind.tensor is None and is_list(kind.storage):
+        chunks = column_to_storage(column, kind).chunks
+        values = pa.chunked_array([chunk.flatten() for chunk in chunks], kind.storage.value_type)
+        items = _to_numbers(values, ColumnType(kind.children[0].field.with_name(name)), nan_is_null=False)
+        if pa.types.is_fixed_size_list(kind.storage) and not isinstance(items, list):
+            return items.reshape(len(column), kind.storage.list_size, *items.shape[1:])
+        ends = accumulate(length for chunk in chunks for length in list_lengths(chunk).tolist())
+        return [items[start:end] for start, end in pairwise([0, *ends])]
     array = column_to_numpy(column, kind)
     if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
-        return list(map(torch.from_numpy, array))
+        return list(array)
     if array.dtype.kind in "mM":
         array = array.view(np.int64)
     if array.dtype.kind not in "biuf":
         raise SchemaMismatch(
-            f"Column {name!r} has type {kind}, which cannot be converted to a tensor. Exclude it with "
-            "columns=, or convert it with collate=."
+            f"Column {name!r} has values of the type {kind}, which cannot be converted to a tensor. Exclude it with "
+            "columns=, or convert it with collate=.",
+            field=name,
         )
-    # The array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.
-    return torch.from_numpy(array.copy())
+    return array

@@ -1,7 +1,7 @@
 """The encoding of Python values as JSON, for the serializer `"json"` and for the items of a queue.
 
-NumPy values become numbers, strings and lists. Bytes, NaN and infinity are rejected, because a reader could not
-distinguish them from a string or from null.
+NumPy values and tensors become numbers, strings and lists. Bytes, NaN and infinity are rejected, because a reader
+could not distinguish them from a string or from null.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 import numpy as np
+
+from rayqueue.client.conversion.foreign_tensors import as_numpy
 
 # A reader's Python can limit the integers that it parses, but not to fewer than 640 digits.
 _MAX_INTEGER_BITS = 2048
@@ -62,6 +64,7 @@ def _json_value(value: Any, converts_objects: bool) -> Any:
 
 def _other_json_value(value: Any, converts_objects: bool) -> Any:
     """Converts a value whose exact type is none of those that JSON has."""
+    value = as_numpy(value)
     if isinstance(value, (np.ndarray, np.generic)):
         return _numpy_json_value(value, converts_objects)
     if not isinstance(value, Enum):
@@ -81,6 +84,7 @@ def _other_json_value(value: Any, converts_objects: bool) -> Any:
 
 def _convert_member(value: Any) -> Any:
     """Converts a value inside an object, such as a field of a dataclass, for which msgspec has no conversion."""
+    value = as_numpy(value)
     if isinstance(value, (np.ndarray, np.generic)):
         return _numpy_json_value(value, converts_objects=True)
     if isinstance(value, msgspec.Raw):

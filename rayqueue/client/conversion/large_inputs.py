@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sized
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -16,7 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue._internal.error_text import summary
-from rayqueue.errors import RayQueueError
+from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
+from rayqueue.client.conversion.rejections import UnfitValue
+from rayqueue.errors import RayQueueError, SchemaMismatch
 from rayqueue.format.schema.column_types import is_text_or_bytes
 
 # The estimated size above which data is divided. An estimate can be eight times too low before a column overflows.
@@ -71,13 +74,19 @@ def _is_backed_by_arrow(dtype: Any) -> bool:
 
 
 def lists_as_arrays(data: Any) -> Any:
-    """Converts the lists in a dict to arrays of objects. As in Ray Data, a column may be of either kind."""
+    """Converts the lists and the tensors in a dict to NumPy arrays. As in Ray Data, a column may be of each kind."""
     if not isinstance(data, Mapping):
         return data
-    return {
-        name: np.fromiter(column, object, len(column)) if isinstance(column, list | tuple) else column
-        for name, column in data.items()
-    }
+    return {name: _as_array(name, column) for name, column in data.items()}
+
+
+def _as_array(name: str, column: Any) -> Any:
+    if isinstance(column, list | tuple):
+        return np.fromiter(column, object, len(column))
+    try:
+        return as_numpy(column)
+    except UnfitValue as error:
+        raise SchemaMismatch(f"Cannot write column {name!r} ({error}). {error.remedy}", field=name) from error
 
 
 def divide(data: Any) -> Iterator[Any]:
@@ -215,6 +224,9 @@ def _object_size(value: Any, depth: int) -> float:
         return sum(_object_size(member, depth - 1) for member in value.values())
     if depth and isinstance(value, (list, tuple)):
         return _sampled_size(value, depth - 1)
+    if is_tensor(value):
+        with suppress(UnfitValue):  # The conversion raises this error with the name of the column.
+            value = as_numpy(value)
     if depth and isinstance(value, np.ndarray):
         return _numpy_size(value, depth - 1)
     return value.nbytes if isinstance(value, memoryview) else _WORD_BYTES

@@ -39,6 +39,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.conversion.decoding import PickledBytes
+from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor, is_tensor_type, nested_as_numpy
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, RejectedValue, UnfitValue, inside_field
 from rayqueue.client.conversion.tensors import (
     copy_items,
@@ -109,6 +110,8 @@ def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType) -> pa.Arr
 
 def _join_numpy_rows(values: Sequence[Any], column: ColumnType) -> pa.Array | None:
     """Converts rows that are all NumPy vectors of one dtype in one step. It returns None for any other rows."""
+    if len(values) and is_tensor(values[0]) and not column.is_pickled:
+        values = list(map(as_numpy, values))
     if not is_list(column.storage) or column.has_extension or set(map(type, values)) != {np.ndarray}:
         return None
     if {(value.ndim, value.dtype) for value in values} != {(1, values[0].dtype)}:
@@ -211,6 +214,8 @@ def converter_for(column: ColumnType) -> _Converter:
     keeps_nan = pa.types.is_floating(column.storage)
 
     def convert_value(value: Any) -> Any:
+        if is_tensor_type(type(value)):
+            value = as_numpy(value)
         if value is None or type(value).__name__ in _NULL_CLASS_NAMES:
             return None
         if not keeps_nan and isinstance(value, (float, np.floating, np.datetime64, np.timedelta64)) and value != value:
@@ -497,6 +502,7 @@ def _to_json_text(value: Any) -> str:
 
 def _to_json_value(value: Any) -> Any:
     """Converts the values that a reader of JSON can have made of a number, an array or a string."""
+    value = as_numpy(value)
     if isinstance(value, (date, time, np.datetime64)):
         return _to_iso_8601(value)
     if isinstance(value, np.ndarray):
@@ -526,7 +532,7 @@ def _to_tensor(column: ColumnType, value: Any) -> Encoded:
     if isinstance(value, np.ma.MaskedArray):  # NumPy would drop the mask.
         value = value.tolist()
     # With the dtype `object`, NumPy does not round the numbers of a list to a common type.
-    array = np.array(value, object) if isinstance(value, (list, tuple)) else np.asarray(value)
+    array = np.array(nested_as_numpy(value), object) if isinstance(value, (list, tuple)) else np.asarray(value)
     items = items_from_numpy(array, tensor.item_type)
     if tensor.dtype.kind == "U":
         if (array.astype(tensor.dtype) != array.astype(object)).any():
@@ -606,7 +612,7 @@ def _pairs(value: Any) -> Any:
         value = list(value)
     if not isinstance(value, (list, tuple)):
         raise _wrong_class("a dict")
-    for pair in value:
+    for pair in map(as_numpy, value):
         if not isinstance(pair, (tuple, list, np.ndarray)) or len(pair) != 2:
             raise _wrong_class("a dict")
     return value

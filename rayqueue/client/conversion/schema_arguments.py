@@ -13,6 +13,7 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.client.conversion.foreign_tensors import nested_as_numpy
 from rayqueue.client.conversion.large_inputs import is_frame, is_pandas
 from rayqueue.client.conversion.table_converter import index_column_name
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, pandas_field
@@ -82,7 +83,7 @@ def _field_of_series(name: str, series: Any) -> pa.Field:
     try:
         if series.dtype != np.object_:
             return pandas_field(name, series.dtype)
-        kind = pa.array(series, from_pandas=True).type
+        kind = pa.array(nested_as_numpy(list(series)), from_pandas=True).type
     except (SchemaMismatch, *CONVERSION_ERRORS) as error:
         raise SchemaMismatch(f"No Arrow type fits all values of column {name!r} ({series.dtype}). {advice}") from error
     if pa.types.is_decimal128(kind):  # Later values can have more digits before the point.

@@ -15,6 +15,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import epoch_ms
+from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.json_encoding import encode_json
 from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
@@ -53,7 +54,7 @@ def to_bytes(value: Any, role: str) -> bytes | None:
             raise SerializationError(f"The {role} is a str that is not valid Unicode: {error}") from error
     if isinstance(value, (bytes, bytearray, memoryview)):
         return memoryview(value).tobytes()
-    serializer = "numpy" if isinstance(value, np.ndarray) else "json"
+    serializer = "numpy" if isinstance(value, np.ndarray) or is_tensor(value) else "json"
     hint = f" Convert it, or pass {role}_serializer={serializer!r} to the Producer." if role in ("key", "value") else ""
     raise SerializationError(f"A {role} must be bytes, str or None, not {type(value).__name__}.{hint}")
 
@@ -105,6 +106,8 @@ def _to_utf8(value: Any) -> bytes:
 
 def _encode_numpy(value: Any) -> bytes:
     """Returns an array in NumPy's `.npy` format, which contains its dtype and its shape."""
+    if is_tensor(value):
+        value = np.asarray(as_numpy(value))
     if not isinstance(value, np.ndarray) or isinstance(value, np.ma.MaskedArray):
         raise TypeError(f"'numpy' requires a NumPy array without a mask, not {type(value).__name__}.")
     file = io.BytesIO()
@@ -149,6 +152,11 @@ def timestamp_ms(timestamp: Any) -> int:
                 RuntimeWarning,
                 stacklevel=4,
             )
+    elif is_tensor(timestamp):
+        try:
+            return timestamp_ms(as_numpy(timestamp))
+        except ValueError as error:
+            raise SerializationError(f"Cannot use the timestamp, because {error}.") from error
     else:
         raise SerializationError(
             "A timestamp must be a datetime or an integer in milliseconds since the epoch, not "

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.foreign_tensors import nested_as_numpy
 from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
@@ -215,7 +216,7 @@ class TableConverter:
             for name, column in data.items():
                 if not isinstance(column, np.ndarray):  # The caller has converted the lists.
                     raise _wrong_columns(
-                        f"Column {name!r} of the dict must be a list or a NumPy array, not {type(column).__name__}. "
+                        f"Column {name!r} of the dict must be a list or an array, not {type(column).__name__}. "
                         "Use pa.table() for other columns, or produce() for a single record."
                     )
             return self._from_arrays(list(data.items()), _from_numpy)
@@ -450,7 +451,7 @@ def _nullable(column: ColumnType) -> ColumnType:
 
 def _from_list(values: list[Any], column: ColumnType | None) -> pa.Array:
     """Converts Python values to the type of their column. Arrow infers the type if the topic lacks the column."""
-    return pa.array(values) if column is None else exact_array(values, column)
+    return pa.array(nested_as_numpy(values)) if column is None else exact_array(values, column)
 
 
 def _nan_is_null(column: ColumnType | None) -> bool:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
@@ -196,7 +197,7 @@ def _take(schema: LogSchema, batches: list[pa.RecordBatch], order: npt.NDArray[n
 
 def _is_empty(part: Any) -> bool:
     """Returns whether a result has no rows. A table that was built from no rows often lacks its columns too."""
-    if isinstance(part, np.ndarray | str | bytes):
+    if isinstance(part, np.ndarray | str | bytes) or is_tensor(part):
         return False
     return part is None or (isinstance(part, Sized) and len(part) == 0)
 
@@ -216,7 +217,7 @@ def _column_names(table: Any) -> set[str]:
 def _passed_partitions(table: Any, name: str) -> npt.NDArray[np.int64] | None:
     """Returns the column `partition` of a result, or None if the function uses that name for something else."""
     try:
-        values = [row.get(name) for row in table] if isinstance(table, list | tuple) else table[name]
+        values = [as_numpy(row.get(name)) for row in table] if isinstance(table, list | tuple) else table[name]
         column = values if isinstance(values, pa.Array | pa.ChunkedArray) else pa.array(values)
         if column.null_count or not pa.types.is_integer(column.type):
             column = column.cast(pa.int64()).fill_null(UNKNOWN_PARTITION)

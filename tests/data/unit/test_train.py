@@ -269,13 +269,25 @@ def test_tensors_are_writable_copies(tensors: Convert) -> None:
         pa.array([True, None]),
         pa.array([0, None], pa.timestamp("us")),
         pa.array([[1], None], pa.list_(pa.int8(), 1)),
+        pa.array([[1], None]),
+        pa.array([[1], [None]]),
+        pa.array([[1.5], [None]]),
+        pa.array([["a"], []]),
         pa.array(["a", "b"]),
     ],
     ids=lambda value: str(value.type) if isinstance(value, pa.Array) else "",
 )
 def test_unsupported_columns_are_rejected(tensors: Convert, column: pa.Array) -> None:
-    with pytest.raises(SchemaMismatch):
+    with pytest.raises(SchemaMismatch) as raised:
         tensors(pa.table({"c": column}))
+    assert raised.value.field == "c"
+
+
+def test_list_of_numbers_becomes_a_writable_tensor_for_each_row(tensors: Convert) -> None:
+    lists = pa.array([[0], [1, 2], [], [3]], pa.list_(pa.int32()))
+    rows = tensors(pa.table({"tokens": pa.chunked_array([lists[1:3], lists[3:]])}))["tokens"]
+    assert [row.tolist() for row in rows] == [[1, 2], [], [3]]
+    assert all(row.dtype == np.int32 and row.flags.writeable for row in rows)
 
 
 def test_torch_format_requires_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
