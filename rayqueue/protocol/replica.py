@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
