@@ -274,6 +274,7 @@ class Actor(ABC, Generic[Options]):
             external_port=self.server.external.port,
             external=self.external_address,
             restarts=self._restarts,
+            cluster_name=self.options.name,
         )
 
     def set_restarts(self, restarts: tuple[Restart, ...]) -> None:

@@ -88,6 +88,7 @@ from rayqueue.server.data_files import (
     misplaced_stores,
     save_token,
 )
+from rayqueue.server.health_poller import broker_process
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import (
@@ -882,6 +883,9 @@ class Coordinator(Actor[CoordinatorOptions]):
             )
         if self._backups is not None:
             problems += self._backups.location_problems() + self._backups.manager.history_problems()
+        fenced = state.fenced_brokers - state.drains.keys()
+        if placement.is_complete:  # The cluster does not wait for an empty broker whose node has left.
+            fenced &= placement.brokers.keys()
         return ControllerReport(
             epoch=controller.epoch,
             metadata_index=controller.end,
@@ -891,6 +895,7 @@ class Coordinator(Actor[CoordinatorOptions]):
             feature_level=state.feature_level,
             obstacles=tuple(obstacles),
             backup=None if self._backups is None else self._backups.manager.report(),
+            fenced_brokers=tuple(broker_process(state.brokers[number]) for number in sorted(fenced)),
         )
 
     def _overview(self) -> ClusterOverview:

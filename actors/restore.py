@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import google_crc32c
 
 from rayqueue._internal.clock import iso_text, utc_text, wall_ms
+from rayqueue._internal.commands import advised
 from rayqueue._internal.files import OsFiles, replace_file, storage_errors
 from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
@@ -135,7 +136,7 @@ def _advice_for_damage(uri: str, mode: RestoreMode | None) -> Iterator[None]:
     try:
         yield
     except CorruptRemoteObject as error:
-        advice = f"Run 'rayqueue backup verify {uri}' to check all objects."
+        advice = f"Run {advised('backup verify', uri)} to check all objects."
         if mode in (None, "force"):
             advice += " If the previous backup is intact, pass restore='previous' (--restore previous)."
         if mode != "salvage":
@@ -202,8 +203,8 @@ class ClusterRestore:
             instant = claimed.entry.backups[0]
             warnings.append(
                 f"This copy shows backup {instant.number} of {iso_text(instant.taken_ms)}, which is the newest instant "
-                f"up to {iso_text(self._at_ms)}. It lacks any later writes. 'rayqueue backup describe {chosen.uri}' "
-                "lists all instants."
+                f"up to {iso_text(self._at_ms)}. It lacks any later writes. "
+                f"{advised('backup describe', chosen.uri)} lists all instants."
             )
             if unlimited := restore.without_expiry(image.state):
                 image.state.replay_all(unlimited)

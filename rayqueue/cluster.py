@@ -16,6 +16,7 @@ from typing import Any
 
 import rayqueue
 import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
+from rayqueue._internal.commands import DEFAULT_CLUSTER
 from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling
 from rayqueue.actors.deployment import upgrade as upgrades
@@ -59,7 +60,6 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-DEFAULT_NAME = "default"
 UPLOAD_TIMEOUT_S = 60.0
 
 MOVE_POLL_INTERVAL_S = 0.25
@@ -316,7 +316,7 @@ def _time_left(deadline: float) -> float:
 
 @ray_session.keeps_connection_if_usable()
 def start(
-    name: str = DEFAULT_NAME,
+    name: str = DEFAULT_CLUSTER,
     brokers: int | None = None,
     data_dir: str | os.PathLike[str] | None = None,
     config: Any = None,
@@ -439,11 +439,11 @@ def _warn_about_other_cluster(overview: ClusterOverview) -> None:
     """Warns if clients without settings would not reach the default cluster, which the caller has just started."""
     servers = os.environ.get(BOOTSTRAP_VARIABLE) or "auto"
     addresses = f"{overview.bootstrap_servers},{overview.external_bootstrap_servers}".split(",")
-    if overview.options.name == DEFAULT_NAME and set(servers.split(",")).isdisjoint(["auto", *addresses]):
+    if overview.options.name == DEFAULT_CLUSTER and set(servers.split(",")).isdisjoint(["auto", *addresses]):
         log.warning(
-            f"{BOOTSTRAP_VARIABLE} is {servers}, which is not an address of the cluster {DEFAULT_NAME!r}. Clients "
+            f"{BOOTSTRAP_VARIABLE} is {servers}, which is not an address of the cluster {DEFAULT_CLUSTER!r}. Clients "
             f"connect to that address by default. To use this cluster, unset the variable or pass "
-            f"cluster={DEFAULT_NAME!r}."
+            f"cluster={DEFAULT_CLUSTER!r}."
         )
 
 
@@ -466,7 +466,7 @@ def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
 
 
 @ray_session.keeps_connection_if_usable()
-def connect(name: str = DEFAULT_NAME) -> Cluster:
+def connect(name: str = DEFAULT_CLUSTER) -> Cluster:
     """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
     After this call or `start`, clients in a forked child of this process find the cluster without using Ray.
@@ -479,7 +479,7 @@ def connect(name: str = DEFAULT_NAME) -> Cluster:
     return Cluster(lifecycle.overview(name))
 
 
-def status(name: str = DEFAULT_NAME) -> ClusterStatus:
+def status(name: str = DEFAULT_CLUSTER) -> ClusterStatus:
     """Returns the state of a cluster's processes, partitions and groups, and a list of its problems.
 
     Raises:
@@ -494,7 +494,9 @@ def status(name: str = DEFAULT_NAME) -> ClusterStatus:
         return with_transactions(with_groups(found, settings), settings)
 
 
-def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, timeout_s: Duration = 600.0) -> list[int]:
+def restart(
+    name: str = DEFAULT_CLUSTER, brokers: Iterable[int] | None = None, timeout_s: Duration = 600.0
+) -> list[int]:
     """Restarts the brokers one at a time, while producers and consumers continue.
 
     Each broker hands its partitions to other replicas, restarts, and catches up before the next one stops. If all
@@ -523,7 +525,7 @@ def restart(name: str = DEFAULT_NAME, brokers: Iterable[int] | None = None, time
     return restarted
 
 
-def upgrade(name: str = DEFAULT_NAME, timeout_s: Duration = 600.0) -> list[str]:
+def upgrade(name: str = DEFAULT_CLUSTER, timeout_s: Duration = 600.0) -> list[str]:
     """Recreates the processes one at a time with the release of this process, while producers and consumers continue.
 
     The release must be installed on the nodes, or be in the `runtime_env` of this job. The coordinators come first.
@@ -560,7 +562,7 @@ def upgrade(name: str = DEFAULT_NAME, timeout_s: Duration = 600.0) -> list[str]:
     return recreated
 
 
-def finalize_upgrade(name: str = DEFAULT_NAME) -> int:
+def finalize_upgrade(name: str = DEFAULT_CLUSTER) -> int:
     """Raises the cluster's feature level to the highest one of this release, and returns that level (KIP-584).
 
     The processes then write what that level adds. A release that does not support the level can no longer run the
@@ -579,7 +581,7 @@ def finalize_upgrade(name: str = DEFAULT_NAME) -> int:
 
 
 def recover_quorum(
-    name: str = DEFAULT_NAME,
+    name: str = DEFAULT_CLUSTER,
     data_dir: str | os.PathLike[str] | None = None,
     *,
     confirm: Callable[[QuorumRecovery], bool],
@@ -615,7 +617,7 @@ def recover_quorum(
     return None if overview is None else Cluster(overview)
 
 
-def shutdown(name: str = DEFAULT_NAME, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> bool:
+def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> bool:
     """Stops a cluster and waits until its processes have exited. The data stays on disk.
 
     If `start` started the Ray instance and no other rayqueue cluster uses it, this function stops Ray too.

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from rayqueue._internal.commands import advised
 from rayqueue.actors import final_uploads
 from rayqueue.actors.deployment import local_ray, nodes, ray_actors
 from rayqueue.actors.deployment.jobs import in_clean_job
@@ -580,7 +581,7 @@ def add_broker(name: str, node: str | None) -> tuple[int, ClusterOverview]:
     try:
         return broker_id, _wait_until_ready(name, broker_id)
     except RayQueueError as error:
-        advice = f"The broker keeps trying to start. To give it up, run 'rayqueue broker remove {broker_id}'."
+        advice = f"The broker keeps trying to start. To give it up, run {advised('broker remove', broker_id)}."
         raise type(error)(f"{str(error).rstrip('.')}. {advice}") from error
 
 

@@ -114,6 +114,8 @@ def _collect_reports(
             is_starting = actor in pending or (name.role == "console" and actor not in handles)
             state, problem = ("starting", "") if is_starting else ("gone", "the process is not responding")
             report = ProcessReport(name.role, 0, "", state, problem, node_id=record.node_id if record else "")
+            if record and name.role in ("coordinator", "broker"):
+                report = msgspec.structs.replace(report, host=record.host, port=record.port)
         elif is_standby and report.state == "waiting":  # Waiting for a slot is its normal state.
             report = msgspec.structs.replace(report, state="running", problem="")
         role = "standby" if is_standby else name.role

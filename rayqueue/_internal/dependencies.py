@@ -21,13 +21,13 @@ import importlib
 import importlib.util
 import os
 import re
-import shlex
 import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from rayqueue._internal.commands import command_line
 from rayqueue._internal.error_text import first_line
 from rayqueue.errors import MissingDependency
 
@@ -133,8 +133,8 @@ class Dependency(NamedTuple):
     def _describe(self, fault: str) -> str:
         place = f"in the Python environment {sys.prefix} on {socket.gethostname()}"
         is_under_uv = "UV_RUN_RECURSION_DEPTH" in os.environ  # `uv run` sets it. Its environments have no pip.
-        installer = ["uv", "add"] if is_under_uv else ["pip", "install"]
-        command = shlex.join([*installer, *(package.requirement for package in self.packages)])
+        installer = "uv add" if is_under_uv else "pip install"
+        command = command_line(installer, *(package.requirement for package in self.packages))
         if not self.extra:
             return f"{self.feature} needs {self.packages[0].name}, but {fault} {place}. Run `{command}` there."
         problem = f"{self.feature} needs the extra {self.extra!r}, but {fault} {place}."

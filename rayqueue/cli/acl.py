@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 from rayqueue.config.names import dead_letter_queue_name
@@ -153,7 +154,7 @@ def create_acls(selection: _Selection, as_json: bool, connection: ConnectionOpti
         admin.create_acls(acls)
     _print(acls, as_json)
     for user in sorted(set(selection.users) - known):
-        output.info(f"User {user!r} does not exist yet. To create it, run 'rayqueue user create {user}'.")
+        output.info(f"User {user!r} does not exist yet. To create it, run {advised('user create', user)}.")
 
 
 @acl_commands.command("list")

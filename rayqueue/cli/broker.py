@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.cluster import show_progress
 from rayqueue.cli.options import (
@@ -105,7 +106,7 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluste
     """
     if not (yes or cancel):
         confirm(f"Remove broker {broker_id} from the cluster?")
-    note = f"The removal continues. To stop it, run 'rayqueue broker remove {broker_id} --cancel'."
+    note = f"The removal continues. To stop it, run {advised('broker remove', broker_id, cancel=True)}."
     with show_progress():
         from rayqueue import cluster as api
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rayqueue._internal.commands import advised, command_line, name_argument, quote
 from rayqueue.cli import output
 from rayqueue.cli.offsets import parse_datetime
 from rayqueue.cli.options import (
@@ -21,7 +21,6 @@ from rayqueue.cli.options import (
     DurationType,
     config_option,
     connection_options,
-    for_this_cluster,
     json_option,
     name_option,
     parse_setting,
@@ -212,8 +211,8 @@ def _print_started(cluster: Cluster, as_json: bool) -> None:
     if cluster.token:
         output.write("They need SASL/PLAIN, with any user name and the token below as the password.")
         output.write("rayqueue's clients in the Ray cluster connect automatically. For those outside it, set:")
-        output.write(f"  export RAYQUEUE_BOOTSTRAP={shlex.quote(cluster.bootstrap_servers)}")
-        output.write(f"  export RAYQUEUE_TOKEN={shlex.quote(cluster.token)}")
+        output.write(f"  export RAYQUEUE_BOOTSTRAP={quote(cluster.bootstrap_servers)}")
+        output.write(f"  export RAYQUEUE_TOKEN={quote(cluster.token)}")
 
 
 @click.command()
@@ -243,7 +242,7 @@ def status(verbose: bool, as_json: bool, connection: ConnectionOptions) -> None:
     if as_json:
         output.write_json(result.to_dict())
     else:
-        output.write(for_this_cluster(result.format(verbose)))
+        output.write(result.format(verbose))
     if not result.healthy:
         raise click.exceptions.Exit(1)
 
@@ -343,9 +342,9 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
     runs = "has" if finalize else f"runs rayqueue {THIS_RELEASE.version} and has"
     output.write(f"Cluster {cluster} {runs} feature level {level}.")
     if level < THIS_RELEASE.max_level:
-        option = "" if cluster == "default" else f" --name {cluster}"
+        command = advised("upgrade", finalize=True, name=name_argument(cluster))
         output.write(
-            f"To enable level {THIS_RELEASE.max_level}, run 'rayqueue upgrade --finalize{option}'. Until then, you can "
+            f"To enable level {THIS_RELEASE.max_level}, run {command}. Until then, you can "
             "go back to the previous release."
         )
 
@@ -425,10 +424,8 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
 def _start_command(overview: ClusterOverview) -> str:
     """Return the command that starts a cluster again. Its settings are stored in the data directory."""
     options = overview.options
-    words = ["rayqueue", "start"]
-    if options.name != "default":
-        words += ["--name", options.name]
     data_dir = options.requested_data_dir or options.data_dir
-    if not data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ):
-        words += ["--data-dir", data_dir]
-    return shlex.join(words)
+    is_default_dir = data_dir == default_data_dir(options.name, {}) == default_data_dir(options.name, os.environ)
+    return command_line(
+        "rayqueue start", name=name_argument(options.name), data_dir=None if is_default_dir else data_dir
+    )

@@ -14,15 +14,16 @@ import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 import rayqueue
+from rayqueue._internal.commands import advised
 from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.error_text import first_line
+from rayqueue._internal.error_text import first_line, printable
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text, size_text
@@ -100,11 +101,13 @@ def doctor(data_dir: Path | None, as_json: bool, connection: ConnectionOptions) 
     """
     checks = []
     for check in _run_checks(connection, data_dir):
-        checks.append(check)
+        found, advice = map(output.for_this_cluster, (check.found, check.advice))
+        checks.append(replace(check, found=found, advice=advice))
         if not as_json:
-            output.write(f"{click.style(check.result.ljust(4), fg=_COLORS[check.result])}  {check.name}: {check.found}")
-            if check.advice:
-                output.write(f"      {check.advice}")
+            result = click.style(check.result.ljust(4), fg=_COLORS[check.result])
+            output.write(f"{result}  {check.name}: {printable(found)}")
+            if advice:
+                output.write(f"      {printable(advice)}")
     counts = Counter(check.result for check in checks)
     if as_json:
         summary = {result: counts[result] for result in (OK, WARN, FAIL)}
@@ -288,11 +291,11 @@ def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> 
     if isinstance(error, AuthenticationError):
         found = "the cluster rejected the token" if connection.token else "the cluster requires a token"
         return Check("token", FAIL, found, "Set --token or RAYQUEUE_TOKEN to the token that 'rayqueue start' prints.")
-    start = "rayqueue start" if connection.cluster == "default" else f"rayqueue start --name {connection.cluster}"
+    start = advised("start")
     if isinstance(error, ClusterNotRunning):
-        advice = f"Run '{start}'. To restore existing data, pass the same --data-dir as before."
+        advice = f"Run {start}. To restore existing data, pass the same --data-dir as before."
         return Check("cluster", FAIL, f"cluster {connection.cluster!r} is not running", advice)
-    return Check("cluster", FAIL, str(error), f"Run '{start}' to start missing processes and print the address.")
+    return Check("cluster", FAIL, str(error), f"Run {start} to start missing processes and print the address.")
 
 
 def _check_login(cluster: ClusterDescription, connection: ConnectionOptions) -> Check:
@@ -315,7 +318,7 @@ def _check_release(status: ClusterStatus, through_ray: bool) -> Check:
             f"This machine has rayqueue {rayqueue.__version__}. If it has replaced the cluster's release, run "
             "'rayqueue upgrade' now. Until then, a process can fail to import a module that has been replaced."
         )
-    return Check("release", WARN if advice else OK, status.release_summary, advice)
+    return Check("release", WARN if advice else OK, status.release_summary, status.for_cluster(advice))
 
 
 def _check_health(status: ClusterStatus, through_ray: bool) -> Iterator[Check]:
@@ -326,10 +329,15 @@ def _check_health(status: ClusterStatus, through_ray: bool) -> Iterator[Check]:
         "disks": "no disk rejects writes",
         "partitions": f"{status.partitions} online and in sync",
     }
+    # The finding about a lost node includes its coordinator and its partitions.
+    if status.offline or status.under_replicated:
+        del passed["partitions"]
+    if any(process.role == "coordinator" and process.state == "gone" for process in status.processes):
+        del passed["coordinator"]
     if status.backup is not None:
         passed["backup"] = status.backup.summary
     for subject in dict.fromkeys([*passed, *(finding.subject for finding in status.findings)]):
-        findings = [finding for finding in status.findings if finding.subject == subject]
+        findings = [status.finding_for_cluster(finding) for finding in status.findings if finding.subject == subject]
         yield from (Check(subject, FAIL, finding.description, finding.advice) for finding in findings)
         if not findings:
             yield Check(subject, OK, passed[subject])

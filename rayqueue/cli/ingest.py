@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from rayqueue._internal.commands import advised
 from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
@@ -271,14 +271,15 @@ def _deploy(deployment: _Deployment, function: str, origin: str, topic: str, **a
         **settings,
     )
     if deployment.once:
-        _run_once(source, shlex.quote(name), deployment.as_json)
+        _run_once(source, name, deployment.as_json)
     elif deployment.as_json:
         output.write_json(source.status().to_dict())
     else:
-        output.write(f"Deployed source {name}. Run 'rayqueue stage describe {shlex.quote(name)}' to see its progress.")
+        command = output.for_this_cluster(advised("stage describe", name))
+        output.write(f"Deployed source {name}. Run {command} to see its progress.")
 
 
-def _run_once(source: Stage, argument: str, as_json: bool) -> None:
+def _run_once(source: Stage, name: str, as_json: bool) -> None:
     progress = _Progress()
     with output.on_interrupt("The command was interrupted. Run it again to continue."), source:
         try:
@@ -296,10 +297,10 @@ def _run_once(source: Stage, argument: str, as_json: bool) -> None:
         output.write(f"The source has caught up. It has written {records} to {status.target} in all of its runs.")
     if status.failed_files:
         count = output.count_text(status.failed_files, "file")
-        raise click.ClickException(f"The source could not finish {count}. Run 'rayqueue ingest list {argument}'.")
+        raise click.ClickException(f"The source could not finish {count}. Run {advised('ingest list', name)}.")
     if letters > 0:
         count = output.count_text(letters, "dead letter")
-        raise click.ClickException(f"The source has {count}. Run 'rayqueue stage dead-letters {argument}'.")
+        raise click.ClickException(f"The source has {count}. Run {advised('stage dead-letters', name)}.")
 
 
 class _Progress:

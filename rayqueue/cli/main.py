@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 import click
 
 import rayqueue
+from rayqueue._internal.commands import advised
 from rayqueue._internal.dependencies import RAY
 from rayqueue.cli import output
 from rayqueue.cli.acl import acl_commands
@@ -81,7 +82,7 @@ class RootGroup(click.Group):
 
     def resolve_command(self, context: click.Context, args: list[str]) -> Any:
         if args[0] not in self.commands and (candidates := self._equivalents(args[0])):
-            suggestions = " or ".join(f"'rayqueue {candidate}'" for candidate in candidates)
+            suggestions = " or ".join(map(advised, candidates))
             context.fail(f"No such command {args[0]!r}. Did you mean {suggestions}?")
         return super().resolve_command(context, args)
 
@@ -115,7 +116,10 @@ def _handle_errors() -> Iterator[None]:
         if not hint:
             raise
         raise click.UsageError(f"No such option {error.option_name!r}. {hint}", error.ctx) from None
-    except (click.ClickException, click.exceptions.Exit, click.Abort):
+    except click.ClickException as error:
+        error.message = output.for_this_cluster(error.message)
+        raise
+    except (click.exceptions.Exit, click.Abort):
         raise
     except KeyboardInterrupt:
         raise click.exceptions.Exit(128 + signal.SIGINT) from None
@@ -130,7 +134,7 @@ def _handle_errors() -> Iterator[None]:
     except Exception as error:
         if os.environ.get("RAYQUEUE_LOG", "").lower() == "debug":
             traceback.print_exc(file=sys.stderr)
-        raise CommandError(_error_message(error)) from None
+        raise CommandError(output.for_this_cluster(_error_message(error))) from None
 
 
 def _option_hint(error: click.NoSuchOption) -> str:

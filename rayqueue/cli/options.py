@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import os
 import re
-import shlex
 import socket
 import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
+from rayqueue._internal.commands import DEFAULT_CLUSTER
 from rayqueue.cli import output
 from rayqueue.config.settings import parse_duration, parse_size
 from rayqueue.errors import BrokerNotAvailable
@@ -31,8 +31,6 @@ V = TypeVar("V")
 
 PROBE_TIMEOUT_S = 1.0
 
-# A quoted command in an advice, without its closing quote. It can span lines, and its arguments can be quoted too.
-_ADVISED_COMMAND = re.compile(r"(?<=['`])rayqueue\s+((?:\s'[^']*'|[^'`])+)(?=['`])")
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.?)", re.DOTALL)
 _ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"0": b"\0", b"\\": b"\\"}
 
@@ -103,28 +101,6 @@ class ConnectionOptions:
         return with_transactions(with_groups(status, settings), settings)
 
 
-def for_this_cluster(advice: str) -> str:
-    """Add the options that have chosen the cluster to the commands in an advice.
-
-    A restored copy has the same stages and topics as its original, which the bare commands would change instead.
-    """
-    context = click.get_current_context()
-
-    def add_options(match: re.Match[str]) -> str:
-        command = context.find_root().command
-        for word in match[1].split()[:2]:
-            if isinstance(command, click.Group):
-                command = command.get_command(context, word) or command
-        words = [match[0]]
-        for name, flag in (("cluster", "--name"), ("bootstrap_servers", "-b")):
-            is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-            if is_given and any(parameter.name == name for parameter in command.params):
-                words += [flag, shlex.quote(context.params[name])]
-        return " ".join(words)
-
-    return _ADVISED_COMMAND.sub(add_options, advice)
-
-
 def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:
     """Fail immediately if no address can be reached. The clients would retry until their timeout."""
     failures = []
@@ -143,10 +119,16 @@ def _fail_if_refused(addresses: Sequence[tuple[str, int]]) -> None:
     )
 
 
+def _select_by_name(context: click.Context, parameter: click.Parameter, name: str) -> str:
+    output.select_cluster(name)
+    return name
+
+
 name_option = click.option(
     "--name",
     "cluster",
-    default="default",
+    default=DEFAULT_CLUSTER,
+    callback=_select_by_name,
     show_default=True,
     metavar="CLUSTER",
     help="Name of the rayqueue cluster. Several rayqueue clusters can run in one Ray cluster.",
@@ -288,6 +270,8 @@ def connection_options(command: F) -> F:
         is_inherited = source_of("bootstrap_servers") is ParameterSource.ENVIRONMENT
         if is_inherited and source_of("cluster") is ParameterSource.COMMANDLINE:
             bootstrap_servers = "auto"
+        if bootstrap_servers != "auto":
+            output.select_cluster("", bootstrap_servers)
         protocol = security_protocol or ("ssl" if ssl_ca_location or ssl_certificate_location else "plaintext")
         connection = ConnectionOptions(
             bootstrap_servers, cluster, token, protocol, ssl_ca_location, ssl_certificate_location, ssl_key_location

@@ -12,7 +12,10 @@ from typing import IO, Any
 
 import click
 
+from rayqueue._internal.commands import for_cluster
 from rayqueue._internal.error_text import printable
+
+_CLUSTER_KEY = "rayqueue.cluster"
 
 _reserved: IO[str] | None = None
 
@@ -88,9 +91,22 @@ def write_result(as_json: bool, value: Any, text: str) -> None:
         write(text)
 
 
+def select_cluster(name: str, address: str = "") -> None:
+    """Record how the running command finds its cluster. `for_cluster` describes the arguments."""
+    click.get_current_context().meta[_CLUSTER_KEY] = name, address
+
+
+def for_this_cluster(text: str) -> str:
+    """Add the cluster of the running command to the commands that a text advises."""
+    context = click.get_current_context(silent=True)
+    if context is None or _CLUSTER_KEY not in context.meta:
+        return text
+    return for_cluster(text, *context.meta[_CLUSTER_KEY])
+
+
 def info(text: str) -> None:
     """Print a message on standard error."""
-    click.echo(text, err=True)
+    click.echo(for_this_cluster(text), err=True)
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from rayqueue._internal.commands import command_line, quote
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.input_lines import Chunk, read_json_lines, read_lines, read_text_lines, split_lines
@@ -129,7 +129,7 @@ def produce(
     if extra := click.get_current_context().args:
         raise click.UsageError(
             f"Unexpected argument {extra[0]!r}. Records are read from standard input, as in: "
-            f"echo {shlex.quote(' '.join(extra))} | rayqueue topic produce {topic}"
+            f"echo {quote(' '.join(extra))} | {command_line('rayqueue topic produce', topic)}"
         )
     if key_separator == b"":
         raise click.UsageError("--key-separator must not be empty.")

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from rayqueue._internal.commands import quote
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, examples, json_option
 from rayqueue.config.listeners import PORT_MAX
@@ -50,7 +51,7 @@ async def _serve(settings: dict[str, Any], port: int, as_json: bool) -> None:
             output.write_json({"bootstrap_servers": running.bootstrap_servers})
         else:
             output.write("The proxy is running. Use these bootstrap servers, without TLS:")
-            output.write(f"  export RAYQUEUE_BOOTSTRAP={running.bootstrap_servers}")
+            output.write(f"  export RAYQUEUE_BOOTSTRAP={quote(running.bootstrap_servers)}")
         output.stdout().flush()
         output.info("Press Ctrl-C to stop.")
         await asyncio.Event().wait()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -21,7 +20,6 @@ from rayqueue.cli.options import (
     DurationType,
     confirm,
     connection_options,
-    for_this_cluster,
     json_option,
     parsed_by,
     yes_option,
@@ -142,7 +140,7 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
         for line in stage.error.rstrip().split("\n"):
             output.write(f"  {printable(line)}")
     keys = {topic.name: topic.key_column or "" for topic in topics if "compact" in topic.configs["cleanup.policy"]}
-    _print_advice(stage, group, shlex.quote(name), stages, keys)
+    _print_advice(stage, group, name, stages, keys)
 
 
 def _print_fields(stage: StageStatus) -> None:
@@ -209,9 +207,9 @@ def _print_advice(
     # A paused stage has a reason only if it cannot be resumed, and its note must not advise that.
     stage = replace(stage, reason=stage.reason if stage.state == "paused" else "", error="")
     if problem:
-        output.write(for_this_cluster(f"\n{stage_finding(stage, group, problem, argument, stages)}"))
+        output.write(output.for_this_cluster(f"\n{stage_finding(stage, group, problem, argument, stages)}"))
     for note in stage_notes(stage, argument, stages, keys):
-        output.write(for_this_cluster(f"\n{note}"))
+        output.write(output.for_this_cluster(f"\n{note}"))
 
 
 @stage_commands.command()

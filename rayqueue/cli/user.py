@@ -6,6 +6,7 @@ import sys
 
 import click
 
+from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 
@@ -40,7 +41,8 @@ def create_user(user: str, password_stdin: bool, certificate_only: bool, connect
         admin.create_user(user, password)
         output.info(f"Created user {user!r}.")
         if acls := admin.list_acls(user=user):
-            output.info(f"It has {output.count_text(len(acls), 'ACL')} already. See 'rayqueue acl list --user {user}'.")
+            count = output.count_text(len(acls), "ACL")
+            output.info(f"It has {count} already. See {advised('acl list', user=user)}.")
     if not (connection.through_ray or connection.token or connection.username or connection.ssl_certificate_location):
         output.info("This cluster has no token, so a client without credentials is still the superuser.")
 
@@ -102,7 +104,7 @@ def delete_user(user: str, yes: bool, connection: ConnectionOptions) -> None:
         admin.delete_user(user)
     output.info(f"Deleted user {user!r}.")
     if acls:
-        output.info(f"Its ACLs remain. To delete them, run 'rayqueue acl delete --user {user}'.")
+        output.info(f"Its ACLs remain. To delete them, run {advised('acl delete', user=user)}.")
 
 
 def _read_password(from_stdin: bool) -> str:

@@ -462,7 +462,7 @@ _QUEUE_COLUMNS = {
 
 
 def _share_problems(sample: Sample, group_id: str) -> list[str]:
-    return [problem.text for problem in sample.share_problems if problem.group == group_id]
+    return [sample.status.for_cluster(problem.text) for problem in sample.share_problems if problem.group == group_id]
 
 
 def _summarize_queue(sample: Sample, queue: QueueDescription) -> dict[str, Any]:
@@ -682,12 +682,13 @@ async def describe_stage(request: web.Request) -> web.Response:
     argument = command_argument(stage, sample.stages)
     keys = {topic.name: topic.key_column for topic in sample.status.topics if topic.compacted}
     problem = stage_problem(stage, group.description, sample.stages)
+    finding = stage_finding(stage, group.description, problem, argument, sample.stages) if problem else None
     letters = _stage_letter_topic(sample, stage.group_id)
     return json_response(
         {
             **_summarize_stage(sample, stage),
-            "finding": stage_finding(stage, group.description, problem, argument, sample.stages) if problem else None,
-            "notes": stage_notes(stage, argument, sample.stages, keys),
+            "finding": sample.status.finding_for_cluster(finding) if finding else None,
+            "notes": [sample.status.for_cluster(note) for note in stage_notes(stage, argument, sample.stages, keys)],
             "lag_s": group.lag_s,
             "produce_rate": group.produce_rate,
             "catch_up_s": group.catch_up_s if stage.catch_up_seconds is None else stage.catch_up_seconds,

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, TypeVar
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
@@ -143,7 +143,7 @@ def check_restored_start(topic: TopicInfo, group_id: str, settings: Mapping[str,
         f"The topic {topic.name!r} was restored from an object store, and the group {group_id!r} has no offsets in it. "
         "If the group has run in the old cluster, it would repeat or skip records. To continue exactly, start on empty "
         "disks with that cluster's backup.uri. Otherwise choose the position, for example with "
-        f"`rayqueue group seek {shlex.quote(group_id)} --topic {topic.name} --to start --yes`."
+        f"{advised('group seek', group_id, topic=topic.name, to='start', yes=True)}."
     )
     if not topic.is_read_only:
         raise ConfigError(message)

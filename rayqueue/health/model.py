@@ -8,11 +8,13 @@ admin client, so they are in `client.admin.group_findings`.
 from __future__ import annotations
 
 import dataclasses
-from collections import defaultdict
-from collections.abc import Container, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Sequence
 from itertools import islice
 from operator import attrgetter
 
+from rayqueue._internal.commands import advised
+from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import Scope
 from rayqueue.health.backup import describe_backup
 from rayqueue.health.queues import queue_findings, queue_statuses
@@ -31,7 +33,7 @@ from rayqueue.health.status import (
     format_ids,
 )
 from rayqueue.health.transactions import transaction_findings
-from rayqueue.net.addresses import format_address, format_addresses
+from rayqueue.net.addresses import format_address, format_addresses, parse_addresses
 from rayqueue.protocol.controller import MetadataResponse, TopicInfo
 from rayqueue.protocol.health import ClusterReport, ControllerReport, Process, ProcessReport, Rejection
 from rayqueue.protocol.kafka import apis
@@ -50,6 +52,30 @@ _NO_COORDINATOR = Finding(
     "'rayqueue quorum recover'.",
 )
 
+# The test, the label and the advice for each problem of a partition.
+_REPLICATION_PROBLEMS = (
+    (
+        attrgetter("offline"),
+        "Offline partitions",
+        "Bring back a broker that has their replicas. 'rayqueue topic describe TOPIC' lists the replicas.",
+    ),
+    (
+        attrgetter("unclean"),
+        "Partitions that may have lost acknowledged records in an unclean election",
+        "Produce their latest records again if you can.",
+    ),
+    (
+        attrgetter("under_min_isr"),
+        "Partitions below min.insync.replicas, which reject writes with acks=all",
+        "Bring back the missing replicas, or lower min.insync.replicas.",
+    ),
+    (
+        attrgetter("under_replicated"),
+        "Under-replicated partitions",
+        "Do not stop other brokers until all replicas are in sync.",
+    ),
+)
+
 
 class HealthModel:
     """Derives the status of a cluster from one version of its metadata and from any number of reports.
@@ -64,8 +90,8 @@ class HealthModel:
         self._topic_names = {topic.name for topic in self._metadata.topics}
         self._topics_by_id = {topic.topic_id: topic for topic in self._metadata.topics}
         self._lagging = [description for _, description, _ in islice(lagging_brokers(self._metadata), MAX_LISTED)]
-        # The result for the latest set of serving processes, which rarely changes.
-        self._topics: tuple[set[str], list[TopicStatus], list[Finding]] | None = None
+        # The result for the latest sets of serving processes and of brokers that are down, which rarely change.
+        self._topics: tuple[tuple[set[str], set[int]], list[TopicStatus], list[Finding]] | None = None
 
     def status(self, report: ClusterReport, now_ms: int, lost_nodes: Container[str] = ()) -> ClusterStatus:
         """Returns the status without the groups and without the fields that only the deployment knows.
@@ -77,9 +103,11 @@ class HealthModel:
         """
         metadata = self._metadata
         controller = report.controller
-        processes = {process: self._process_status(process, one, controller) for process, one in report.processes}
+        expected = _expected_processes(report)
+        processes = {process: self._process_status(process, one, controller) for process, one in expected}
+        reports = [process_report for _, process_report in report.processes if process_report is not None]
         status = ClusterStatus(
-            name="",
+            name=max((one.cluster_name for one in reports), default=""),
             cluster_id=metadata.cluster_id,
             bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in metadata.brokers]),
             needs_token=False,
@@ -95,16 +123,15 @@ class HealthModel:
             backup=describe_backup(controller.backup) if controller and controller.backup else None,
         )
         serving = {process.incarnation for process, one in processes.items() if one.state == "running"}
-        if self._topics is None or self._topics[0] != serving:
+        down = _down_brokers(status.processes)
+        if self._topics is None or self._topics[0] != (serving, down):
             status = dataclasses.replace(status, topics=[_topic_status(topic, serving) for topic in metadata.topics])
-            stacked = stacked_partitions(metadata)
-            self._topics = serving, status.topics, _drain_findings(status) + partition_findings(status, stacked)
+            self._topics = (serving, down), status.topics, partition_findings(status, stacked_partitions(metadata))
         _, topics, topic_findings = self._topics
-        reports = [process_report for _, process_report in report.processes if process_report is not None]
         findings = [
-            *([Finding("coordinator", text) for text in controller.problems] if controller else [_NO_COORDINATOR]),
+            *_controller_findings(controller, status.processes),
             *_disk_findings(status.processes),
-            *process_findings(status.processes, lost_nodes),
+            *process_findings(status.processes, lost_nodes, topics),
             *memory_findings(status.restarts),
             *topic_findings,
             *transaction_findings(report, self._topics_by_id),
@@ -167,6 +194,21 @@ class HealthModel:
 # Processes
 
 
+def _expected_processes(report: ClusterReport) -> list[tuple[Process, ProcessReport | None]]:
+    """Adds the fenced brokers that the metadata omits, because they have no replicas."""
+    listed = {process.name for process, _ in report.processes}
+    fenced = report.controller.fenced_brokers if report.controller else ()
+    return [*report.processes, *((broker, None) for broker in fenced if broker.name not in listed)]
+
+
+def _controller_findings(controller: ControllerReport | None, processes: list[ProcessStatus]) -> list[Finding]:
+    """Returns what the active coordinator reports, except the silence of a voter that has a finding as a process."""
+    if controller is None:
+        return [_NO_COORDINATOR]
+    explained = tuple(f"{process.name} has not responded" for process in processes if process.state == "gone")
+    return [Finding("coordinator", text) for text in controller.problems if not text.startswith(explained)]
+
+
 def _process_state(
     process: Process, report: ProcessReport | None, controller: ControllerReport | None
 ) -> tuple[str, str]:
@@ -194,38 +236,83 @@ def _pending_settings(report: ClusterReport) -> dict[str, str]:
     return dict(sorted(pending.items()))
 
 
-def process_findings(processes: list[ProcessStatus], lost_nodes: Container[str]) -> list[Finding]:
-    """Describes each process that has a problem. Processes that were lost with a node share one finding."""
-    lost: defaultdict[str, list[str]] = defaultdict(list)
-    for process in processes:
-        if process.role in ("coordinator", "broker") and process.state == "gone" and process.node_id in lost_nodes:
-            lost[process.node_id].append(process.name)
-    advice = "Restart Ray on that node, or replace the node."
-    findings = [
-        Finding("brokers", f"Lost node {node_id[:8]}, which ran {' and '.join(names)}.", advice)
-        for node_id, names in lost.items()
-    ]
-    for process in processes:
-        if process.role in _OPTIONAL_ROLES or (process.state == "gone" and process.node_id in lost):
-            continue
+def process_findings(
+    processes: list[ProcessStatus], lost_nodes: Container[str], topics: Sequence[TopicStatus] = ()
+) -> list[Finding]:
+    """Describes each process that has a problem.
+
+    One cause is one finding. The processes that are gone with a node or with a broker therefore share a finding, which
+    also names the partitions that miss their replicas.
+    """
+    required = [process for process in processes if process.role not in _OPTIONAL_ROLES]
+    outages = _outages(required)
+    down = _down_brokers(required)
+    findings = [_outage_finding(outage, lost_nodes, topics, down) for outage in outages]
+    described = {process for outage in outages for process in outage}
+    for process in (process for process in required if process not in described):
         subject = "coordinator" if process.role == "coordinator" else "brokers"
         name = process.name.capitalize()
         if process.state != "running":
             description = f"{name} {'has' if process.state == 'failed' else 'is'} {process.state}"
             description += f": {process.problem.removesuffix('.')}." if process.problem else "."
-            findings.append(Finding(subject, description, _process_advice(process)))
+            findings.append(Finding(subject, description))
         elif process.problem:
             findings.append(Finding(subject, f"{name}: {process.problem}"))
     return findings
 
 
-def _process_advice(process: ProcessStatus) -> str:
-    if process.state != "gone":
-        return ""
-    advice = "Ray normally restarts it. Otherwise, check its log and 'ray status', then run 'rayqueue start'."
-    if process.role == "broker":
-        advice += f" If its disk is lost, run 'rayqueue topic reassign --replace {process.broker_id}=OTHER_BROKERS'."
-    return advice
+def _down_brokers(processes: list[ProcessStatus]) -> set[int]:
+    """Returns the ids of the brokers whose main process or one of whose replica actors is gone."""
+    return {one.broker_id for one in processes if one.state == "gone" and one.role in ("broker", "replica")}
+
+
+def _outages(processes: list[ProcessStatus]) -> list[list[ProcessStatus]]:
+    """Groups the processes that are gone by their node if nothing runs there, and otherwise by their broker."""
+    live_nodes = {process.node_id for process in processes if process.state == "running"}
+    gone_brokers = {one.broker_id: one for one in processes if one.role == "broker" and one.state == "gone"}
+    outages: defaultdict[object, list[ProcessStatus]] = defaultdict(list)
+    for process in processes:
+        waits_for_broker = process.broker_id in gone_brokers and process.state in ("starting", "waiting")
+        if process.state == "gone" or waits_for_broker:
+            node_id = gone_brokers.get(process.broker_id, process).node_id
+            is_node_down = node_id and node_id not in live_nodes
+            outages[node_id if is_node_down else (process.broker_id, process.coordinator_id)].append(process)
+    return list(outages.values())
+
+
+def _outage_finding(
+    outage: list[ProcessStatus], lost_nodes: Container[str], topics: Sequence[TopicStatus], down: set[int]
+) -> Finding:
+    """Describes a group of `_outages`. `down` is the result of `_down_brokers` for the whole cluster."""
+    members = [process for process in outage if process.role in ("coordinator", "broker")]
+    first, *others = named = members or outage
+    names = " and ".join(process.name for process in named)
+    host = parse_addresses(first.endpoint)[0][0] if first.endpoint else ""
+    node = f"{host} ({first.node_id[:8]})" if host and first.node_id else host or first.node_id[:8]
+    if members and first.node_id in lost_nodes:
+        description = f"Lost node {node}, which ran {names}."
+        advice = "Restart Ray on that node, or replace the node."
+    else:
+        place = f" on node {node}" if node else ""
+        description = f"{names.capitalize()}{place} {'are' if others else 'is'} gone: {first.problem}."
+        advice = (
+            "Ray normally restarts a process. Otherwise, check its log and 'ray status'. If the node is lost, restart "
+            "Ray there or replace the node. If not, run 'rayqueue start' on a node of the Ray cluster."
+        )
+    brokers = _down_brokers(outage)
+
+    def is_affected(partition: PartitionStatus) -> bool:
+        missing = _missing_replicas(partition)
+        return missing <= down and not missing.isdisjoint(brokers)
+
+    effects = [*_replication_findings(topics, is_affected), *_drain_findings(members, topics)]
+    description = " ".join([description, *(effect.description for effect in effects)])
+    for broker in (member for member in members if member.role == "broker" and effects and not member.drain):
+        reassignment = advised("topic reassign", replace=f"{broker.broker_id}=OTHER_BROKERS")
+        advice += f" If the disk of {broker.name} is lost, run {reassignment}."
+    advice = " ".join([advice, *(effect.advice for effect in effects)])
+    subject = "coordinator" if all(process.role == "coordinator" for process in outage) else "brokers"
+    return Finding(subject, description, advice)
 
 
 def _disk_findings(processes: list[ProcessStatus]) -> list[Finding]:
@@ -271,11 +358,11 @@ def _topic_status(topic: TopicInfo, serving: set[str]) -> TopicStatus:
     return TopicStatus(topic.name, topic.typed, partitions, compacted, topic.key_column or "")
 
 
-def _drain_findings(status: ClusterStatus) -> list[Finding]:
+def _drain_findings(brokers: list[ProcessStatus], topics: Sequence[TopicStatus]) -> list[Finding]:
     """Describes each broker that is out of service and has replicas that are not moving."""
     findings = []
-    for broker in (broker for broker in status.brokers if broker.drain):
-        partitions = [p for t in status.topics for p in t.partitions if broker.broker_id in p.replicas]
+    for broker in (broker for broker in brokers if broker.drain):
+        partitions = [p for t in topics for p in t.partitions if broker.broker_id in p.replicas]
         if stuck := sum(broker.broker_id not in p.removing for p in partitions):
             description = (
                 f"Broker {broker.broker_id} is out of service ({broker.drain}), and {stuck} of its replicas have "
@@ -286,41 +373,57 @@ def _drain_findings(status: ClusterStatus) -> list[Finding]:
     return findings
 
 
+def _missing_replicas(partition: PartitionStatus) -> set[int]:
+    """Returns the brokers whose return would make a partition healthy."""
+    missing = set(partition.replicas) - {*partition.adding, *partition.isr}
+    if partition.offline:
+        missing.update(partition.isr if partition.leader < 0 else [partition.leader])
+    return missing
+
+
+def _replication_findings(
+    topics: Sequence[TopicStatus], is_selected: Callable[[PartitionStatus], bool]
+) -> list[Finding]:
+    """Describes the selected partitions, with one finding for each kind of problem and the most severe first."""
+    selected = [(t.name, p) for t in topics for p in t.partitions if is_selected(p)]
+    findings = []
+    for has_problem, label, advice in _REPLICATION_PROBLEMS:
+        findings += _list_partitions(label, [(topic, p.partition) for topic, p in selected if has_problem(p)], advice)
+    return findings
+
+
+def _list_partitions(label: str, partitions: Sequence[tuple[str, int]], advice: str) -> list[Finding]:
+    """Returns one finding for the partitions, if there are any. The user's topics precede the internal ones."""
+    if not partitions:
+        return []
+    partitions = sorted(partitions, key=lambda partition: partition[0] in INTERNAL_TOPICS)
+    if len(partitions) <= MAX_LISTED:
+        names = [f"{topic}-{partition}" for topic, partition in partitions]
+    else:
+        counts = list(Counter(topic for topic, _ in partitions).items())
+        names = [f"{count} of {topic}" for topic, count in counts[:MAX_LISTED]]
+        if omitted := sum(count for _, count in counts[MAX_LISTED:]):
+            names.append(f"and {omitted} of other topics")
+    return [Finding("partitions", f"{label}: {', '.join(names)}.", advice)]
+
+
 def partition_findings(status: ClusterStatus, stacked: Sequence[tuple[str, int]] = ()) -> list[Finding]:
-    """Describes the partitions that have problems, with one finding per kind of problem and the most severe first."""
-    kinds = (
-        (
-            "Offline partitions",
-            status.offline,
-            "Bring back a broker that has their replicas. 'rayqueue topic describe TOPIC' lists the replicas.",
-        ),
-        (
-            "Partitions that may have lost acknowledged records in an unclean election",
-            status.unclean,
-            "Produce their latest records again if you can.",
-        ),
-        (
-            "Partitions below min.insync.replicas, which reject writes with acks=all",
-            status.under_min_isr,
-            "Bring back the missing replicas, or lower min.insync.replicas.",
-        ),
-        (
-            "Under-replicated partitions",
-            status.under_replicated,
-            "Do not stop other brokers until all replicas are in sync.",
-        ),
-        (
+    """Describes the problems of the partitions that no finding of `process_findings` includes."""
+    down = _down_brokers(status.processes)
+
+    def has_other_cause(partition: PartitionStatus) -> bool:
+        missing = _missing_replicas(partition)
+        return not (missing and missing <= down)
+
+    findings = [
+        *_drain_findings([broker for broker in status.brokers if broker.state != "gone"], status.topics),
+        *_replication_findings(status.topics, has_other_cause),
+        *_list_partitions(
             "Partitions with several replicas on one node, although another broker's node has none",
             stacked,
             "Run 'rayqueue broker rebalance' to spread them.",
         ),
-    )
-    findings = []
-    for label, partitions, advice in kinds:
-        if partitions:
-            names = ", ".join(f"{topic}-{partition}" for topic, partition in partitions[:MAX_LISTED])
-            others = f" and {len(partitions) - MAX_LISTED} more" if len(partitions) > MAX_LISTED else ""
-            findings.append(Finding("partitions", f"{label}: {names}{others}.", advice))
+    ]
     suspect = [_describe_suspect(t.name, p) for t in status.topics for p in t.partitions if p.suspect]
     return findings + [Finding("partitions", text) for text in abbreviate(suspect)]
 

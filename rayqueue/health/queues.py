@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Mapping
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.health.leaders import from_current_leaders
 from rayqueue.health.status import MAX_LISTED, Finding, QueueStatus
@@ -16,7 +16,7 @@ SUBJECT = "queues"
 
 Topics = Mapping[bytes, TopicInfo]  # By topic id.
 
-# The description and the advice for each kind of problem. `group` is quoted for a shell.
+# The description and the advice for each kind of problem. The advice has a place for each command in `_commands`.
 _TEXTS = {
     health.STATE_UNAVAILABLE: (
         "cannot deliver or finish its {records}, because the leader cannot load or store their state.",
@@ -24,13 +24,12 @@ _TEXTS = {
     ),
     health.DEAD_LETTERS_FAIL: (
         "cannot write its dead letters, so its failed {records} stay in flight.",
-        "Remove that cause, or run 'rayqueue group alter-config {group} errors.deadletterqueue.topic.name=TOPIC' "
-        "with another topic. The leader keeps retrying.",
+        "Remove that cause, or run {set_topic} with another topic. The leader keeps retrying.",
     ),
     health.LOCK_LIMIT: (
         "delivers nothing, because its workers hold as many {records} as share.partition.max.record.locks allows.",
-        "End the workers that hang, or raise the limit with 'rayqueue group alter-config {group} "
-        "share.partition.max.record.locks=N'. A share.record.time.limit.ms applies only to later deliveries.",
+        "End the workers that hang, or raise the limit with {set_locks}. A share.record.time.limit.ms applies only "
+        "to later deliveries.",
     ),
     health.STATE_LIMIT: (
         "delivers no new {records}, because too many others wait for a retry or for their dead letters.",
@@ -42,8 +41,7 @@ _TEXTS = {
     ),
     health.QUEUE_FULL: (
         "is full and blocks its producers, and no worker takes its items.",
-        "Start the workers if items are ready. Otherwise raise the limit with 'rayqueue queue create {group} "
-        "--exist-ok --max-size N', or run 'rayqueue queue purge {group}'.",
+        "Start the workers if items are ready. Otherwise raise the limit with {set_size}, or run {purge}.",
     ),
 }
 
@@ -62,8 +60,17 @@ def problem_finding(problem: ShareProblem, topic: TopicInfo) -> Finding:
     description, advice = _TEXTS.get(problem.kind, ("has a problem.", ""))
     description = description.format(records="items" if topic.is_queue else "records")
     return Finding(
-        SUBJECT, f"{owner} {description} {problem.detail}".rstrip(), advice.format(group=shlex.quote(problem.group_id))
+        SUBJECT, f"{owner} {description} {problem.detail}".rstrip(), advice.format_map(_commands(problem.group_id))
     )
+
+
+def _commands(group: str) -> dict[str, str]:
+    return {
+        "set_topic": advised("group alter-config", group, "errors.deadletterqueue.topic.name=TOPIC"),
+        "set_locks": advised("group alter-config", group, "share.partition.max.record.locks=N"),
+        "set_size": advised("queue create", group, exist_ok=True, max_size="N"),
+        "purge": advised("queue purge", group),
+    }
 
 
 def queue_findings(reports: Iterable[ProcessReport], topics: Topics) -> list[Finding]:

@@ -5,11 +5,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
+from rayqueue._internal.commands import advised
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.protocol.ledger import KAFKA_SCHEME, FileState
 from rayqueue.protocol.stages import FINAL_STATES, split_targets
@@ -232,13 +232,13 @@ def find_stage(stages: Sequence[StageStatus], name: str) -> StageStatus | None:
 
 
 def command_argument(stage: StageStatus, stages: Sequence[StageStatus]) -> str:
-    """Returns the argument with which `rayqueue stage` finds one of `stages`, quoted for a shell.
+    """Returns the argument with which `rayqueue stage` finds one of `stages`.
 
     The result is "" if both its name and its group id refer to other stages.
     """
     for name in (stage.name, stage.group_id):
         if find_stage(stages, name) is stage:
-            return shlex.quote(name)
+            return name
     return ""
 
 
@@ -283,13 +283,13 @@ def replay_advice(group_id: str) -> str:
     """Returns how to repair a sink without resending its dead letters."""
     return (
         "A resent record can undo a newer write of a sink with its key. To repeat the records in their order instead, "
-        f"deploy the corrected version and run 'rayqueue stage replay {shlex.quote(group_id)} --since start'."
+        f"deploy the corrected version and run {advised('stage replay', group_id, since='start')}."
     )
 
 
-def resume_advice(argument: str) -> str:
-    """Returns how to continue a paused stage. `argument` is quoted for a shell."""
-    return f"Run 'rayqueue stage resume {argument}' to continue."
+def resume_advice(name: str) -> str:
+    """Returns how to continue a paused stage."""
+    return f"Run {advised('stage resume', name)} to continue."
 
 
 def stages_before(stage: StageStatus, stages: Sequence[StageStatus], topics: Container[str]) -> list[StageStatus]:
@@ -306,20 +306,16 @@ def _letter_advice(stage: StageStatus, argument: str, stages: Sequence[StageStat
     # A resent document would undo a newer version, and a replay would miss a tombstone that has expired.
     document_topics = {topic for topic, key_column in keys.items() if key_column == "path"}
     if sources := [writer for writer in stages_before(stage, stages, document_topics) if writer.kind == "files"]:
-        return (
-            f"Run 'rayqueue ingest retry {command_argument(sources[0], stages)} --rows all --failed-in {argument}' to "
-            "write the current versions of those documents again, or their deletions."
-        )
+        retry = advised("ingest retry", command_argument(sources[0], stages), rows="all", failed_in=argument)
+        return f"Run {retry} to write the current versions of those documents again, or their deletions."
     if keys.keys().isdisjoint(stage.targets):
-        resend = f"Run 'rayqueue stage resend {argument}' to retry them"
+        resend = f"Run {advised('stage resend', argument)} to retry them"
         return f"{resend} if they have no keys. {replay_advice(stage.group_id)}" if stage.is_sink else f"{resend}."
-    discard = f"'rayqueue stage discard {argument}'"
+    discard = advised("stage discard", argument)
     if stage.ledger:
         return f"Write the current values of their keys to the Kafka topic again, and run {discard}."
-    return (
-        f"Run 'rayqueue stage replay {argument} --since start' to repeat the records in their order, or {discard} to "
-        "give up those that remain."
-    )
+    replay = advised("stage replay", argument, since="start")
+    return f"Run {replay} to repeat the records in their order, or {discard} to give up those that remain."
 
 
 def stage_notes(
@@ -351,12 +347,13 @@ def stage_notes(
         if stage.ignored_files and argument:
             notes.append(
                 f"Stage {stage.label!r} ignores {stage.ignored_files:,} of its files, which have hidden names or are "
-                f"links that lead out of its directory. Run 'rayqueue stage logs {argument}' to see the first ones."
+                f"links that lead out of its directory. Run {advised('stage logs', argument)} to see the first ones."
             )
         if stage.failed_files and argument:
             notes.append(
-                f"Stage {stage.label!r} has files that have failed, have changed or are missing. Run 'rayqueue ingest "
-                f"list {argument}' to see them, and 'rayqueue ingest retry {argument}' after you have repaired them."
+                f"Stage {stage.label!r} has files that have failed, have changed or are missing. Run "
+                f"{advised('ingest list', argument)} to see them, and {advised('ingest retry', argument)} after you "
+                "have repaired them."
             )
     elif stage.is_resending:
         if stage.state in INACTIVE_STATES:
@@ -366,7 +363,7 @@ def stage_notes(
             )
     elif stage.waiting_dead_letters and stage.dead_letter_topic and argument:
         notes.append(
-            f"Stage {stage.label!r} has dead letters. Run 'rayqueue stage dead-letters {argument}' to see their "
+            f"Stage {stage.label!r} has dead letters. Run {advised('stage dead-letters', argument)} to see their "
             f"errors, and remove the cause. {_letter_advice(stage, argument, stages, keys)}"
         )
     return notes

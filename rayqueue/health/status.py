@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any
 
+from rayqueue._internal.commands import ADVISED_COMMAND, advised, for_cluster, words_and_commands
 from rayqueue._internal.error_text import printable
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.health.backup import BackupStatus
@@ -259,8 +260,8 @@ class QueueStatus:
         notes = []
         if self.dead_letters:
             notes.append(
-                f"Queue {self.name!r} has dead letters. Run 'rayqueue queue dead-letters {self.name}' to see their "
-                f"errors, and 'rayqueue queue resend {self.name}' to retry them."
+                f"Queue {self.name!r} has dead letters. Run {advised('queue dead-letters', self.name)} to see their "
+                f"errors, and {advised('queue resend', self.name)} to retry them."
             )
         if self.longest_task_s >= STALLED_QUEUE_S:
             notes.append(
@@ -374,7 +375,7 @@ class ClusterStatus:
     """The state of a cluster at one moment. Print it for a summary.
 
     Attributes:
-        name: The name of the cluster, or `""` if it was queried by address.
+        name: The name of the cluster. It is `""` if processes of release 0.6 were queried by address.
         cluster_id: The cluster's unique id.
         bootstrap_servers: The broker addresses for clients. They are those of the external listener if the cluster has
             one, unless it was queried through its internal listener.
@@ -408,6 +409,7 @@ class ClusterStatus:
         restarts: The unplanned restarts of the last 15 minutes, with the latest first. They affect `healthy` only if
             Ray has killed servers on one node at least three times for lack of memory.
         backup: The state of the backup, or `None` if it is off or no coordinator is active.
+        queried_address: The bootstrap servers through which the cluster was queried, or `""` if it was found by name.
     """
 
     name: str
@@ -436,11 +438,20 @@ class ClusterStatus:
     obstacles: list[str] = field(default_factory=list)
     restarts: list[RestartStatus] = field(default_factory=list)
     backup: BackupStatus | None = None
+    queried_address: str = ""
+
+    def for_cluster(self, text: str) -> str:
+        """Adds the name or the address of this cluster to the commands that a text advises, such as a finding's."""
+        return for_cluster(text, self.name, self.queried_address)
+
+    def finding_for_cluster(self, finding: Finding) -> Finding:
+        """Applies `for_cluster` to the texts of a finding."""
+        return Finding(finding.subject, self.for_cluster(finding.description), self.for_cluster(finding.advice))
 
     @property
     def problems(self) -> list[str]:
-        """The text of each finding."""
-        return [str(finding) for finding in self.findings]
+        """The text of each finding. Its commands select this cluster."""
+        return [self.for_cluster(str(finding)) for finding in self.findings]
 
     @property
     def healthy(self) -> bool:
@@ -481,10 +492,12 @@ class ClusterStatus:
     def upgrade_advice(self) -> str:
         """The next step of an incomplete upgrade, or `""`. An incomplete upgrade does not affect `healthy`."""
         if len(self.releases) > 1:
-            return "The processes run different releases. Run 'rayqueue upgrade' with the release that you want."
+            command = self.for_cluster(advised("upgrade"))
+            return f"The processes run different releases. Run {command} with the release that you want."
         supported = min((process.max_feature_level for process in self.processes if process.release), default=0)
         if 0 < self.feature_level < supported:
-            return f"The release supports feature level {supported}. Run 'rayqueue upgrade --finalize' to enable it."
+            command = self.for_cluster(advised("upgrade", finalize=True))
+            return f"The release supports feature level {supported}. Run {command} to enable it."
         return ""
 
     @property
@@ -568,22 +581,23 @@ class ClusterStatus:
         ]
         verdict = {"healthy": self.healthy, "problems": self.problems, "upgrade_advice": self.upgrade_advice}
         verdict["ready"] = self.ready
+        verdict["findings"] = [dataclasses.asdict(self.finding_for_cluster(finding)) for finding in self.findings]
         ports = [dataclasses.asdict(one) for one in self.ports]
         stages = [stage.to_dict() for stage in self.stages]
         return {**dataclasses.asdict(self), "topics": topics, "ports": ports, "stages": stages, **verdict, **counts}
 
     def format(self, verbose: bool = False) -> str:
-        """Format the status as text that fits 100 columns. A longer file path or address is not split.
+        """Format the status as text that fits 100 columns. A longer file path, address or command is not split.
 
         Args:
             verbose: Whether to include every process, port and partition, the internal topics, the ledgers of sources
                 and the groups of stages. Their problems are always included.
         """
-        lines = _wrap(self.headline, "", "  ")
+        lines = self._wrap(self.headline)
         if self.problems:
             lines += ["", "Problems:"]
         for problem in self.problems:
-            lines += _wrap(problem, "  - ", "    ", break_long_words=True)
+            lines += self._wrap(problem, "  - ", "    ", break_long_words=True)
         lines += self._stage_summary()
         lines += self._partition_details() if verbose else self._topic_summary()
         lines += self._queue_summary()
@@ -597,6 +611,20 @@ class ClusterStatus:
 
     def __repr__(self) -> str:
         return self.format()
+
+    def _wrap(self, text: str, first_indent: str = "", indent: str = "  ", break_long_words: bool = False) -> list[str]:
+        """Returns the lines of a paragraph. An advised command is never split, because a shell would run each line."""
+        lines = [first_indent]
+        for word in words_and_commands(self.for_cluster(printable(text.replace("\n", " ")))):
+            is_splittable = break_long_words and not ADVISED_COMMAND.search(word)
+            for part in textwrap.wrap(word, WIDTH - len(indent), break_on_hyphens=False) if is_splittable else [word]:
+                if lines == [first_indent]:
+                    lines[0] += part
+                elif len(lines[-1]) + len(part) < WIDTH:
+                    lines[-1] += f" {part}"
+                else:
+                    lines.append(indent + part)
+        return [] if lines == [first_indent] else lines
 
     def _cluster_summary(self, verbose: bool) -> list[str]:
         broker_states = Counter(map(_process_state, self.brokers))
@@ -631,7 +659,7 @@ class ClusterStatus:
             # A list of addresses stays on one line if it fits, so that it can be copied.
             is_addresses = label in ("Bootstrap servers", "Schema registry")
             text = value.replace(",", ", ") if is_addresses and len(prefix + value) > WIDTH else value
-            lines += _wrap(text, prefix, " " * len(prefix))
+            lines += self._wrap(text, prefix, " " * len(prefix))
         return lines
 
     def _group_summary(self, verbose: bool) -> list[str]:
@@ -642,42 +670,42 @@ class ClusterStatus:
                 rows.append((group.group, group.state, group.members, "-" if group.lag is None else group.lag))
         lines = _table(("GROUP", "STATE", "MEMBERS", "LAG"), rows)
         if self.more_groups:
-            lines.append(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
+            lines += self._wrap(f"{self.more_groups} more groups are not shown. Run 'rayqueue group list' to see them.")
         if self.groups_error:
-            lines += ["", *_wrap(f"Failed to list the consumer groups: {self.groups_error}", "", "  ")]
+            lines += ["", *self._wrap(f"Failed to list the consumer groups: {self.groups_error}")]
         return lines
 
     def _notices(self, verbose: bool) -> list[str]:
         """Lists the recent events and the unfinished changes, which are not problems."""
         lines = []
         if self.long_transactions:
-            lines += ["", "Long transactions (see 'rayqueue transaction list'):"]
+            lines += ["", *self._wrap("Long transactions (see 'rayqueue transaction list'):")]
         for transaction in self.long_transactions if verbose else self.long_transactions[:MAX_LISTED]:
-            lines += _wrap(transaction.summary, "  - ", "    ", break_long_words=True)
+            lines += self._wrap(transaction.summary, "  - ", "    ", break_long_words=True)
         if self.transactions_error:
-            lines += ["", *_wrap(f"Failed to list the transactions: {self.transactions_error}", "", "  ")]
+            lines += ["", *self._wrap(f"Failed to list the transactions: {self.transactions_error}")]
         waits = [
             f"{t.name}-{p.partition}: {p.reassignment_wait}" for t in self.topics for p in t.partitions if p.reassigning
         ]
         if waits:
             lines += ["", "Reassignments:"]
         for wait in waits if verbose else abbreviate(waits):
-            lines += _wrap(wait, "  - ", "    ", break_long_words=True)
+            lines += self._wrap(wait, "  - ", "    ", break_long_words=True)
         if self.rejections:
             lines += ["", "Recently rejected requests:"]
         for rejection in self.rejections if verbose else self.rejections[:MAX_LISTED]:
-            lines += _wrap(f"{rejection.summary}: {rejection.message}", "  - ", "    ", break_long_words=True)
+            lines += self._wrap(f"{rejection.summary}: {rejection.message}", "  - ", "    ", break_long_words=True)
         if self.restarts:
             lines += ["", "Recent restarts:"]
         for restart in self.restarts if verbose else self.restarts[:MAX_LISTED]:
-            lines += _wrap(f"{restart.summary}: {restart.detail}", "  - ", "    ", break_long_words=True)
+            lines += self._wrap(f"{restart.summary}: {restart.detail}", "  - ", "    ", break_long_words=True)
         if self.pending_settings:
             lines += ["", "Changed settings that wait for a restart:"]
         for name, scope in self.pending_settings.items():
             commands = "'rayqueue restart'" if scope == "restart" else "'rayqueue shutdown', then the command it prints"
-            lines += _wrap(f"{name}: run {commands}", "  - ", "    ")
+            lines += self._wrap(f"{name}: run {commands}", "  - ", "    ")
         if self.upgrade_advice:
-            lines += ["", *_wrap(self.upgrade_advice, "", "  ")]
+            lines += ["", *self._wrap(self.upgrade_advice)]
         return lines
 
     def _console_summary(self) -> str:
@@ -712,7 +740,7 @@ class ClusterStatus:
             if listed:
                 lines += ["", f"Ports to open {heading}:"]
             for one in listed:
-                lines += _wrap(one.summary, "  - ", "    ")
+                lines += self._wrap(one.summary, "  - ", "    ")
         return lines
 
     def _topic_summary(self) -> list[str]:
@@ -739,7 +767,7 @@ class ClusterStatus:
         lines = _table(("QUEUE", "READY", "DELAYED", "IN-FLIGHT", "LONGEST-TASK", "DEAD-LETTERS"), rows)
         for queue in self.queues:
             for note in queue.notes:
-                lines += _wrap(note, "  - ", "    ", break_long_words=True)
+                lines += self._wrap(note, "  - ", "    ", break_long_words=True)
         return lines
 
     def _stage_summary(self) -> list[str]:
@@ -754,7 +782,7 @@ class ClusterStatus:
         keys = {topic.name: topic.key_column for topic in self.topics if topic.compacted}
         for stage in self.stages:
             for note in stage_notes(stage, command_argument(stage, self.stages), self.stages, keys):
-                lines += _wrap(note, "  - ", "    ", break_long_words=True)
+                lines += self._wrap(note, "  - ", "    ", break_long_words=True)
         return lines
 
     def _partition_details(self) -> list[str]:
@@ -811,17 +839,6 @@ def _replicas(partition: PartitionStatus) -> str:
     """Format the replicas as in "0,-1,+2", where a reassignment removes broker 1 and adds broker 2."""
     signs = {**dict.fromkeys(partition.removing, "-"), **dict.fromkeys(partition.adding, "+")}
     return ",".join(f"{signs.get(broker_id, '')}{broker_id}" for broker_id in partition.replicas)
-
-
-def _wrap(text: str, first_indent: str, indent: str, break_long_words: bool = False) -> list[str]:
-    return textwrap.wrap(
-        printable(text.replace("\n", " ")),
-        WIDTH,
-        initial_indent=first_indent,
-        subsequent_indent=indent,
-        break_long_words=break_long_words,
-        break_on_hyphens=False,
-    )
 
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
+from rayqueue._internal.commands import advised
 from rayqueue.health.leaders import from_current_leaders
 from rayqueue.health.status import MAX_LISTED, Finding
 from rayqueue.protocol.controller import TopicInfo
@@ -55,13 +55,13 @@ def _hanging_finding(name: str, partitions: list[tuple[str, int]], groups: list[
         "open, so it never times out."
     )
     if name:
-        arguments = shlex.quote(name)
+        abort = advised("transaction abort", name)
     elif partitions:
-        arguments = "--topic {} --partition {}".format(*partitions[0])
+        topic, number = partitions[0]
+        abort = advised("transaction abort", topic=topic, partition=number)
     else:
-        arguments = f"--group {shlex.quote(groups[0])}"
-    advice = f"Run 'rayqueue transaction abort {arguments}' to discard it. It may have been committed elsewhere."
-    return Finding(SUBJECT, description, advice)
+        abort = advised("transaction abort", group=groups[0])
+    return Finding(SUBJECT, description, f"Run {abort} to discard it. It may have been committed elsewhere.")
 
 
 def _overdue_finding(transaction: OverdueTransaction) -> Finding:
@@ -72,5 +72,5 @@ def _overdue_finding(transaction: OverdueTransaction) -> Finding:
         f"renews it beyond transaction.max.timeout.ms={transaction.max_timeout_ms}. Readers with read_committed wait "
         "for it.",
         "If it is a large atomic write, let it finish or raise the setting. If its producer is stuck, run "
-        f"'rayqueue transaction abort {shlex.quote(name)}'.",
+        f"{advised('transaction abort', name)}.",
     )

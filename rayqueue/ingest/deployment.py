@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
@@ -11,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from rayqueue._internal.commands import advised
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import check_text
 from rayqueue.config.names import check_topic_name
@@ -92,7 +92,7 @@ def find_target(spec: StageSpec, identity: str, tracks_changes: bool = False) ->
     with closing(StageClient(spec.connection)) as client:
         previous = client.find(spec.group_id)
         check_may_take_name(spec, previous, client)
-    deletion = f"'rayqueue stage delete {shlex.quote(spec.group_id)}'"
+    deletion = advised("stage delete", spec.group_id)
     header = _read_header(spec)
     if previous is not None and previous.subscription != spec.source:
         raise _other_input(spec, previous.source, identity)
@@ -147,20 +147,20 @@ def prepare_ledger(spec: StageSpec, identity: str, options: Mapping[str, Any], f
 def _other_input(spec: StageSpec, stored: str, wanted: str) -> ConfigError:
     return ConfigError(
         f"The stage {spec.label!r} reads {stored!r}, not {wanted!r}. Choose another name, or delete the stage with "
-        f"'rayqueue stage delete {shlex.quote(spec.group_id)}'."
+        f"{advised('stage delete', spec.group_id)}."
     )
 
 
 def _restored_without_ledger(spec: StageSpec) -> ConfigError:
     """Returns the error for a source that may have run in another cluster. A restore returns no compacted topic."""
     shards = max(MIN_SHARDS, spec.max_workers)
-    options = " ".join(f"--config {name}={value}" for name, value in _LEDGER_CONFIG.items())
+    settings = [f"{name}={value}" for name, value in _LEDGER_CONFIG.items()]
     return ConfigError(
         f"The target {spec.targets[0]!r} was restored from an object store, but the source {spec.label!r} has no "
         "ledger in this cluster. It would repeat the rows that it has written before the restore. If the old cluster "
         "had a backup, start on empty disks with its backup.uri, which restores the ledger too. Or pass a new target. "
         "Or make sure that the target has nothing of the current input, and then start a new ledger with "
-        f"'rayqueue topic create {spec.source} --partitions {shards} {options}'."
+        f"{advised('topic create', spec.source, partitions=shards, config=settings)}."
     )
 
 

@@ -8,10 +8,10 @@
 from __future__ import annotations
 
 import random
-import shlex
 import time
 from collections.abc import Collection
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.consumer import Consumer, InternalConsumer
 from rayqueue.data.connection import connect
@@ -61,8 +61,8 @@ class LedgerInput:
         if problem or self._letters_in_a_row < MAX_LETTERS_IN_A_ROW:
             return problem
         return (
-            "All of its recent input has failed, so the format or the columns have probably changed. Run 'rayqueue "
-            f"stage dead-letters {shlex.quote(self._spec.label)}' to see the errors and their remedies."
+            "All of its recent input has failed, so the format or the columns have probably changed. Run "
+            f"{advised('stage dead-letters', self._spec.label)} to see the errors and their remedies."
         )
 
     def start(self, listener: OwnershipListener) -> None:

@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
@@ -16,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 import pyarrow as pa
 
+from rayqueue._internal.commands import advised
 from rayqueue.admin import AdminClient
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import (
@@ -175,7 +175,7 @@ class Target:
 
     def _add_fields(self, fields: list[NewField]) -> str:
         """Returns "" when the producer has a newer version of the schema. Otherwise it returns what the user can do."""
-        command = f"'rayqueue topic alter-schema {shlex.quote(self.name)} --add FIELD:TYPE'"
+        command = advised("topic alter-schema", self.name, add="FIELD:TYPE")
         if not self._spec.source_options["add_columns"]:
             return f"Pass add_columns=True to the source, select other fields with columns, or run {command}."
         if not self._has_room_for(fields):

@@ -6,9 +6,9 @@ their damaged partitions start empty. This module does no I/O.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import ConfigError, CorruptRemoteObject
 from rayqueue.metadata.records import Record, RemoveTopicRecord, RetentionHoldRecord, SalvageRecord
@@ -77,11 +77,12 @@ def check_first_deployment(state: ClusterState, group_id: str, source: str, has_
     topic = state.topics.get(source)
     if has_offsets or topic is None or topic.topic_id not in state.salvage.topic_ids:
         return
-    seek = f"rayqueue group seek {shlex.quote(group_id)}"
-    advice = f"To process all records, run '{seek} --topic {source} --to start', and deploy it again."
+    seek = advised("group seek", group_id, topic=source, to="start")
+    advice = f"To process all records, run {seek}, and deploy it again."
     if (hold := state.holds.get(group_id)) and hold.topic_id == topic.topic_id and hold.offsets:
-        offsets = " ".join(f"{source}:{partition}={offset}" for partition, offset in enumerate(hold.offsets))
-        advice += f" To repeat only about the last ten seconds of its work, run '{seek} {offsets}' instead."
+        offsets = [f"{source}:{partition}={offset}" for partition, offset in enumerate(hold.offsets)]
+        seek = advised("group seek", group_id, *offsets)
+        advice += f" To repeat only about the last ten seconds of its work, run {seek} instead."
     raise ConfigError(
         f"This cluster was salvaged from a backup with damaged offsets, so the stage of the group {group_id!r} may "
         f"have lost its position. {advice}"

@@ -13,7 +13,6 @@ A source of files reads its failed rows again from the files, which `rayqueue.op
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -25,6 +24,7 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.commands import advised
 from rayqueue.client.admin import queues, stages
 from rayqueue.client.admin.groups import delete_group
 from rayqueue.client.admin.queues import DeadLetter, DeadLetterBacklog, DeadLetterSources, ResendResult
@@ -137,7 +137,7 @@ def _check_targets(session: Session, stage: StageStatus) -> None:
         if target is not None and TopicConfig.parse(target.configs).compacted:
             raise ConfigError(
                 f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
-                f"one with its key. Run 'rayqueue stage describe {shlex.quote(stage.label)}' to see how to repair them."
+                f"one with its key. Run {advised('stage describe', stage.label)} to see how to repair them."
             )
 
 

@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple, get_args
 
 import msgspec
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.admin.stages import describe_stage, list_stages
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError, RequestTimeout
@@ -117,8 +117,8 @@ def _rewrite(session: Session, source: StageStatus, failed_in: str, keys: list[b
     if uris - {file_uri(writer.source, path) for writer, files in chosen.items() for path in files}:
         raise ConfigError(
             f"Nothing was changed, because a dead letter has expired, or is no document that has reached its stage "
-            f"from a source with track_changes through {source.target}. Run 'rayqueue stage replay "
-            f"{shlex.quote(failed_in)} --since start' instead."
+            f"from a source with track_changes through {source.target}. Run "
+            f"{advised('stage replay', failed_in, since='start')} instead."
         )
     live = {file_uri(one.source, path) for one, files in chosen.items() for path in files if files[path].entry.digest}
     with closing(Consumer(session.settings, source.target, auto_offset_reset="latest")) as consumer:
@@ -141,8 +141,8 @@ def _await_documents(session: Session, target: Consumer, source: StageStatus, ur
         elif time.monotonic() > deadline_s:
             raise RequestTimeout(
                 f"The dead letters remain, because no source has written {min(uris)!r} within {REWRITE_TIMEOUT_S:g} s. "
-                f"The source must be running, its pattern must match the file, and 'rayqueue ingest "
-                f"list {shlex.quote(source.label)}' must not report the file. Check that, and repeat the request."
+                "The source must be running, its pattern must match the file, and "
+                f"{advised('ingest list', source.label)} must not report the file. Check that, and repeat the request."
             )
 
 

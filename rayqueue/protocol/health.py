@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -133,6 +135,7 @@ class ProcessReport(ApiMessage):
         share_problems: The first problems of the queues and the share groups in the partitions that the process leads.
         queues: The largest queues that the process leads, without the empty ones.
         restarts: The latest restarts of a coordinator, or of all actors of a broker.
+        cluster_name: The name by which Ray finds the cluster.
     """
 
     role: str
@@ -161,6 +164,7 @@ class ProcessReport(ApiMessage):
     share_problems: list[ShareProblem] = []
     queues: list[QueueReport] = []
     restarts: tuple[Restart, ...] = ()
+    cluster_name: Annotated[str, Since(6, ignorable=True)] = ""
 
 
 class BackupReport(ApiMessage):
@@ -202,6 +206,7 @@ class ControllerReport(ApiMessage):
         feature_level: The feature level of the cluster.
         obstacles: The reasons not to stop a broker that the metadata does not show.
         backup: The state of the backup, or None if it is off.
+        fenced_brokers: The fenced brokers that should be running. The metadata omits those without replicas.
     """
 
     epoch: int
@@ -212,6 +217,7 @@ class ControllerReport(ApiMessage):
     feature_level: int = FIRST_LEVEL
     obstacles: tuple[str, ...] = ()
     backup: BackupReport | None = None
+    fenced_brokers: Annotated[tuple[Process, ...], Since(6, ignorable=True)] = ()
 
 
 class ProcessHealth(ApiMessage):

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import ray
 import ray.exceptions
 
+from rayqueue._internal.commands import DEFAULT_CLUSTER, advised, name_argument
 from rayqueue._internal.error_text import first_line
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -221,11 +222,11 @@ def overview(name: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
                 raise
         time.sleep(OVERVIEW_RETRY_DELAY_S)
     others = ", ".join(map(repr, cluster_names()))
-    argument, option = ("", "") if name == "default" else (repr(name), f" --name {name}")
+    argument = "" if name == DEFAULT_CLUSTER else repr(name)
     raise ClusterNotRunning(
         f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
         + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
-        + f"To start it, call rayqueue.start({argument}) or run 'rayqueue start{option}'. "
+        + f"To start it, call rayqueue.start({argument}) or run {advised('start', name=name_argument(name))}. "
         "To restore existing data, use the same data directory as before."
     )
 

@@ -37,7 +37,7 @@ def expected_processes(state: ClusterState) -> list[Process]:
     for broker in state.brokers_in_use():
         number = broker.broker_id
         node_id = broker.node_id
-        add(broker_name("", number), "broker", number, -1, node_id, broker)
+        processes.append(broker_process(broker))
         for slot in range(broker.pool_size):
             add(
                 replica_name("", number, slot),
@@ -49,6 +49,12 @@ def expected_processes(state: ClusterState) -> list[Process]:
             )
         add(group_coordinator_name("", number), "groups", number, -1, node_id, state.group_actors.get(number))
     return processes
+
+
+def broker_process(broker: BrokerRecord) -> Process:
+    """Returns the main process of a broker."""
+    name = broker_name("", broker.broker_id).removeprefix("/")
+    return Process(name, "broker", broker.broker_id, -1, broker.node_id, broker.incarnation, broker.host, broker.port)
 
 
 def cluster_report(responses: Mapping[Process, ProcessHealth | None]) -> ClusterReport:

@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -416,7 +415,7 @@ class Stage:
             if status.state == "not running":
                 raise StageNotFound(f"The stage {status.label!r} is not running. {status.reason}")
             if status.state in PAUSED_STATES:
-                advice = status.reason or resume_advice(shlex.quote(status.label))
+                advice = status.reason or resume_advice(status.label)
                 raise ConfigError(f"The stage {status.label!r} is paused, so the wait would not end. {advice}")
             if not until_caught_up:
                 is_over = self._is_replaced()

@@ -7,7 +7,6 @@ Nothing in this module changes the stage's entry, so no error and no interruptio
 from __future__ import annotations
 
 import logging
-import shlex
 import time
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -16,6 +15,7 @@ from typing import Any
 import msgspec
 import ray
 
+from rayqueue._internal.commands import advised
 from rayqueue.admin import AdminClient
 from rayqueue.client.admin.stages import STOP_TIMEOUT_S
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -249,7 +249,7 @@ def _check_source(spec: StageSpec, stage: StageStatus) -> None:
     if stage.subscription != spec.source or bool(stage.ledger) != spec.is_source:
         raise ConfigError(
             f"The stage {stage.label!r} reads {stage.source!r}, not {spec.source!r}. Choose another name and group, or "
-            f"delete the stage with 'rayqueue stage delete {stage.label}'."
+            f"delete the stage with {advised('stage delete', stage.label)}."
         )
 
 
@@ -348,7 +348,7 @@ def _wait_for_outcome(spec: StageSpec, supervisor: SupervisorHandle, stored_id: 
             raise StageFailed(progress.failure)
         if progress.is_deployed and progress.state != "pausing":
             if progress.state == "paused":
-                log.warning("The stage %r stays paused. %s", spec.label, resume_advice(shlex.quote(spec.label)))
+                log.warning("The stage %r stays paused. %s", spec.label, resume_advice(spec.label))
             return
         if progress.is_blocked:
             meanwhile = "" if progress.has_stored else " Its previous deployment runs until the new one is ready."

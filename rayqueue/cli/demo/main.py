@@ -19,6 +19,7 @@ import pyarrow.compute as pc
 from rich.console import Console
 
 import rayqueue
+from rayqueue._internal.commands import command_line
 from rayqueue.cli.demo import data, pipeline, report
 from rayqueue.cli.demo.pipeline import Settings, Stages
 from rayqueue.cli.demo.report import Check
@@ -55,7 +56,7 @@ def run(console: Console, data_dir: Path | None, with_console: bool) -> bool:
             return True
         passed = demo.run()
     if data_dir is not None:
-        console.print(f"To browse the topics, run: rayqueue start --data-dir {demo.disks}")
+        console.print(f"To browse the topics, run: {command_line('rayqueue start', data_dir=demo.disks)}")
     if passed:
         console.print("Next, run the pipeline in README.md with your own files, or follow docs/quickstart.md.")
     return passed

@@ -21,11 +21,11 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
+from rayqueue._internal.commands import advised
 from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment.nodes import NodeReport, list_nodes
 from rayqueue.admin import AdminClient
 from rayqueue.cli import output
-from rayqueue.cli.options import for_this_cluster
 from rayqueue.cli.perf.latency import format_percentiles, percentiles_ms
 from rayqueue.cli.perf.ray_clients import RayClients
 from rayqueue.cli.perf.throughput import Transfer
@@ -149,8 +149,8 @@ class ClusterMeasurement:
             StorageError: A disk has too little room.
         """
         if earlier := [topic.name for topic in self._status.topics if _TOPIC_NAME.fullmatch(topic.name)]:
-            command = f"'rayqueue topic delete {' '.join(earlier)}'"
-            output.info(for_this_cluster(f"Another run is active or was killed. In the latter case, run {command}."))
+            command = advised("topic delete", *earlier)
+            output.info(f"Another run is active or was killed. In the latter case, run {command}.")
         with self._temporary_topics():
             replicas = len(self._describe(TABLES)[0].replicas)
             setup = {

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from rayqueue._internal.commands import advised
 from rayqueue.cli import output
-from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, for_this_cluster, json_option
+from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
 from rayqueue.errors import ClusterNotRunning, RayQueueError, TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -210,7 +211,7 @@ def consume(
     with connection.admin() as admin:
         available = len(_offset_range(admin, topic))
     if available == 0:
-        raise RayQueueError(f"Topic {topic!r} is empty. Fill it with `rayqueue perf produce --topic {topic}`.")
+        raise RayQueueError(f"Topic {topic!r} is empty. Fill it with {advised('perf produce', topic=topic)}.")
     records = min(records or available, available)
     read = consume_tables if api == "arrow" else consume_records
     with RayqueueReader(topic, {**connection.settings(), "mapped.reads": not no_mapping}) as reader:
@@ -385,8 +386,8 @@ def _prepare_topic(admin: AdminClient, topic: str, partitions: int | None, repli
     replicas = len(found[0].replicas)
     layout = f"{output.count_text(len(found), 'partition')} with {output.count_text(replicas, 'replica')}"
     if partitions not in (None, len(found)) or replication_factor not in (None, replicas):
-        advice = f"Choose another topic with --topic, or run 'rayqueue topic delete {topic}' first."
-        raise RayQueueError(f"Topic {topic!r} already exists, and has {layout}. {for_this_cluster(advice)}")
+        advice = f"Choose another topic with --topic, or run {advised('topic delete', topic)} first."
+        raise RayQueueError(f"Topic {topic!r} already exists, and has {layout}. {advice}")
     output.info(f"Writing to topic {topic!r}, which has {layout}.")
 
 

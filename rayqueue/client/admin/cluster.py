@@ -47,7 +47,10 @@ async def describe_servers(core: AdminCore) -> ClusterStatus:
     metadata = await core.bounded(core.metadata.refresh(None, index))
     status = HealthModel(metadata).status(report, wall_ms())
     url = format_urls(status.bootstrap_servers, uses_tls=core.network.security.tls)
-    return dataclasses.replace(status, schema_registry_url=url)
+    config = core.network.config
+    if config.bootstrap_servers == "auto":
+        return dataclasses.replace(status, schema_registry_url=url, name=config.cluster)
+    return dataclasses.replace(status, schema_registry_url=url, queried_address=config.bootstrap_servers)
 
 
 async def elect_leaders(core: AdminCore, partitions: Iterable[PartitionLike] | None, unclean: bool) -> int:

@@ -6,11 +6,11 @@ Lag alone is no problem, and neither is an application that was stopped on purpo
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.commands import advised
 from rayqueue._internal.error_text import printable
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
@@ -125,11 +125,9 @@ def _holding_advice(stage: StageStatus, argument: str) -> str:
         remedy = "Deploy it again"
     elif stage.state == "paused":
         remedy = "Resume it"
-    deletion = f"stage delete {argument}" if argument else f"group delete {shlex.quote(stage.group_id)}"
-    return (
-        f"{remedy}. To let retention delete the records that it has not processed, run 'rayqueue {deletion}' or "
-        f"'rayqueue topic alter-config {stage.source} --config retention.wait.for.stages=false'."
-    )
+    deletion = advised("stage delete", argument) if argument else advised("group delete", stage.group_id)
+    release = advised("topic alter-config", stage.source, config="retention.wait.for.stages=false")
+    return f"{remedy}. To let retention delete the records that it has not processed, run {deletion} or {release}."
 
 
 def _sharing_advice(reader: StageStatus, stages: Sequence[StageStatus]) -> str:
@@ -138,7 +136,7 @@ def _sharing_advice(reader: StageStatus, stages: Sequence[StageStatus]) -> str:
     for awaited in chain:
         chain += [stage for stage in stages if stage.waiting_for == awaited.label and stage not in chain]
     commands = [
-        f"'rayqueue stage scale {command_argument(stage, stages)} 0 {stage.concurrency[1]}'"
+        advised("stage scale", command_argument(stage, stages), 0, stage.concurrency[1])
         for stage in chain
         if stage.kind == "topic" and stage.concurrency and stage.concurrency[0]
     ]
@@ -158,8 +156,8 @@ def _blocked_advice(wait: RoomWait, stages: Sequence[StageStatus]) -> str:
         remedies.append(_sharing_advice(reader, stages))
     elif wait.name and not wait.is_stage_running:
         remedies.append(
-            f"The stage {wait.name!r} is not running. Resume or deploy it, or run 'rayqueue stage delete "
-            f"{shlex.quote(wait.name)}' if you no longer need it."
+            f"The stage {wait.name!r} is not running. Resume or deploy it, or run "
+            f"{advised('stage delete', wait.name)} if you no longer need it."
         )
     if wait.unlimited_topics:
         remedies.append(
@@ -190,8 +188,8 @@ def stage_finding(
         description = f"{owner} does not read some files, because they no longer begin with their written rows."
         advice = (
             "To read each replaced file as a new one, deploy the source with allow_overwrites=True or "
-            f"--allow-overwrites. Run 'rayqueue ingest list {argument}' to see the files, and 'rayqueue ingest retry "
-            f"{argument} PATH --rows none' to omit the present version of one."
+            f"--allow-overwrites. Run {advised('ingest list', argument)} to see the files, and "
+            f"{advised('ingest retry', argument, 'PATH', rows='none')} to omit the present version of one."
         )
         return Finding("stages", printable(description), printable(advice))
     description, advice = _STAGE_TEXTS[problem]
@@ -201,15 +199,15 @@ def stage_finding(
         description += f" {_holding_text(stage, group)}"
     advice = advice.format(function=stage.deploying_function)
     if not argument:
-        advice += f" If you no longer need it, run 'rayqueue group delete {shlex.quote(stage.group_id)}'."
+        advice += f" If you no longer need it, run {advised('group delete', stage.group_id)}."
     else:
         if stage.error:
-            advice += f" Run 'rayqueue stage describe {argument}' to see the last error."
+            advice += f" Run {advised('stage describe', argument)} to see the last error."
         # Only the entry of a stage can store that it was stopped, and a stop changes nothing about retention.
         if problem != OVERTAKEN and not stage.held_bytes and group.stored_stage is not None:
-            advice += f" To leave it stopped, run 'rayqueue stage stop {argument}'."
+            advice += f" To leave it stopped, run {advised('stage stop', argument)}."
         if stage.state in INACTIVE_STATES:
-            advice += f" If you no longer need it, run 'rayqueue stage delete {argument}'."
+            advice += f" If you no longer need it, run {advised('stage delete', argument)}."
     reason = " ".join(stage.reason.split())
     if reason and not reason.endswith("."):
         reason += "."
@@ -239,7 +237,7 @@ def _member_findings(group: GroupDescription) -> Iterator[Finding]:
 def _stream_findings(group: GroupDescription) -> Iterator[Finding]:
     """Yields the reason why a stream without members has stopped or cannot start, if there is one."""
     offsets = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STREAM_MARK]
-    deletion = f"If you no longer need the stream, run 'rayqueue group delete {shlex.quote(group.group)}'."
+    deletion = f"If you no longer need the stream, run {advised('group delete', group.group)}."
     if overtaken := [offset for offset in offsets if count_missed(offset)]:
         yield Finding(
             "groups",

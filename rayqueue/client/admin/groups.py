@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.commands import advised
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupSummary
@@ -52,7 +53,7 @@ async def describe_group(core: AdminCore, group: str) -> GroupDescription:
         response, shares = await group_state(core, group)
     except GroupNotFound:
         if (topic := (await core.all_topics()).get(group)) is not None and topic.is_queue:
-            raise GroupNotFound(f"{group!r} is a queue. Run `rayqueue queue describe {group}`.") from None
+            raise GroupNotFound(f"{group!r} is a queue. Run {advised('queue describe', group)}.") from None
         raise
     known = await core.all_topics()
     topics = descriptions.group_topics(response, known, {topic.topic_id: topic for topic in known.values()})

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-import shlex
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import msgspec
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.groups import delete_group, describe_group, list_groups
@@ -439,7 +439,7 @@ async def entry_of(core: AdminCore, stage: StageStatus) -> DescribedStage:
     if group.stage is None:
         raise UnsupportedVersion(
             f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with "
-            f"{stage.deploying_function}, or run 'rayqueue stage delete {shlex.quote(stage.label)}'."
+            f"{stage.deploying_function}, or run {advised('stage delete', stage.label)}."
         )
     return group.stage
 

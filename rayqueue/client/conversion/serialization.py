@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.json_encoding import encode_json
@@ -219,7 +220,7 @@ def record_too_large(record: str, size: int, limit: str, topic: str) -> RecordTo
     return RecordTooLarge(
         f"{problem} Send smaller records, or raise each of three limits that is below {needed_mib}MiB, in this order. "
         "For the cluster, run `rayqueue config set socket.request.max.bytes=SIZE` (the default is 100MiB). For the "
-        f"topic, run `rayqueue topic alter-config {topic} max.message.bytes=SIZE`. For the producer, set "
+        f"topic, run {advised('topic alter-config', topic, 'max.message.bytes=SIZE')}. For the producer, set "
         "buffer.memory (the default is 64MiB)."
     )
 

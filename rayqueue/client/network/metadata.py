@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.network.client import NetworkClient, Security
 from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.config.names import check_topic_name
@@ -293,7 +294,7 @@ class ClusterMetadata:
         similar = difflib.get_close_matches(name, names, n=1)
         hint = f" Did you mean {similar[0]!r}?" if similar else ""
         raise UnknownTopicOrPartition(
-            f"Topic {name!r} does not exist.{hint} To create it, use `rayqueue topic create {name}` or "
+            f"Topic {name!r} does not exist.{hint} To create it, use {advised('topic create', name)} or "
             f"AdminClient().create_topic({name!r})."
         )
 

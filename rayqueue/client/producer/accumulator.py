@@ -52,6 +52,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.commands import advised
 from rayqueue.client.conversion.name_changes import convert_by_name, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
@@ -381,7 +382,7 @@ class ProducerTopic:
         """Returns the error for a partition that the topic does not have."""
         return UnknownTopicOrPartition(
             f"Topic {self.name!r} has partitions 0 to {self.partition_count - 1}, not {partition!r}. To add "
-            f"partitions, run `rayqueue topic add-partitions {self.name} TOTAL`."
+            f"partitions, run {advised('topic add-partitions', self.name, 'TOTAL')}."
         )
 
 

@@ -11,6 +11,8 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
+from rayqueue._internal.commands import advised
+
 log = logging.getLogger("rayqueue.producer")
 
 
@@ -51,8 +53,9 @@ class ExpiryWarnings:
             topic,
             f"A record for topic {topic!r} has the timestamp {moment:%Y-%m-%d %H:%M:%S} UTC, which is older than the "
             f"topic's retention.ms={limit_ms}. Retention can delete such records within seconds. To keep them, run "
-            f"`rayqueue topic alter-config {topic} retention.ms=-1` before you write them. To count their age from "
-            "the time of the write instead, set message.timestamp.type=LogAppendTime, which replaces their timestamps.",
+            f"{advised('topic alter-config', topic, 'retention.ms=-1')} before you write them. To count their age "
+            "from the time of the write instead, set message.timestamp.type=LogAppendTime, which replaces their "
+            "timestamps.",
         )
 
     def add(self, topic: str, message: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,6 +15,7 @@ from typing import Any, BinaryIO, NamedTuple
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue._internal.commands import advised
 from rayqueue._internal.error_text import printable
 from rayqueue.admin import AdminClient
 from rayqueue.errors import SchemaMismatch, TopicAlreadyExists
@@ -235,7 +235,7 @@ class FileSource:
         return ""
 
     def _omit_command(self, path: str) -> str:
-        return f"'rayqueue ingest retry {shlex.quote(self._spec.label)} {printable(shlex.quote(path))} --rows none'"
+        return advised("ingest retry", self._spec.label, path, rows="none")
 
     def close(self) -> None:
         self._progress = iter(())

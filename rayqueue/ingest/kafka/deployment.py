@@ -11,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue._internal.commands import advised
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import check_text
 from rayqueue.client.producer.expiry import age_limit_ms
@@ -171,12 +172,10 @@ def _warn_about_retention(target: TopicInfo, kafka_topic: KafkaTopic) -> None:
     if limit_ms >= 0 and not 0 <= kafka_limit_ms <= limit_ms:
         log.warning(
             "The Kafka topic can have records that are older than the retention.ms=%d of the target %r. They keep "
-            "their timestamps, so retention deletes them within seconds. To keep them, run 'rayqueue topic "
-            "alter-config %s retention.ms=%d'.",
+            "their timestamps, so retention deletes them within seconds. To keep them, run %s.",
             limit_ms,
             target.name,
-            target.name,
-            kafka_limit_ms,
+            advised("topic alter-config", target.name, f"retention.ms={kafka_limit_ms}"),
         )
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import enum
 import logging
-import shlex
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from rayqueue._internal.commands import advised
 from rayqueue.data.topic_range import OnMissing
 from rayqueue.ingest.source import Backlog, Shard, Step
 from rayqueue.protocol.ledger import (
@@ -310,7 +310,7 @@ class KafkaSourceState:
 
     def _lost_position(self, reason: str) -> InputFailed:
         advice = (
-            f"Run 'rayqueue stage delete {shlex.quote(self._label)}', and deploy the source again. It then copies "
+            f"Run {advised('stage delete', self._label)}, and deploy the source again. It then copies "
             "the whole topic, or only its new records with auto.offset.reset=latest. The target keeps its records."
         )
         return InputFailed(CallFailed.of_deployment(reason, advice))

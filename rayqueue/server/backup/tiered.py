@@ -14,6 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.commands import advised
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import CorruptRemoteObject, StorageError, UnsupportedVersion
 from rayqueue.format.backup import BackupIndex, BackupStore, PartitionKey
@@ -176,7 +177,7 @@ def _describe_loss(directory: RemoteTopic, topic: Topic) -> str:
         with StorePool(THREADS, "check") as pool:
             missing = list(pool.map(partial(missing_files, directory, topic), range(len(topic.partitions))))
     except CorruptRemoteObject as error:
-        return f"{error} Put the manifest back, or run 'rayqueue topic rebuild-manifests {topic.name}'."
+        return f"{error} Put the manifest back, or run {advised('topic rebuild-manifests', topic.name)}."
     ends = {(topic.name, partition): files[-1].end_offset for partition, files in enumerate(missing) if files}
     if not ends:
         return ""
@@ -358,7 +359,7 @@ def take_history(
         abandoned.append(AbandonedTopic(stored.name, uri, stored.generation))
         warnings.append(
             f"The backup lacks a tiered history of topic {stored.name!r}, whose files stay in the store. To read them "
-            f"or to delete them, run 'rayqueue topic restore NEW_NAME {uri} --force' first."
+            f"or to delete them, run {advised('topic restore', 'NEW_NAME', uri, force=True)} first."
         )
     if claimed.relocated:
         state.replay_all(records)

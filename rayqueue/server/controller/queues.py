@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
 from rayqueue.config.topic import QUEUE_FORMAT
@@ -95,11 +96,9 @@ def check_dead_letter_topic(state: ClusterState, name: str) -> None:
     """Raises `ConfigError` unless a topic can receive dead letters."""
     topic = state.topics.get(name)
     if topic is None or not state.topic_config(topic).errors_deadletterqueue_group_enable:
-        raise ConfigError(
-            f"The dead-letter topic {name!r} must exist and have errors.deadletterqueue.group.enable=true. Run "
-            f"`rayqueue topic {'create' if topic is None else 'alter-config'} {name} "
-            "--config errors.deadletterqueue.group.enable=true`."
-        )
+        setting = "errors.deadletterqueue.group.enable=true"
+        command = advised("topic create" if topic is None else "topic alter-config", name, config=setting)
+        raise ConfigError(f"The dead-letter topic {name!r} must exist and have {setting}. Run {command}.")
     if topic.typed or state.topic_config(topic).compacted:
         raise ConfigError(f"The dead-letter topic {name!r} must be neither typed nor compacted. Choose another topic.")
 

@@ -15,6 +15,7 @@ from typing import Literal, get_args
 
 from msgspec.structs import replace
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.listeners import PORT_MAX
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -222,11 +223,11 @@ def _change_by_start(state: ClusterState, request: StartSettings) -> SettingsRec
     if names:
         name = names[0]
         value = changed.values.get(names[0])
-        command = f"unset {name}" if value is None else f"set {name}={value}"
+        command = advised("config unset", name) if value is None else advised("config set", f"{name}={value}")
         raise ConfigError(
             f"A start cannot change {', '.join(names)} of an existing cluster in this way, because the change can "
             "delete records or removes a protection. Nothing was changed. Start the cluster without the setting. If "
-            f"you want the change, then run 'rayqueue config {command}'."
+            f"you want the change, then run {command}."
         )
     return changed
 

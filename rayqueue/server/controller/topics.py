@@ -18,6 +18,7 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
 from rayqueue.config.group import DEAD_LETTER_SETTING
 from rayqueue.config.iceberg import catalog_location, missing_catalog_message, table_name
@@ -457,7 +458,7 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
             if (queue := dependent_queues.get(name)) is not None:
                 raise InvalidTopic(
                     f"Cannot delete {name!r}, because it receives the dead letters of the queue {queue!r}. Remove its "
-                    f"items with get(), or delete both with `rayqueue queue delete {queue}`."
+                    f"items with get(), or delete both with {advised('queue delete', queue)}."
                 )
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))

@@ -14,6 +14,7 @@ import logging
 from collections.abc import Callable
 
 from rayqueue._internal.backoff import doubled
+from rayqueue._internal.commands import advised
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
 from rayqueue.format.log.checkpoint import ANY_OFFSET
@@ -84,7 +85,7 @@ class LogHealth:
         if self.suspect and not self.has_other_copy:
             return (
                 f"{self.suspect} No other replica is known to be complete, so nothing was deleted. To continue without "
-                f"the lost records, stop the broker and run `rayqueue log salvage {self._partition.directory}`."
+                f"the lost records, stop the broker and run {advised('log salvage', self._partition.directory)}."
             )
         if self.suspect:
             return f"{self.suspect} The replica will copy the partition again from another leader."

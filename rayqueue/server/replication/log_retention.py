@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shlex
 from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.topic import RetentionLimits
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
 from rayqueue.format.log.transactions import AbortedTransactions
@@ -266,7 +266,7 @@ class LogRetention:
                 raise StorageError(
                     f"Partition {self._partition} rejects writes, because the disk of broker {self._context.broker_id} "
                     f"is almost full and the stage {hold.name!r} holds records beyond the retention. Let the stage "
-                    f"catch up, run 'rayqueue stage delete {shlex.quote(hold.name)}', or add disk space."
+                    f"catch up, run {advised('stage delete', hold.name)}, or add disk space."
                 )
 
     def measure_backlog(self, log: Log, offset: int, limit: int, aborted: AbortedTransactions) -> BacklogResult:

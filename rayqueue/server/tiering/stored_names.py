@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 
+from rayqueue._internal.commands import advised
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnsupportedVersion
 from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor, topic_directories
 from rayqueue.format.tiered.store import open_store
@@ -58,7 +58,7 @@ def _name_in_use(state: ClusterState, name: str, directory: RemoteTopic) -> Conf
     restored_name = "NEW_NAME" if name in state.topics else name
     return ConfigError(
         f"Topic {name!r} cannot be tiered, because the store has a topic of another cluster with this name. To "
-        f"continue that topic, run `rayqueue topic restore {restored_name} {shlex.quote(directory.uri)}`, with --force "
+        f"continue that topic, run {advised('topic restore', restored_name, directory.uri)}, with --force "
         "if its cluster is lost. For a new topic, use another name or remote.storage.uri. To discard the stored "
         "records, restore the topic and then delete it."
     )

@@ -25,6 +25,7 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from rayqueue._internal.commands import advised
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
 from rayqueue.format.log.segment import LogSlice
@@ -297,7 +298,7 @@ class PartitionUploader:
     def _lost_manifest_error(self, state: UploadState) -> LostManifest:
         return LostManifest(
             f"The newest manifest of partition {self._partition} in {self.topic.uri} is missing or corrupt. Put it "
-            f"back from a backup of the store, or run 'rayqueue topic rebuild-manifests {state.descriptor.name}'."
+            f"back from a backup of the store, or run {advised('topic rebuild-manifests', state.descriptor.name)}."
         )
 
     async def rebuild(self, state: UploadState) -> bool:
