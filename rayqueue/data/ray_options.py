@@ -23,8 +23,6 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 from typing import Any
 
-import ray
-
 from rayqueue.errors import ConfigError
 
 
@@ -49,7 +47,7 @@ def take_task_options(options: dict[str, Any], parameters: Set[str]) -> dict[str
     if remote_args:
         if "ray_remote_args" not in parameters:
             raise ConfigError(
-                f"Ray {ray.__version__} does not support the options {sorted(remote_args)} for these tasks. Remove "
+                f"The installed Ray does not support the options {sorted(remote_args)} for these tasks. Remove "
                 "them from ray_remote_args. To choose the nodes, use label_selector."
             )
         arguments["ray_remote_args"] = remote_args

@@ -16,6 +16,7 @@ from rayqueue.client.conversion import large_inputs
 from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.errors import SchemaMismatch
 from rayqueue.testing import InProcessCluster
+from tests.support.tensors import Tensor
 
 LIMIT = 100_000
 ROWS = 1000
@@ -89,3 +90,7 @@ def test_divided_table_is_validated_as_a_whole_and_keeps_its_order(tmp_path) -> 
         assert (base_offset, count) == (0, ROWS)
         with Consumer("t", auto_offset_reset="earliest", stop_at="latest", **servers) as consumer:
             assert [message.value["id"] for message in consumer] == list(range(ROWS))
+
+
+def test_tensor_in_a_row_counts_with_its_size():
+    assert large_inputs.estimate_size([{"image": Tensor(np.zeros(1000, np.uint8))}]) == (1, 1000)

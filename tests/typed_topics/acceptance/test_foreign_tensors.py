@@ -15,8 +15,6 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.client.conversion.large_inputs import estimate_size
-from rayqueue.client.conversion.schema_arguments import arrow_schema
 from rayqueue.testing import apply_stage
 from tests.support.env import TIMEOUT, Env, unique_name
 from tests.support.tensors import Tensor, tensor_factory
@@ -165,16 +163,13 @@ def test_serializers_and_queues_accept_tensors(env: Env, tensor):
         queue.put(tensor(MATRIX, is_on_cpu=False))
 
 
-def test_schema_of_a_dataframe_follows_its_tensors(tensor):
+def test_schema_of_a_dataframe_follows_its_tensors(env: Env, tensor):
     def schema_of(tensor: Any) -> pa.Schema:
         cells = {"tokens": tensor(np.array([1], np.int32)), "meta": {"loss": tensor(0.5)}}
-        return arrow_schema(pd.DataFrame({name: np.fromiter([cell], object) for name, cell in cells.items()}))
+        frame = pd.DataFrame({name: np.fromiter([cell], object) for name, cell in cells.items()})
+        return env.admin.describe_topic(env.topic(schema=frame)).schema
 
     assert schema_of(tensor) == schema_of(array)
-
-
-def test_tensor_in_a_row_counts_with_its_size(tensor):
-    assert estimate_size([{"image": tensor(np.zeros(1000, np.uint8))}]) == (1, 1000)
 
 
 @pytest.mark.parametrize("library", ["stand-in", "torch"])
