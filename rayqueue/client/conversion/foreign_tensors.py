@@ -22,7 +22,7 @@ _NUMBER_TYPES = frozenset({int, float})
 
 
 def is_tensor(value: Any) -> bool:
-    return is_tensor_type(type(value))
+    return is_tensor_type(type(value))  # type: ignore[arg-type]
 
 
 @lru_cache(maxsize=1024)

@@ -214,7 +214,7 @@ def converter_for(column: ColumnType) -> _Converter:
     keeps_nan = pa.types.is_floating(column.storage)
 
     def convert_value(value: Any) -> Any:
-        if is_tensor_type(type(value)):
+        if is_tensor_type(type(value)):  # type: ignore[arg-type]
             value = as_numpy(value)
         if value is None or type(value).__name__ in _NULL_CLASS_NAMES:
             return None
