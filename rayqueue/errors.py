@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from rayqueue._internal.error_text import without_passwords
+
 
 class RayQueueError(Exception):
     """The base class of all rayqueue exceptions.
@@ -20,6 +22,10 @@ class RayQueueError(Exception):
 
     code: ClassVar[int] = -1
     retriable: ClassVar[bool] = False
+
+    def __init__(self, *args: object) -> None:
+        # A message often quotes another program, and it reaches logs and the stored status of a stage.
+        super().__init__(*(without_passwords(one) if isinstance(one, str) else one for one in args))
 
 
 class ConfigError(RayQueueError, ValueError):

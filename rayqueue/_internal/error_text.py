@@ -1,4 +1,4 @@
-"""Shortens error messages, and escapes them for a terminal."""
+"""Shortens error messages, hides the passwords in them, and escapes them for a terminal."""
 
 from __future__ import annotations
 
@@ -10,6 +10,21 @@ from datetime import UTC, datetime
 # Azure's URIs have the name of the container in the place of a user. A password can contain slashes.
 _USER_INFO = re.compile(r"(?<!abfs)(?<!abfss)://[^\s/]*@|://[^\s/:]*:\S{0,512}@")
 _QUERY = re.compile(r"(://[^\s?#]{0,512}[?#])[^\s'\"]+")
+# A password in a command line, in an environment variable, in a connection string or in the query of a URI.
+_NAMED_PASSWORD = re.compile(
+    r"""((?i:password|passwd|secret\w{0,16}|signature)=|(?:--|[?&])token=|_TOKEN=|--[a-z-]{0,32}password\ )
+        ("[^"\n]{0,512}"|'[^'\n]{0,512}'|(?!\.\.\.)[^\s&;'"]+)""",
+    re.VERBOSE,
+)
+
+
+def without_passwords(text: str) -> str:
+    """Hides the user and the password of each URI in a text, and each value whose name shows that it is a password.
+
+    Every `RayQueueError` applies this to its message. Call it before you shorten a text, because the rest of a
+    password is not recognized.
+    """
+    return _NAMED_PASSWORD.sub(r"\1***", _USER_INFO.sub("://***@", text))
 
 
 def without_secrets(text: str) -> str:
@@ -19,12 +34,12 @@ def without_secrets(text: str) -> str:
 
 def first_line(error: BaseException) -> str:
     """Returns the first line of an error message. Ray's messages often include a traceback."""
-    return str(error).partition("\n")[0]
+    return without_passwords(str(error).partition("\n")[0])
 
 
 def last_line(error: BaseException) -> str:
     """Returns the last line of an error message. In Ray's messages, it names the cause after the traceback."""
-    return str(error).strip().rpartition("\n")[2]
+    return without_passwords(str(error).strip().rpartition("\n")[2])
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:
@@ -48,7 +63,7 @@ def summary(error: BaseException) -> str:
     """Returns the type of an error and the start of its message, in one line that fits into a status."""
     text = next(_describe(error).format_exception_only()).removeprefix("rayqueue.errors.")
     # The error can come from the user's code, so its message may not be valid Unicode.
-    return text.partition("\n")[0][:500].encode(errors="replace").decode().rstrip(".")
+    return without_passwords(text.partition("\n")[0])[:500].encode(errors="replace").decode().rstrip(".")
 
 
 def current_time() -> str:
@@ -61,7 +76,7 @@ def with_traceback(error: BaseException) -> str:
 
     The text is valid Unicode even if the error's message is not.
     """
-    text = "".join(_describe(error).format()).rstrip().encode(errors="backslashreplace").decode()
+    text = without_passwords("".join(_describe(error).format())).rstrip().encode(errors="backslashreplace").decode()
     # A state machine creates errors without raising them, and its output must not depend on the clock.
     return text if error.__traceback__ is None else f"Raised at {current_time()}\n{text}"
 

@@ -5,9 +5,9 @@ is created from it, in this process or in another one, ignores the variables. `C
 """
 
 # Decision: The public constructors and functions call `with_environment`, whose result always names a cluster. Handles
-#   and stages store that result. `Config.parse` reads no variable. The variables for the login and for TLS apply only
-#   together with `RAYQUEUE_BOOTSTRAP`. `rayqueue.start` does not override the variable, and warns if it names another
-#   cluster.
+#   and stages store that result. `Config.parse` reads no variable. The variables for a user's login and for TLS apply
+#   only together with `RAYQUEUE_BOOTSTRAP`. `rayqueue.start` does not override the variable, and warns if it names
+#   another cluster.
 # Reason: Ray's workers inherit the environment of `ray start`. If each process read the variable, a pickled queue or a
 #   restarted stage could move to another cluster, and a password could go to a cluster for which it was not meant. An
 #   override by `start` would apply only to the driver, so the driver and its tasks would write to different clusters.
@@ -29,7 +29,8 @@ def with_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the settings with `RAYQUEUE_BOOTSTRAP`, unless they contain `bootstrap.servers` or `cluster`.
 
     The variables for the login and for TLS belong to that address, so they apply only together with it. An explicit
-    setting takes precedence over its variable.
+    setting takes precedence over its variable. `RAYQUEUE_TOKEN` applies to any address, because a client in this
+    process would read it too.
 
     Raises:
         ConfigError: The environment has a user name without a password.
@@ -37,7 +38,9 @@ def with_environment(settings: Mapping[str, Any]) -> dict[str, Any]:
     servers = os.environ.get(BOOTSTRAP_VARIABLE)
     given = _attributes(settings)
     if not servers or _names_cluster(given):
-        return without_environment(settings)
+        has_address = given.get("bootstrap_servers") not in (None, "auto")
+        lacks_login = "token" not in given and "sasl_username" not in given
+        return (_variables("token") if has_address and lacks_login else {}) | without_environment(settings)
     found = {"bootstrap_servers": servers} | _login(given) | _encryption(given)
     return {name: value for name, value in found.items() if name not in given} | dict(settings)
 

@@ -86,7 +86,7 @@ class RecordFilter:
     def __init__(self, layout: StorageLayout, text: str) -> None:
         try:
             conditions = msgspec.json.decode(text or "[]", type=list[FilterCondition])
-        except (msgspec.DecodeError, UnicodeError) as error:
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
             raise ConfigError(f"The filter is not valid: {error}") from error
         if len(conditions) > MAX_CONDITIONS:
             raise ConfigError(f"A filter can have {MAX_CONDITIONS} conditions, not {len(conditions)}.")

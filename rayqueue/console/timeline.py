@@ -17,10 +17,12 @@ from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import NO_LEADER, PartitionRecord, Record, RemoveTopicRecord, SchemaRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.controller import DrainReason
+from rayqueue.protocol.groups import process_of_member
 
 MAX_EVENTS = 500
 MAX_NAMES = 3  # A message lists this many partitions, topics or members, and counts the others.
 MAX_NAME_CHARACTERS = 80
+MAX_MEMBER_CHARACTERS = 3 * MAX_NAME_CHARACTERS
 MAX_REBALANCES_PER_SAMPLE = 10
 
 _DRAINS = {
@@ -242,9 +244,9 @@ def _describe_rebalance(old: GroupDescription | None, new: GroupDescription) -> 
     after = {member.member_id: member for member in new.members}
     causes = []
     if joined := [_member_name(member) for key, member in after.items() if key not in before]:
-        causes.append(f"{_enumerate(joined)} joined")
+        causes.append(f"{_enumerate(joined, MAX_MEMBER_CHARACTERS)} joined")
     if left := [_member_name(member) for key, member in before.items() if key not in after]:
-        causes.append(f"{_enumerate(left)} left")
+        causes.append(f"{_enumerate(left, MAX_MEMBER_CHARACTERS)} left")
     name = _enumerate([new.group])
     if causes:
         count = f"{len(after) or 'no'} member{'' if len(after) == 1 else 's'}"
@@ -256,16 +258,21 @@ def _describe_rebalance(old: GroupDescription | None, new: GroupDescription) -> 
 
 
 def _member_name(member: GroupMember) -> str:
-    return member.instance_id or member.client_id or member.member_id
+    """Returns a name such as "billing on web-1 (process 4711, member 3f2a9c1d)". Most members share their client id."""
+    pid = process_of_member(member.member_id)
+    # The id of a classic member starts with its client id.
+    details = f"member {member.member_id[-8:]}" if pid is None else f"process {pid}, member {member.member_id[:8]}"
+    name = _shorten(member.instance_id or member.client_id or "a client", MAX_NAME_CHARACTERS)
+    return f"{name} on {_shorten(member.host, MAX_NAME_CHARACTERS)} ({details})"
 
 
 def _shorten(text: str, characters: int) -> str:
     return text if len(text) <= characters else f"{text[:characters]}…"
 
 
-def _enumerate(names: list[str]) -> str:
+def _enumerate(names: list[str], characters: int = MAX_NAME_CHARACTERS) -> str:
     """Formats names as in "a, b and c" or "a, b, c and 7 more"."""
-    shown = [_shorten(name, MAX_NAME_CHARACTERS) for name in names[:MAX_NAMES]]
+    shown = [_shorten(name, characters) for name in names[:MAX_NAMES]]
     if len(names) > MAX_NAMES:
         shown.append(f"{len(names) - MAX_NAMES:,} more")
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)

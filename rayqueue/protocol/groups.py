@@ -6,12 +6,19 @@ leads the partition serves the group. An `error` field holds an error code, whic
 
 from __future__ import annotations
 
+import os
 import re
+import uuid
+from typing import Annotated, TypeVar
+
+import msgspec
 
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.stages import DescribedStage
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+
+T = TypeVar("T")
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -107,6 +114,17 @@ class RayProcess(FrozenApiMessage, frozen=True):
 
     job_id: Name = ""
     actor_id: Name = ""
+
+
+def new_member_id() -> str:
+    """Returns a unique id for a member. It ends with the process id, as Kafka's ids start with the client id."""
+    return f"{uuid.uuid4().hex}-pid{os.getpid()}"
+
+
+def process_of_member(member_id: str) -> int | None:
+    """Returns the process id in a result of `new_member_id`, or None for the member of another client."""
+    match = re.fullmatch("[0-9a-f]{32}-pid([0-9]{1,10})", member_id)
+    return None if match is None else int(match[1])
 
 
 class GroupHeartbeatRequest(ApiMessage):
@@ -218,6 +236,18 @@ def pipeline_mark(metadata: str) -> str:
         return STREAM_MARK
     match = _PIPELINE_TYPE.match(metadata)
     return "" if match is None else match[0] + "}"
+
+
+# A figure in the metadata of an offset. Any consumer can commit any text, so a view must not trust it.
+Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+def decode_progress(metadata: str, kind: type[T]) -> T | None:
+    """Decodes the JSON in the metadata of a pipeline's offset. Returns None if no pipeline would have written it."""
+    try:
+        return msgspec.json.decode(metadata, type=kind)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None
 
 
 class OffsetCommitRequest(ApiMessage):

@@ -26,6 +26,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from rayqueue._internal.error_text import without_passwords
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
 from rayqueue.ray_api import private
 
@@ -95,11 +96,12 @@ def check_node(node_id: str, runtime_env: RuntimeEnv | None = None) -> None:
     try:
         tasks, errors = run_on_nodes({node_id: submit}, PROCESS_TIMEOUT_S, runtime_env)
     except ValueError as invalid:
-        raise ConfigError(f"Ray rejects the runtime_env: {invalid}") from invalid
+        raise ConfigError(f"Ray rejects the runtime_env: {invalid}") from None
     if errors:
         raise errors[node_id]
     if error := tasks[node_id].future().exception():
-        raise ConfigError(f"Ray cannot install the runtime_env, or cannot start a process in it: {error}") from error
+        # Ray's error is not attached as the cause, because a traceback would show the passwords in it.
+        raise ConfigError(f"Ray cannot install the runtime_env, or cannot start a process in it: {error}")
 
 
 def run_on_nodes(
@@ -188,7 +190,9 @@ def _try_command(node_id: str, runtime_env: RuntimeEnv | None, command: str) -> 
             )
         if result.returncode == 0:
             return ""
-        output = " ".join(result.stderr[-MAX_OUTPUT_CHARACTERS:].split())
+        words = result.stderr[-MAX_OUTPUT_CHARACTERS:].split()
+        is_cut = len(result.stderr) > MAX_OUTPUT_CHARACTERS  # The first word can then be the rest of a password.
+        output = " ".join(words[1:] if is_cut else words)
         return f"The command exits with status {result.returncode} and the output {output!r}."
 
     # With an empty command, the task uses the node's own interpreter, but keeps the directory and the variables.
@@ -204,7 +208,7 @@ def _describe_log(node_id: str) -> str:
     is_local = not private.uses_ray_client() and node_id == ray.get_runtime_context().get_node_id()
     if is_local and (directory := private.log_directory()):
         with suppress(OSError), open(directory / "raylet.err", "rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - MAX_OUTPUT_CHARACTERS))
-            if output := file.read().decode(errors="replace").strip():
+            file.seek(max(0, file.seek(0, os.SEEK_END) - 2 * MAX_OUTPUT_CHARACTERS))
+            if output := without_passwords(file.read().decode(errors="replace"))[-MAX_OUTPUT_CHARACTERS:].strip():
                 return f"The log {file.name} ends with:\n{output}"
     return "The file raylet.err in Ray's log directory on that node has the output of the failed processes."

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import ray
 
+from rayqueue._internal.error_text import without_passwords
+
 log = logging.getLogger("rayqueue.cluster")
 
 P = ParamSpec("P")
@@ -142,9 +144,9 @@ def actor_table() -> tuple[ActorEntry, ...]:
 def _start_error(cause: Any) -> str:
     if cause.HasField("creation_task_failure_context"):
         traceback = cause.creation_task_failure_context.formatted_exception_string
-        return traceback.strip().rpartition("\n")[2]
+        return without_passwords(traceback.strip().rpartition("\n")[2])
     if cause.HasField("runtime_env_failed_context"):
-        return cause.runtime_env_failed_context.error_message
+        return without_passwords(cause.runtime_env_failed_context.error_message)
     return ""
 
 

@@ -93,7 +93,7 @@ def _reconnect_with_uv_hook(shows_output: bool) -> None:
     except (RuntimeError, ValueError, ray.exceptions.RuntimeEnvSetupError, ClusterNotRunning) as error:
         # Ray Client reports an environment in which its server cannot start as a failed connection.
         cause = error.__cause__ if isinstance(error, ClusterNotRunning) else error
-        raise ConfigError(f"Ray cannot use a copy of the uv project: {cause} {environments.UV_ADVICE}") from error
+        raise ConfigError(f"Ray cannot use a copy of the uv project: {cause} {environments.UV_ADVICE}") from None
 
 
 def try_attach() -> bool:

@@ -35,7 +35,14 @@ from rayqueue.errors import (
 )
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
 from rayqueue.protocol.backlog import RoomWait
-from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.protocol.groups import (
+    SHARE_GROUP,
+    STAGE_MARK,
+    Count,
+    DescribeGroupResponse,
+    decode_progress,
+    pipeline_mark,
+)
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.protocol.stages import (
     FINAL_STATES,
@@ -83,18 +90,18 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
 
     target: str
     name: str = ""
-    records_in: int = 0
-    records_out: int = 0
-    dead_letters: int = 0
+    records_in: Count = 0
+    records_out: Count = 0
+    dead_letters: Count = 0
     error: str = ""
-    resent: int = 0
-    resend_position: tuple[str, int, int] | None = None
+    resent: Count = 0
+    resend_position: tuple[str, Count, Count] | None = None
     origin: str = ""
-    lag: int | None = None
-    failed_files: int = 0
-    missed: int = 0
-    ignored_files: int = 0
-    changed_files: int = 0
+    lag: Count | None = None
+    failed_files: Count = 0
+    missed: Count = 0
+    ignored_files: Count = 0
+    changed_files: Count = 0
 
     def encode(self) -> str:
         """Returns the metadata string."""
@@ -105,10 +112,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         """Returns the progress in the metadata of an offset, or None if a stage has not committed that offset."""
         if not metadata or not metadata.startswith('{"type":"rayqueue.stage"'):
             return None
-        try:
-            return msgspec.json.decode(metadata, type=StageProgress)
-        except msgspec.DecodeError:
-            return None
+        return decode_progress(metadata, StageProgress)
 
 
 def metadata_after_reset(metadata: str) -> str:

@@ -37,7 +37,6 @@ import logging
 import math
 import os
 import socket
-import uuid
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -87,6 +86,7 @@ from rayqueue.protocol.groups import (
     MemberDescription,
     SubscribedExpression,
     assigned_partitions,
+    new_member_id,
 )
 
 log = logging.getLogger("rayqueue.consumer")
@@ -176,7 +176,7 @@ class GroupMembership:
         assert config.group_id is not None
         self._is_supervised = is_supervised
         self.group_id = config.group_id
-        self.member_id = str(uuid.uuid4())
+        self.member_id = new_member_id()
         _local_members[os.getpid(), self.member_id] = self
         self.coordinator = CoordinatorConnection(metadata, config.group_id)
         self.state = MemberState.UNSUBSCRIBED

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import logging
 import math
-import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,7 +26,7 @@ from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.groups import GroupPartition
+from rayqueue.protocol.groups import GroupPartition, new_member_id
 from rayqueue.protocol.share import (
     CANCEL_SHARE_FETCH,
     SHARE_FETCH,
@@ -116,7 +115,7 @@ class ShareFetcher:
     """
 
     def __init__(self, leaders: LeaderClient, group_id: str, max_bytes: int, auto_renew: bool) -> None:
-        self.member_id = uuid.uuid4().hex
+        self.member_id = new_member_id()
         self.acknowledgements = AcknowledgementSender(leaders, group_id, self.member_id, auto_renew)
         self._leaders = leaders
         self._metadata = leaders.metadata

@@ -22,7 +22,14 @@ import ray
 
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.stages import CODE_IS_LOST, STAGE_POLL_INTERVAL_S, STOP_TIMEOUT_S
-from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, UnknownTopicOrPartition, UnsupportedVersion
+from rayqueue.errors import (
+    AuthenticationError,
+    AuthorizationError,
+    ConfigError,
+    RayQueueError,
+    UnknownTopicOrPartition,
+    UnsupportedVersion,
+)
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus
 from rayqueue.health.status import MAX_LISTED
 from rayqueue.operations.replay import recount_letters
@@ -89,6 +96,7 @@ class _ClusterView:
         problem: Why the cluster has not responded since the supervisor started, or "".
         stage: The description of the stage, or None if there is none or the cluster did not respond.
         partitions: The number of partitions in the source, or 0 if it is unknown.
+        is_refused: Whether the `problem` is a login or a setting that no retry can repair.
         unread_columns: The columns that the source has gained, unless the user has selected the columns.
         backlog_rate: The speed that the descriptions show.
         described_s: The monotonic time of the last request for the description. The supervisor sends one at its start.
@@ -99,6 +107,7 @@ class _ClusterView:
         self.control = StageControl()
         self.is_draining = False
         self.problem = ""
+        self.is_refused = False
         self.stage: StageStatus | None = None
         self.partitions = 0
         self.unread_columns: list[str] = []
@@ -133,11 +142,13 @@ class _ClusterView:
             # The workers report a later outage themselves. These two cases keep the workers from starting.
             if not self._has_responded or request.deployment is not None:
                 self.problem = f"It cannot register with the cluster: {summary(error)}."
+                self.is_refused = isinstance(error, AuthenticationError | ConfigError) and not self._has_responded
             raise
         self.entry = response.entry
         self.control = response.control
         self.is_draining = response.is_draining
         self._has_responded = True
+        self.is_refused = False
         self.problem = ""
 
     async def try_update(self, **changes: Any) -> bool:
@@ -319,6 +330,8 @@ class Supervisor:
 
     async def await_deployment(self) -> Fields:
         """Works like `describe`, and shows that the call of `map_topic` still waits for the outcome."""
+        if self._cluster.is_refused:  # Without a caller, the supervisor has restarted, and it keeps retrying.
+            self._fail(f"The supervisor of the stage cannot log in. {self._cluster.problem}")
         description = await self.describe()
         self._rollout.on_caller_poll(time.monotonic(), will_return=description["is_blocked"])
         return description

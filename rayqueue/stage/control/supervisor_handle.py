@@ -155,7 +155,7 @@ def _result(reference: Any, timeout_s: float) -> Any:
     except TimeoutError:
         raise RequestTimeout(f"The supervisor of the stage did not respond within {timeout_s:g} s.") from None
     except ray.exceptions.RuntimeEnvSetupError as error:
-        raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from error
+        raise StageFailed(f"Failed to install the runtime_env of the stage: {last_line(error)}\n{error}") from None
     except ray.exceptions.RayActorError as error:
         if error.actor_init_failed:
             raise StageFailed(f"Failed to start the stage: {last_line(error)}\n{error}") from error

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -127,7 +126,7 @@ class ShareClient:
         self.network = NetworkClient(AdminConfig.parse(SETTINGS), self.scheduler, open_stream, seed=seed)
         self.metadata = ModelMetadata(self.network, cluster)
         self.leaders = LeaderClient(self.metadata)
-        with patch("uuid.uuid4", lambda: SimpleNamespace(hex=name)):
+        with patch("rayqueue.client.share.fetcher.new_member_id", lambda: name):
             self.fetcher = ShareFetcher(self.leaders, GROUP, max_bytes, auto_renew)
 
     async def open(self) -> None:
