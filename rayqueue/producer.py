@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
-from rayqueue.client.conversion.large_inputs import open_stream
+from rayqueue.client.conversion.exports import open_stream
 from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
@@ -369,7 +369,8 @@ class Producer(BaseProducer[BlockingDriver]):
         state, partition = self._call(partial(self._core.find_topic, topic, partition))
         reader = open_stream(data)
         if reader is not None:
-            return self._append_stream(topic, TableStream(self._core, state, reader, key_column, partition))
+            with reader:
+                return self._append_stream(topic, TableStream(self._core, state, reader, key_column, partition))
         return self._append_table(
             topic, self._call(partial(self._core.prepare_table, state, data, key_column, partition))
         )

@@ -86,7 +86,8 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
-from rayqueue.client.conversion.large_inputs import estimate_size, is_pandas, open_stream
+from rayqueue.client.conversion.exports import is_pandas, open_stream
+from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.kafka_names import methods_reject_kafka_names, rejects_kafka_names
@@ -1139,7 +1140,8 @@ class Producer(BaseProducer[AsyncioDriver]):
             # Opening a stream can execute a query.
             reader = None if _is_small(data) else await asyncio.to_thread(open_stream, data)
             if reader is not None:
-                return await self._append_stream(TableStream(core, state, reader, key_column, partition))
+                with reader:
+                    return await self._append_stream(TableStream(core, state, reader, key_column, partition))
             prepare = partial(core.prepare_table, state, key_column=key_column, partition=partition)
             return AsyncBatchFuture(topic, await self._append_table(prepare, data, deadline))
 

@@ -60,6 +60,7 @@ from rayqueue.data.topic_range import (
 from rayqueue.errors import ConfigError, RangeChanged
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
 from rayqueue.format.schema.column_types import ColumnType, has_bitmap, normalize, with_fields
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 from rayqueue.format.schema.log_schema import KAFKA_COLUMNS, MetadataColumns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.protocol.controller import BrokerInfo, PartitionInfo
@@ -661,12 +662,14 @@ def with_schema(table: pa.Table, schema: pa.Schema) -> pa.Table:
     task, because they depend on where the records were stored, and on which of them were decoded together. Only
     bitmaps, dictionaries and views make the size depend on the chunks, so other columns are not copied.
     """
+    # `copy_unsafe_slices` would divide every column at the chunks of all others.
+    shares_chunks = any(map(has_nested_fixed_lists, schema.types))
     columns = []
     for column, given, wanted in zip(table.columns, table.schema, map(ColumnType, schema), strict=True):
         stored = column_to_storage(column, ColumnType(given))
-        depends_on_chunks = wanted.has_encoded_values or any(map(has_bitmap, stored.chunks))
+        depends_on_chunks = shares_chunks or wanted.has_encoded_values or any(map(has_bitmap, stored.chunks))
         columns.append(to_declared(normalize(stored) if depends_on_chunks else stored, wanted))
-    return pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns))
+    return copy_unsafe_slices(pa.Table.from_arrays(columns, schema=allowing_nulls(schema, columns)))
 
 
 def rebatch(tables: Iterable[pa.Table], rows: int) -> Iterator[pa.Table]:

@@ -64,6 +64,7 @@ from rayqueue.data.topic_range import (
 )
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
 from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
@@ -482,7 +483,7 @@ def _read_batches(
             for part in plan.batch(shard, step)
             for table in cursor.take(part)
         ]
-        yield concat_tables(tables) if tables else pa.Table.from_batches([], schema)
+        yield copy_unsafe_slices(concat_tables(tables)) if tables else pa.Table.from_batches([], schema)
 
 
 def _read_slices(

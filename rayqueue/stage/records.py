@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.client.conversion.tables import concat_tables
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 
 # A lane is a sequence of records whose results keep their order, such as a partition. The input numbers its lanes.
 Lane = int
@@ -171,10 +172,12 @@ class Batch:
 
     def without_tombstones(self) -> tuple[pa.Table, pa.Table]:
         """Returns the rows of `table` and of `metadata` for the records that the function receives."""
+        table = copy_unsafe_slices(self.table)
         if not self.has_tombstones:
-            return self.table, self.metadata
-        is_live = pc.invert(self.metadata[TOMBSTONE])
-        return self.table.filter(is_live), self.metadata.filter(is_live)
+            return table, self.metadata
+        # Arrow would slice the table at the chunks of a mask.
+        is_live = pc.invert(self.metadata[TOMBSTONE]).combine_chunks()
+        return table.filter(is_live), self.metadata.filter(is_live)
 
     def record_ids(self) -> list[int]:
         """Returns the result of `record_id` for each record."""

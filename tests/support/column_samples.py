@@ -53,6 +53,12 @@ def _tensors(*values: Any) -> pa.Array:
     return _with_null(ArrowTensorArray.from_numpy(ragged if values[0].shape != values[1].shape else np.stack(values)))
 
 
+def _sliced_matrices() -> pa.Array:
+    """Arrow's `take` misreads this slice. The buffer has spare items, so that it does not read foreign memory."""
+    vectors = pa.FixedSizeListArray.from_arrays(pa.array(range(64), pa.int8()), 2)
+    return pa.FixedSizeListArray.from_arrays(vectors, 2, mask=pa.array(np.arange(16) == 2)).slice(1, 3)
+
+
 def _extension(kind: pa.DataType, first: Any, second: Any) -> pa.Array:
     return kind.wrap_array(pa.array([first, None, second], kind.storage_type))
 
@@ -79,6 +85,7 @@ STANDARD = {
         *(pa.array(["ab", None, "a text that is not inlined"], kind) for kind in _TEXTS),
         pa.array([b"ab", None, b"\xff\0"], pa.binary(2)),
         *(pa.array([[1, None], None, [3, 4]], kind) for kind in _LISTS),
+        _sliced_matrices(),
         pa.array([{"a": 1, "b": "x"}, None, {"a": None, "b": "y"}]),
         pa.array([[("a", 1)], None, []], pa.map_(pa.string(), pa.int8(), keys_sorted=True)),
         pa.array(["b", None, "a"], pa.dictionary(pa.int32(), pa.string())),

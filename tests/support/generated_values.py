@@ -1,15 +1,22 @@
-"""Generates schemas with every kind of type that a topic accepts, and tables with awkward values for them."""
+"""Generates schemas with every kind of type that a topic accepts, and tables with awkward values for them.
+
+An array can have nulls and be a slice at every depth. A null can hide values, and lists can skip their first items.
+"""
 
 from __future__ import annotations
 
 import json
 import math
+from collections.abc import Callable
 from decimal import Decimal
+from functools import partial
 from random import Random
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
+
+_Generator = Callable[[Random, pa.Field, int], pa.Array]
 
 LARGE_ID = 1582218195625938945  # A float64 cannot represent it.
 
@@ -49,6 +56,21 @@ LEAVES: dict[pa.DataType, list[Any]] = {
 }
 
 
+_MATRIX = pa.list_(pa.list_(pa.int32(), 2), 3)
+_DENSE_MATRIX = pa.list_(pa.field("item", pa.list_(pa.field("item", pa.int32(), False), 2), False), 3)
+# Arrow misreads a slice of nested fixed-size lists, but only if there are no nulls inside them.
+MATRICES = {
+    "matrix": _MATRIX,
+    "dense": _DENSE_MATRIX,
+    "halves": pa.list_(pa.list_(pa.float16(), 2), 2),
+    "cube": pa.list_(_DENSE_MATRIX, 2),
+    "tensors": pa.list_(pa.fixed_shape_tensor(pa.int32(), [2]), 2),
+    "in_struct": pa.struct({"a": _DENSE_MATRIX}),
+    "in_list": pa.list_(_DENSE_MATRIX),
+    "in_map": pa.map_(pa.string(), _DENSE_MATRIX),
+}
+
+
 def generate_table(random: Random, columns: int, rows: int) -> pa.Table:
     """Returns a table whose first column, `id`, numbers the rows. The other columns have random types and values."""
     fields = [pa.field("id", pa.int64())]
@@ -58,6 +80,23 @@ def generate_table(random: Random, columns: int, rows: int) -> pa.Table:
         fields.append(field)
         arrays.append(generate_array(random, field, rows))
     return pa.table(arrays, schema=pa.schema(fields))
+
+
+def table_of_matrices(random: Random, rows: int) -> pa.Table:
+    """Returns a table with `id` and the columns of `MATRICES`. Each has some null rows, and numbers that rarely repeat."""
+    columns = {name: _generate_matrices(random, pa.field(name, kind), rows) for name, kind in MATRICES.items()}
+    return pa.table({"id": pa.array(range(rows)), **columns})
+
+
+def _generate_matrices(random: Random, field: pa.Field, rows: int, is_in_matrix: bool = False) -> pa.Array:
+    kind = field.type
+    if isinstance(kind, pa.BaseExtensionType):
+        return kind.wrap_array(_generate_matrices(random, field.with_type(kind.storage_type), rows, is_in_matrix))
+    if not kind.num_fields:
+        return pa.array(np.array([random.randrange(2000) for _ in range(rows)], kind.to_pandas_dtype()))
+    generate_child = partial(_generate_matrices, is_in_matrix=pa.types.is_fixed_size_list(kind))
+    may_be_null = field.nullable and (not is_in_matrix or field.type == _DENSE_MATRIX)
+    return _generate_slice(random, kind, rows, 0.25 if may_be_null else 0, generate_child)
 
 
 def table_of_all_types(random: Random, rows: int) -> pa.Table:
@@ -72,7 +111,7 @@ def table_of_all_types(random: Random, rows: int) -> pa.Table:
 
 
 def _generate_field(random: Random, name: str, depth: int) -> pa.Field:
-    container = random.choice(["list", "large list", "fixed list", "struct", "map"]) if depth else None
+    container = random.choice(["list", "large list", "fixed list", "matrix", "struct", "map"]) if depth else None
     if container is None:
         kind = random.choice(list(LEAVES))
     elif container == "list":
@@ -81,6 +120,9 @@ def _generate_field(random: Random, name: str, depth: int) -> pa.Field:
         kind = pa.large_list(_generate_field(random, "item", depth - 1))
     elif container == "fixed list":
         kind = pa.list_(_generate_field(random, "item", depth - 1), 2)
+    elif container == "matrix":
+        vector = pa.list_(_generate_field(random, "item", depth - 1), 2)
+        kind = pa.list_(pa.field("item", vector, nullable=random.random() < 0.5), 2)
     elif container == "struct":
         kind = pa.struct([_generate_field(random, "a", depth - 1), _generate_field(random, "b", 0)])
     else:
@@ -92,25 +134,38 @@ def generate_array(random: Random, field: pa.Field, rows: int) -> pa.Array:
     """Returns random values for a field. A nullable field has no nulls, some nulls, or only nulls."""
     kind = field.type
     share_of_nulls = random.choice([0, 0, 0.3, 0.3, 0.3, 1]) if field.nullable else 0
-    is_null = [random.random() < share_of_nulls for _ in range(rows)]
-    mask = pa.array(is_null, pa.bool_())
+    return _generate_slice(random, kind, rows, share_of_nulls, generate_array)
+
+
+def _generate_slice(
+    random: Random, kind: pa.DataType, rows: int, share_of_nulls: float, generate_child: _Generator
+) -> pa.Array:
+    """Returns an array that can be a slice of a longer one. `generate_child` returns the values of a nested field."""
+    before, after = random.choice([(0, 0), (0, 0), (0, 2), (1, 0), (3, 1), (8, 2)])
+    is_null = [random.random() < share_of_nulls for _ in range(before + rows + after)]
+    return _generate_whole(random, kind, is_null, generate_child).slice(before, rows)
+
+
+def _generate_whole(random: Random, kind: pa.DataType, is_null: list[bool], generate_child: _Generator) -> pa.Array:
+    rows = len(is_null)
     if kind in LEAVES:
         return _leaf_array([None if null else random.choice(LEAVES[kind]) for null in is_null], kind)
     if pa.types.is_struct(kind):
-        children = [generate_array(random, child, rows) for child in kind]
-        return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)
+        children = [generate_child(random, child, rows) for child in kind]
+        return pa.StructArray.from_arrays(children, fields=list(kind), mask=pa.array(is_null, pa.bool_()))
     validity = pa.array([not null for null in is_null], pa.bool_()).buffers()[1]
     if pa.types.is_fixed_size_list(kind):
-        items = generate_array(random, kind.value_field, rows * kind.list_size)
+        items = generate_child(random, kind.value_field, rows * kind.list_size)
         return pa.Array.from_buffers(kind, rows, [validity], children=[items])
-    lengths = [0 if null else random.randrange(3) for null in is_null]
-    offsets = np.cumsum([0, *lengths], dtype=np.int64 if pa.types.is_large_list(kind) else np.int32)
+    # The first length is that of the items before the first row.
+    lengths = [random.choice([0, 0, 1]), *(random.choice([0, 0, 0, 1] if null else [0, 1, 2]) for null in is_null)]
+    offsets = np.cumsum(lengths, dtype=np.int64 if pa.types.is_large_list(kind) else np.int32)
     if pa.types.is_map(kind):
         keys = pa.array([key for length in lengths for key in range(length)], pa.int64()).cast(kind.key_type)
-        children = [keys, generate_array(random, kind.item_field, len(keys))]
+        children = [keys, generate_child(random, kind.item_field, len(keys))]
         items = pa.StructArray.from_arrays(children, fields=[kind.key_field, kind.item_field])
     else:
-        items = generate_array(random, kind.value_field, sum(lengths))
+        items = generate_child(random, kind.value_field, sum(lengths))
     return pa.Array.from_buffers(kind, rows, [validity, pa.py_buffer(offsets)], children=[items])
 
 

@@ -2,7 +2,8 @@
 
 No conversion changes a value, so a batch can be written back to a topic with the same schema. The only exception is
 that NumPy and pandas have one NaN for both a null and a NaN in a float column. A column has its usual dtype if that
-can represent all of its values, and otherwise holds Python objects.
+can represent all of its values, and otherwise holds Python objects. Only the values of the batch decide that. Its
+arrays can contain further values, which belong to the rows outside a slice or are hidden by a null.
 """
 
 from __future__ import annotations
@@ -17,11 +18,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue._internal.dependencies import PANDAS
-from rayqueue.client.conversion.decoding import column_to_storage, stack_tensors, to_objects
+from rayqueue.client.conversion.decoding import column_to_storage, stack_tensors, to_declared, to_objects
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.conversion.tensors import exact_integer_limit
 from rayqueue.errors import ConfigError, SerializationError
-from rayqueue.format.schema.column_types import ColumnType, flatten, is_list, is_text_or_bytes
+from rayqueue.format.schema.column_types import (
+    ColumnType,
+    flatten,
+    is_list,
+    is_text_or_bytes,
+    to_bitmap,
+    validity,
+    value_offsets,
+)
 
 BatchFormat = Literal["pyarrow", "pandas", "numpy", "default"] | None
 
@@ -59,7 +68,7 @@ def column_to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[An
     if any(node.tensor or node.is_pickled for node in kind.walk()):
         return _to_objects(column, kind)
     if _has_exact_dtype(column):
-        return np.asarray(column.to_numpy())
+        return np.asarray(_without_hidden_nulls(column).to_numpy())
     return _to_objects(column, ColumnType(kind.storage_field))
 
 
@@ -80,12 +89,34 @@ def _has_only_plain_lists(array: pa.Array) -> bool:
     types = pa.types
     kind = array.type
     if is_list(kind):
-        # A null row of a fixed-size list has items, and Arrow would turn all integers into floats if those are null.
-        hides_nulls = array.values.null_count and not is_text_or_bytes(kind.value_type)
-        return not hides_nulls and _has_only_plain_lists(flatten(array)[0])
+        (items,) = flatten(array)
+        keeps_nulls = not items.null_count or is_text_or_bytes(kind.value_type)
+        return keeps_nulls and _has_only_plain_lists(items)
     if types.is_integer(kind) or types.is_floating(kind) or types.is_boolean(kind):
         return True
     return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+
+
+def _without_hidden_nulls(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Removes the null items that belong to no list of a column. Arrow would turn all numbers into floats for them."""
+    if not any(map(_has_null_items, column.chunks)):
+        return column
+    return pa.chunked_array(map(_with_visible_items, column.chunks))
+
+
+def _has_null_items(array: pa.Array) -> bool:
+    return is_list(array.type) and bool(array.values.null_count or _has_null_items(array.values))
+
+
+def _with_visible_items(array: pa.Array) -> pa.Array:
+    """Returns nested lists as large lists, in which a null has no items. Any other array is returned unchanged."""
+    if not is_list(array.type):
+        return array
+    items = _with_visible_items(flatten(array)[0])
+    is_valid = validity(array)
+    offsets = np.append(0, np.cumsum(np.diff(value_offsets(array)) * is_valid))
+    buffers = [to_bitmap(is_valid), pa.py_buffer(offsets)]
+    return pa.Array.from_buffers(pa.large_list(items.type), len(array), buffers, children=[items])
 
 
 def _to_objects(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[np.object_]:
@@ -119,14 +150,18 @@ def to_dataframe(table: pa.Table) -> Any:
     for index, field in enumerate(table.schema):
         kind = ColumnType(field)
         column = table.column(index)
+        if pa.types.is_dictionary(field.type) and any(map(_has_unused_categories, column.chunks)):
+            column = to_declared(column_to_storage(column, kind), kind)
         if _needs_objects(column, kind):
             replacements[index] = pd.Series(_to_objects(column, kind), dtype=object)
         elif column.null_count and pa.types.is_primitive(field.type) and field.type in _nullable_dtypes():
             replacements[index] = column.to_pandas(types_mapper=_nullable_dtypes().get)
-        elif pa.types.is_dictionary(field.type) and field.type.index_type != pa.int32():
+        elif pa.types.is_dictionary(field.type):
             # The chunks together can have more categories than the declared indices can address.
             wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
             table = table.set_column(index, field.name, column.cast(wide))
+        elif is_list(field.type):
+            table = table.set_column(index, field.name, _without_hidden_nulls(column))
         if index in replacements:
             table = table.set_column(index, field.name, pa.nulls(len(column)))
     try:
@@ -136,6 +171,10 @@ def to_dataframe(table: pa.Table) -> Any:
     for index, series in replacements.items():
         frame.isetitem(index, series)
     return frame
+
+
+def _has_unused_categories(array: pa.DictionaryArray) -> bool:
+    return len(array.indices.unique().drop_null()) < len(array.dictionary)
 
 
 def _to_series(field: pa.Field, column: pa.ChunkedArray) -> Any:

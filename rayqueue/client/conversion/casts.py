@@ -38,6 +38,7 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 from rayqueue.format.schema.schemas import leaf_types, nulls
 
 _PANDAS_PERIOD = "pandas.period"
@@ -50,7 +51,9 @@ _FLOAT_DIGITS = 15
 def cast_column(
     values: pa.ChunkedArray, field: pa.Field, target: ColumnType, topic: str, allow_pickle: bool = False
 ) -> pa.ChunkedArray:
-    """Converts a column to the storage type of a topic's column. A column of that type is not copied.
+    """Converts a column to the storage type of a topic's column. A column of that type is usually not copied.
+
+    Arrow can select rows from the result, even if the caller has passed a slice. See `fixed_lists`.
 
     Args:
         values: The column.
@@ -63,6 +66,7 @@ def cast_column(
         SchemaMismatch: A value does not fit the type or would change, or a required field has a null.
     """
     with explaining_rejections(field.name, topic):
+        values = copy_unsafe_slices(values)
         if values.null_count == len(values) and values.type != target.storage:
             values = pa.chunked_array([nulls(len(values), target.storage)])
         elif values.type != target.storage or target.has_extension:
@@ -80,7 +84,8 @@ def cast_column(
 
 def is_stored_unchanged(kind: pa.DataType, target: ColumnType) -> bool:
     """Returns whether `cast_column` only has to check the null count of a column with the type `kind`."""
-    return kind == target.storage and not (target.has_extension or _needs_checks(target))
+    needs_work = target.has_extension or _needs_checks(target) or has_nested_fixed_lists(kind)
+    return kind == target.storage and not needs_work
 
 
 def _source_type(field: pa.Field, kind: pa.DataType) -> ColumnType:

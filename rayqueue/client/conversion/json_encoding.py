@@ -7,6 +7,7 @@ distinguish them from a string or from null.
 from __future__ import annotations
 
 import math
+from decimal import Decimal
 from enum import Enum
 from typing import Any
 
@@ -75,7 +76,10 @@ def _other_json_value(value: Any, converts_objects: bool) -> Any:
         raise _not_json(f"a value of type {type(value).__name__}")
     if isinstance(value, msgspec.Raw):
         return value
-    converted = msgspec.to_builtins(value, builtin_types=_BINARY_TYPES, enc_hook=_convert_member)
+    if isinstance(value, Decimal):
+        _check_finite(value)
+        return str(value)
+    converted = msgspec.to_builtins(value, builtin_types=(*_BINARY_TYPES, Decimal), enc_hook=_convert_member)
     return _json_value(converted, converts_objects)
 
 
@@ -93,7 +97,15 @@ def _json_key(key: Any, converts_objects: bool) -> Any:
         return str(key)
     if isinstance(key, _BINARY_TYPES) or not converts_objects:
         raise _not_json(f"a key of type {type(key).__name__}")
+    if isinstance(key, (float, Decimal)):
+        _check_finite(key)
     return _numpy_json_value(key, converts_objects) if isinstance(key, np.generic) else key
+
+
+def _check_finite(number: float | Decimal) -> None:
+    """Rejects NaN and infinity where msgspec would write them as strings."""
+    if not Decimal(number).is_finite():
+        raise _not_json(f"the number {number}")
 
 
 def _numpy_json_value(value: Any, converts_objects: bool) -> Any:

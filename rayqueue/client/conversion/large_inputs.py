@@ -7,7 +7,8 @@ after the conversion. It can be far above the size of the input, whose rows can 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,8 +16,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._internal.error_text import summary
-from rayqueue.errors import RayQueueError
+from rayqueue.client.conversion.exports import export_table, is_exported_frame, is_pandas
+from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import is_text_or_bytes
 
 # The estimated size above which data is divided. An estimate can be eight times too low before a column overflows.
@@ -31,29 +32,6 @@ _MIN_SAMPLE_STEP = 31
 _MAX_SAMPLE_DEPTH = 6
 # The estimated size of a number or an offset.
 _WORD_BYTES = 8
-
-
-def open_stream(data: Any) -> pa.RecordBatchReader | None:
-    """Returns a reader if the data is a stream of rows, and None if it is in memory or is no table."""
-    if isinstance(data, pa.RecordBatchReader):
-        return data
-    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__") or is_frame(data):
-        return None
-    try:
-        return pa.RecordBatchReader.from_stream(data)
-    except (pa.ArrowException, TypeError, ValueError):  # The conversion raises the error that explains the input.
-        return None
-    except Exception as error:  # A source such as a query can start its work here, and can raise anything.
-        raise RayQueueError(f"Failed to open the stream, so no row was written: {summary(error)}.") from error
-
-
-def is_frame(data: Any) -> bool:
-    """Returns whether the data is a DataFrame in memory. A length is no proof, because a DuckDB query also has one."""
-    return isinstance(data, Sized) and any(kind.__name__ == "DataFrame" for kind in type(data).__mro__)
-
-
-def is_pandas(data: Any) -> bool:
-    return hasattr(data, "iloc") and is_frame(data)
 
 
 def column_arrays(frame: Any) -> list[Any]:
@@ -82,8 +60,9 @@ def lists_as_arrays(data: Any) -> Any:
 
 def divide(data: Any) -> Iterator[Any]:
     """Yields consecutive parts of about `MAX_PART_BYTES` at most. Small or invalid data is the only part."""
-    if is_frame(data) and hasattr(data, "__arrow_c_stream__") and not is_pandas(data):
-        data = pa.table(data)  # For example, Polars exports its columns without a copy.
+    if is_exported_frame(data):
+        with suppress(SchemaMismatch):  # The conversion raises it again.
+            data = export_table(data)  # For example, Polars exports its columns without a copy.
     rows, size = estimate_size(data)
     if rows <= 1 or size <= MAX_PART_BYTES:
         yield _detach(data)

@@ -497,6 +497,8 @@ def _to_json_text(value: Any) -> str:
 
 def _to_json_value(value: Any) -> Any:
     """Converts the values that a reader of JSON can have made of a number, an array or a string."""
+    if _is_missing(value):
+        return None
     if isinstance(value, (date, time, np.datetime64)):
         return _to_iso_8601(value)
     if isinstance(value, np.ndarray):
@@ -504,6 +506,13 @@ def _to_json_value(value: Any) -> Any:
     if isinstance(value, (np.bool_, np.integer, np.floating)):
         return value.item()
     raise UnfitValue(f"JSON has no {type(value).__name__}", "Convert that part of the value to a str or a number.")
+
+
+def _is_missing(value: Any) -> bool:
+    """Returns whether a value is the marker of pandas, NumPy or Arrow for a missing value. NaN is a number."""
+    if isinstance(value, (np.datetime64, np.timedelta64)):
+        return bool(np.isnat(value))
+    return type(value).__name__ in _NULL_CLASS_NAMES or (isinstance(value, pa.Scalar) and not value.is_valid)
 
 
 def _to_pickle(value: Any) -> bytes | None:
@@ -523,8 +532,7 @@ def _to_pickle(value: Any) -> bytes | None:
 def _to_tensor(column: ColumnType, value: Any) -> Encoded:
     tensor = column.tensor
     assert tensor is not None
-    if isinstance(value, np.ma.MaskedArray):  # NumPy would drop the mask.
-        value = value.tolist()
+    value = _with_explicit_nulls(value)
     # With the dtype `object`, NumPy does not round the numbers of a list to a common type.
     array = np.array(value, object) if isinstance(value, (list, tuple)) else np.asarray(value)
     items = items_from_numpy(array, tensor.item_type)
@@ -541,6 +549,16 @@ def _to_tensor(column: ColumnType, value: Any) -> Encoded:
     if items.null_count or not len(items):  # The dimensions of an empty array can be too large.
         tensor.split(row)
     return Encoded(row)
+
+
+def _with_explicit_nulls(value: Any) -> Any:
+    """Replaces the arrays that have a mask with lists, at any depth. NumPy would drop a mask, or turn it into NaN."""
+    if isinstance(value, (list, tuple)):
+        is_nested = len(value) > 0 and hasattr(value[0], "__len__")
+        return list(map(_with_explicit_nulls, value)) if is_nested else value
+    has_arrow_nulls = isinstance(value, (pa.Array, pa.ChunkedArray)) and value.null_count > 0
+    has_pandas_nulls = hasattr(getattr(value, "dtype", None), "na_value") and np.any(value.isna())
+    return value.tolist() if isinstance(value, np.ma.MaskedArray) or has_arrow_nulls or has_pandas_nulls else value
 
 
 def _to_list(kind: pa.DataType, levels: list[ColumnType], values: Any) -> Any:

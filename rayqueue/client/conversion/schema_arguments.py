@@ -13,7 +13,7 @@ from uuid import UUID
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.large_inputs import is_frame, is_pandas
+from rayqueue.client.conversion.exports import export_table, is_exported_frame, is_pandas
 from rayqueue.client.conversion.table_converter import index_column_name
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, pandas_field
 from rayqueue.errors import ConfigError, SchemaMismatch
@@ -50,8 +50,8 @@ def arrow_schema(schema: Any) -> pa.Schema:
         return schema.schema
     if is_pandas(schema):
         return _schema_of_frame(schema)
-    if is_frame(schema) and hasattr(schema, "__arrow_c_stream__"):
-        return pa.table(schema).schema
+    if is_exported_frame(schema):
+        return export_table(schema).schema
     if _declares_fields(schema):
         return pa.schema(_fields(schema, ()))
     if not hasattr(schema, "base_schema"):

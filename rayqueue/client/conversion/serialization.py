@@ -140,7 +140,7 @@ def timestamp_ms(timestamp: Any) -> int:
             milliseconds = int(epoch_ms(timestamp))
         except (OverflowError, ValueError, OSError) as error:  # The platform may not support the year.
             raise SerializationError(f"The timestamp {timestamp} is not between 1684 and 2255: {error}") from error
-    elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, bool):
+    elif isinstance(timestamp, (int, np.integer)) and not isinstance(timestamp, (bool, np.timedelta64)):
         milliseconds = int(timestamp)
         if milliseconds in _LIKELY_SECONDS:
             warnings.warn(

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.exports import comes_from, export_table
 from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
@@ -209,7 +210,7 @@ class TableConverter:
         if isinstance(data, (pa.Table, pa.RecordBatch)):
             self._check_range_index(data.schema)
             return data if isinstance(data, pa.Table) else pa.Table.from_batches([data])
-        if type(data).__module__.partition(".")[0] == "pandas" and hasattr(data, "columns"):
+        if comes_from(data, "pandas") and hasattr(data, "columns"):
             return self._from_pandas(data, key_column)
         if isinstance(data, Mapping) and data:
             for name, column in data.items():
@@ -222,7 +223,9 @@ class TableConverter:
         cause = None
         if hasattr(data, "__arrow_c_stream__"):
             try:
-                table = pa.table(data)
+                table = export_table(data)
+            except SchemaMismatch:
+                raise
             except CONVERSION_ERRORS as error:  # For example, a Series is a stream of values instead of rows.
                 cause = error
             else:

@@ -25,6 +25,7 @@ from rayqueue.format.batch_header import (
 from rayqueue.format.codec.types import Records, RowReader
 from rayqueue.format.log.batches import Offsets
 from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, category_class
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
 from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
@@ -106,6 +107,7 @@ class TopicLayout:
         decoded_columns: The names of the further metadata columns that exist only with `decoding`.
         stored_schema: All columns that the log can store for the topic, or that its decoder returns.
         stored_columns: Their names.
+        has_nested_fixed_lists: Whether Arrow would misread a slice of one of them.
 
     Raises:
         UnknownSchemaVersion: The metadata does not have `schema_version`.
@@ -132,6 +134,7 @@ class TopicLayout:
         )
         self.stored_schema = self._build_stored_schema()
         self.stored_columns = tuple(self.stored_schema.names)
+        self.has_nested_fixed_lists = any(map(has_nested_fixed_lists, self.stored_schema.types))
         self._selections: dict[tuple[str, ...] | None, ColumnSelection] = {}
         self._row_readers: dict[int, RowReader | None] = {}
         self._allow_pickle = allow_pickle
@@ -345,7 +348,7 @@ class PartitionRows:
 
 
 class TableBuilder:
-    """Builds tables without copying the stored columns.
+    """Builds tables without copying the stored columns, except for the slices that Arrow would misread.
 
     The columns `topic` and `partition` are slices of arrays that are reused between calls.
     """
@@ -362,7 +365,8 @@ class TableBuilder:
             for piece in arrays:
                 schema = allowing_nulls(schema, piece)
         tables = [pa.Table.from_arrays(piece, schema=schema) for piece in arrays]
-        return tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+        table = tables[0] if len(tables) == 1 else pa.concat_tables(tables)
+        return copy_unsafe_slices(table) if pieces[0].layout.has_nested_fixed_lists else table
 
     def _build_columns(self, rows: PartitionRows, selection: ColumnSelection) -> list[Any]:
         stored = pa.Table.from_batches(rows.batches) if selection.stored else None

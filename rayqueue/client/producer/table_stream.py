@@ -12,6 +12,7 @@ from typing import TypeVar
 
 import pyarrow as pa
 
+from rayqueue.client.conversion.exports import InputStream
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, partition_without_keys
@@ -34,7 +35,7 @@ class TableStream:
         self,
         core: ProducerCore,
         topic: ProducerTopic,
-        reader: pa.RecordBatchReader,
+        reader: InputStream,
         key_column: str | None,
         partition: int | None,
     ) -> None:

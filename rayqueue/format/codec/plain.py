@@ -73,6 +73,7 @@ from rayqueue.format.codec.types import (
     run_key,
 )
 from rayqueue.format.ipc import Bytes
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -499,7 +500,7 @@ class TableCopier:
             for partition, rows in assignment:
                 selections[partition].append(row_array(rows) + start)
             start += table.num_rows
-        joined = _concatenate(tables)
+        joined = copy_unsafe_slices(_concatenate(tables))
         if joined.get_total_buffer_size() > len(selections) * self.MIN_TAKE_BYTES:
             return {partition: _take(joined, parts) for partition, parts in selections.items()}
         ordered = _take(joined, [part for parts in selections.values() for part in parts])

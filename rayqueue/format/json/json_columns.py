@@ -67,6 +67,7 @@ from rayqueue.format.schema.column_types import (
     validity,
     value_offsets,
 )
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.row_sizes import Sizes, row_sizes
 from rayqueue.format.schema.schemas import binary_array
 
@@ -454,7 +455,7 @@ class _Form(ABC):
             return values
         if not array.null_count:
             return self.write_present(array)
-        present = iter(self.write_present(array.drop_null()))
+        present = iter(self.write_present(copy_unsafe_slices(array).drop_null()))
         return [next(present) if is_valid else None for is_valid in validity(array).tolist()]
 
     def rescue(self, values: list[Any], rows: list[int], path: tuple[str, ...], rescue: _Rescue) -> set[int]:

@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from rayqueue.format.schema.column_types import children_of, is_list, with_children, with_fields
 from rayqueue.format.schema.fields import SchemaField
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 
 
 class ConflictingNames(ValueError):
@@ -147,6 +148,7 @@ def _merge(first: Any, second: Any) -> Any:
     """Fills the nulls of an array or a chunked array from another one. Returns None if their values differ in a row."""
     if first.type != second.type:
         return None
+    first, second = copy_unsafe_slices(first), copy_unsafe_slices(second)
     has_first, has_second = (np.asarray(column.is_valid()) for column in (first, second))
     if not first.filter(has_first & has_second).equals(second.filter(has_first & has_second)):
         return None

@@ -29,6 +29,7 @@ from rayqueue.format.batch_header import LOG_APPEND_TIME, OPTIONAL_COLUMNS
 from rayqueue.format.log.batches import Entries, Offsets
 from rayqueue.format.schema.column_types import children_of, to_bitmap, validity, value_offsets, with_children
 from rayqueue.format.schema.fields import SchemaField
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import TIMESTAMP_TYPE, metadata_column
 
@@ -308,6 +309,7 @@ def _convert_lists(array: pa.Array, kind: pa.DataType, rounds_times: bool) -> pa
     (items,) = children_of(array)
     if not array.null_count:
         return with_children(array, kind, [convert(items, kind.field(0).type, rounds_times)])
+    items = copy_unsafe_slices(items)
     is_valid = validity(array)
     lengths = np.diff(value_offsets(array))
     if lengths[~is_valid].any():

@@ -30,6 +30,7 @@ from rayqueue.format.schema.column_types import (
     validity,
     value_offsets,
 )
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 
 # The checksum omits the columns with this prefix, which are a second reading of other columns.
 AUXILIARY_PREFIX = "\0auxiliary:"
@@ -86,7 +87,7 @@ class RowChecksum:
             field.nulls = google_crc32c.extend(field.nulls, (nulls + field.count).astype("<i8", copy=False))
         field.count += len(array)
         if pa.types.is_nested(kind):
-            self._add_nested(name, field, array.drop_null() if len(nulls) else array)
+            self._add_nested(name, field, copy_unsafe_slices(array).drop_null() if len(nulls) else array)
         elif is_text_or_bytes(kind) and not pa.types.is_fixed_size_binary(kind):
             _add_variable_width(field, array, nulls)
         elif not pa.types.is_null(kind):

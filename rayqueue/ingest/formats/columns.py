@@ -240,7 +240,7 @@ def check_array(values: pa.Array, field: SchemaField) -> None:
             if name in known:
                 check_array(nested, known[name])
     elif field.is_list and is_list(given):
-        check_array(flatten(values.drop_null())[0], field.children[0])
+        check_array(flatten(values)[0], field.children[0])
     elif field.is_inferred and pa.types.is_temporal(kind):
         if not pa.types.is_temporal(given) or bool(getattr(given, "tz", None)) != bool(getattr(kind, "tz", None)):
             raise _changed(field, given)

@@ -20,6 +20,7 @@ import inspect
 import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from typing import Any
 
@@ -128,15 +129,18 @@ class UserFunction:
 
 async def _await_result(result: Any, add_result: AddResult) -> None:
     if isinstance(result, AsyncIterator):
-        async for part in result:
-            add_result(part)
+        async with aclosing(result) if inspect.isasyncgen(result) else nullcontext():
+            async for part in result:
+                add_result(part)
     else:
         _add_parts(await result, add_result)
 
 
 def _add_parts(result: Any, add_result: AddResult) -> None:
-    for part in result if isinstance(result, Iterator) else [result]:
-        add_result(part)
+    # After a rejected part, the error's traceback would keep a generator suspended, with everything that it has opened.
+    with closing(result) if inspect.isgenerator(result) else nullcontext():
+        for part in result if isinstance(result, Iterator) else [result]:
+            add_result(part)
 
 
 def _from_user_code(error: BaseException) -> BaseException:
