@@ -11,7 +11,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from rayqueue.client.conversion.decoding import column_to_storage, to_declared
 from rayqueue.client.conversion.tables import concat_tables
+from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 
 # A lane is a sequence of records whose results keep their order, such as a partition. The input numbers its lanes.
@@ -175,9 +177,13 @@ class Batch:
         table = copy_unsafe_slices(self.table)
         if not self.has_tombstones:
             return table, self.metadata
-        # Arrow would slice the table at the chunks of a mask.
+        # Arrow would slice the table at the chunks of a mask, and it cannot filter the views of a declared type.
         is_live = pc.invert(self.metadata[TOMBSTONE]).combine_chunks()
-        return table.filter(is_live), self.metadata.filter(is_live)
+        columns = []
+        for column, kind in zip(table.columns, map(ColumnType, table.schema), strict=True):
+            columns.append(to_declared(column_to_storage(column, kind).filter(is_live), kind))
+        live = pa.Table.from_arrays(columns, schema=table.schema)
+        return copy_unsafe_slices(live), self.metadata.filter(is_live)
 
     def record_ids(self) -> list[int]:
         """Returns the result of `record_id` for each record."""

@@ -83,7 +83,7 @@ def generate_table(random: Random, columns: int, rows: int) -> pa.Table:
 
 
 def table_of_matrices(random: Random, rows: int) -> pa.Table:
-    """Returns a table with `id` and the columns of `MATRICES`. Each has some null rows, and numbers that rarely repeat."""
+    """Returns a table with `id` and the columns of `MATRICES`. Each has null rows, and numbers that rarely repeat."""
     columns = {name: _generate_matrices(random, pa.field(name, kind), rows) for name, kind in MATRICES.items()}
     return pa.table({"id": pa.array(range(rows)), **columns})
 

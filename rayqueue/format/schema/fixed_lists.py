@@ -18,7 +18,7 @@ import pyarrow as pa
 
 # To filter a table with an expression, Arrow slices its chunks to this length.
 _MAX_UNSLICED_ROWS = 32 * 1024
-_CONTAINER_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.StructType)  # A map is a `ListType`.
+_CONTAINER_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.StructType, pa.MapType)
 
 
 def has_nested_fixed_lists(kind: pa.DataType, is_in_fixed_list: bool = False) -> bool:
