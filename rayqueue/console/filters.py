@@ -29,7 +29,6 @@ from rayqueue.format.schema.column_types import (
     validity,
 )
 from rayqueue.format.schema.fields import SchemaField
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.schemas import binary_array
 
 Mask = npt.NDArray[np.bool_]
@@ -108,7 +107,7 @@ class RecordFilter:
         """Returns the matching records of a batch."""
         for test in self._tests:
             mask = test(batch)
-            batch = copy_unsafe_slices(batch).filter(boolean_array(mask))
+            batch = batch.filter(boolean_array(mask))
         return batch
 
 

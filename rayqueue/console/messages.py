@@ -28,7 +28,6 @@ from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.json.json_columns import InvalidJson
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.metadata.responses import describe_topic
 from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
@@ -298,7 +297,7 @@ def _table_records(layout: StorageLayout, table: pa.Table) -> list[Record]:
 def _newest(table: pa.Table) -> pa.Table:
     """Returns the `TAIL_RECORDS` records with the highest timestamps, oldest first. The sort is stable."""
     order = pc.sort_indices(table.column(TIMESTAMP))
-    return copy_unsafe_slices(table).take(order.slice(max(0, len(order) - TAIL_RECORDS)))
+    return table.take(order.slice(max(0, len(order) - TAIL_RECORDS)))
 
 
 # Producing

@@ -51,6 +51,7 @@ from rayqueue.errors import (
     Wakeup,
 )
 from rayqueue.format.schema.column_types import ColumnType
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.protocol.controller import RemotePointer, TopicInfo
 from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP
 from rayqueue.types import TopicPartition, Watermarks
@@ -242,7 +243,8 @@ class RangeReader(InternalConsumer):
                         raise Wakeup("The reader was stopped.")
                     if table is not None:
                         step = max_records or table.num_rows
-                        yield from (table.slice(row, step) for row in range(0, table.num_rows, step))
+                        for row in range(0, table.num_rows, step):
+                            yield copy_unsafe_slices(table.slice(row, step))
                     start = next_offset
             except (StorageError, OffsetOutOfRange, UnsupportedVersion) as error:
                 self.refresh_metadata(offsets, partition)

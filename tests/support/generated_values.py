@@ -100,8 +100,9 @@ def _generate_matrices(random: Random, field: pa.Field, rows: int, is_in_matrix:
 
 
 def table_of_all_types(random: Random, rows: int) -> pa.Table:
-    """Returns a table that has each type of `LEAVES` as a column, in a list, in a struct and in a map."""
-    columns = {"id": pa.array(range(rows))}
+    """Returns a table that has `MATRICES`, and each type of `LEAVES` alone, in a list, in a struct and in a map."""
+    matrices = table_of_matrices(random, rows)
+    columns = dict(zip(matrices.column_names, matrices.columns, strict=True))
     for number, leaf in enumerate(LEAVES):
         kinds = {"plain": leaf, "list": pa.list_(leaf), "struct": pa.struct({"a": leaf})}
         kinds["map"] = pa.map_(pa.string(), leaf)

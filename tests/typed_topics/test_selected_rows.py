@@ -24,9 +24,11 @@ from rayqueue.client.conversion import large_inputs
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
 from rayqueue.client.conversion.decoding import column_to_storage, to_declared
 from rayqueue.data.datasource import rebatch, with_schema
+from rayqueue.data.reader import RangeReader
 from rayqueue.format.codec import plain
 from rayqueue.format.schema.column_types import ColumnType
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
+from rayqueue.format.tiered import parquet_columns
 from rayqueue.ingest.formats import RowChecksum
 from rayqueue.testing import InProcessCluster, apply_stage, wait_until
 from tests.console.support import Api
@@ -192,6 +194,11 @@ def test_training_batches(env: KafkaEnv, table: pa.Table, topic: str) -> None:
 
 def test_blocks_for_ray_data(table: pa.Table) -> None:
     assert_can_be_filtered([with_schema(part, table.schema) for part in rebatch([table], 7)], table)
+    # A column with a null is copied for another reason.
+    items = pa.array(range(1000))
+    full = pa.table({"m": pa.FixedSizeListArray.from_arrays(pa.FixedSizeListArray.from_arrays(items, 2), 2)[:4]})
+    _, second = (with_schema(part, full.schema) for part in rebatch([full], 2))
+    assert second.take([0]).to_pylist() == full.to_pylist()[2:3]
 
 
 def test_stage_receives_and_returns_slices(table: pa.Table) -> None:
@@ -210,6 +217,12 @@ def test_stage_receives_and_returns_slices(table: pa.Table) -> None:
     results = apply_stage(drop_first, rows, batch_size=7, **options)
     assert_can_be_filtered(batches, table)
     assert_same_values(results, copy_of(table, [row for one in batches for row in one["id"].to_pylist()[1:]]))
+
+
+def test_slice_is_converted_for_parquet(table: pa.Table) -> None:
+    cubes = table["cube"].chunk(0).slice(3)
+    lists = pa.list_(pa.list_(pa.list_(pa.int32())))
+    assert parquet_columns.convert(cubes, lists).to_pylist() == cubes.to_pylist()
 
 
 def test_table_can_be_filtered_where_arrow_slices_it_first() -> None:
@@ -292,7 +305,10 @@ def test_tiered_topic_returns_parts_of_a_file(env: KafkaEnv, table: pa.Table, js
     assert_can_be_filtered([read(env, name)], table, range(3, ROWS))
     records = parse_records(env.connect_to_leader(name).fetch(name, 5)["records"])
     assert [json.loads(record.value) for record in records] == json_rows[5:]
-    # This reader gets the rows from the store itself.
+    # These readers get the rows from the store itself.
+    with closing(RangeReader({"bootstrap.servers": env.servers})) as reader:
+        parts = list(reader.read(rayqueue.TopicRange(name, {0: [(3, ROWS)]}), max_records=5))
+    assert_can_be_filtered(parts, table, range(3, ROWS))
     with rayqueue.train_iterator(name, 7, batch_format="pyarrow", bootstrap_servers=env.servers) as batches:
         assert_can_be_filtered(list(batches), table, range(3, ROWS))
 
