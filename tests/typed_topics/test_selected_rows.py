@@ -23,7 +23,6 @@ import rayqueue
 from rayqueue.client.conversion import large_inputs
 from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS
 from rayqueue.client.conversion.decoding import column_to_storage, to_declared
-from rayqueue.data.datasource import rebatch, with_schema
 from rayqueue.data.reader import RangeReader
 from rayqueue.format.codec import plain
 from rayqueue.format.schema.column_types import ColumnType
@@ -193,6 +192,8 @@ def test_training_batches(env: KafkaEnv, table: pa.Table, topic: str) -> None:
 
 
 def test_blocks_for_ray_data(table: pa.Table) -> None:
+    from rayqueue.data.datasource import rebatch, with_schema  # The other tests do not need Ray Data.
+
     assert_can_be_filtered([with_schema(part, table.schema) for part in rebatch([table], 7)], table)
     # A column with a null is copied for another reason.
     items = pa.array(range(1000))

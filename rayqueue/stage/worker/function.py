@@ -20,7 +20,6 @@ import inspect
 import queue
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import aclosing, closing, nullcontext
 from functools import partial
 from typing import Any
 
@@ -129,18 +128,24 @@ class UserFunction:
 
 async def _await_result(result: Any, add_result: AddResult) -> None:
     if isinstance(result, AsyncIterator):
-        async with aclosing(result) if inspect.isasyncgen(result) else nullcontext():
+        try:
             async for part in result:
                 add_result(part)
+        finally:
+            if inspect.isasyncgen(result):
+                await result.aclose()
     else:
         _add_parts(await result, add_result)
 
 
 def _add_parts(result: Any, add_result: AddResult) -> None:
-    # After a rejected part, the error's traceback would keep a generator suspended, with everything that it has opened.
-    with closing(result) if inspect.isgenerator(result) else nullcontext():
+    try:
         for part in result if isinstance(result, Iterator) else [result]:
             add_result(part)
+    finally:
+        # The traceback of a rejected part would keep a generator suspended, with everything that it has opened.
+        if inspect.isgenerator(result):
+            result.close()
 
 
 def _from_user_code(error: BaseException) -> BaseException:
