@@ -41,6 +41,11 @@ from tests.support.tiering_support import SETTINGS, TIERED, wait_until_only_remo
 
 ROWS = 24
 
+needs_recent_arrow = pytest.mark.skipif(
+    int(pa.__version__.partition(".")[0]) < 27,
+    reason="Older versions cannot measure string views, nor export a null list that hides items to Parquet.",
+)
+
 
 @pytest.fixture(scope="module")
 def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[KafkaEnv]:
@@ -202,6 +207,7 @@ def test_blocks_for_ray_data(table: pa.Table) -> None:
     assert second.take([0]).to_pylist() == full.to_pylist()[2:3]
 
 
+@needs_recent_arrow
 def test_stage_receives_and_returns_slices(table: pa.Table) -> None:
     batches = []
 
@@ -254,6 +260,7 @@ def test_kafka_client_starts_inside_a_batch(env: KafkaEnv, topic: str, json_rows
         assert [json.loads(record.value) for record in records] == json_rows[start:]
 
 
+@needs_recent_arrow
 def test_command_line_prints_and_exports_a_part_of_a_batch(
     env: KafkaEnv, table: pa.Table, topic: str, json_rows: list[Any], tmp_path: Path
 ) -> None:
@@ -270,6 +277,7 @@ def assert_export_has_rows(env: KafkaEnv, parquet: bytes, table: pa.Table, rows:
     assert_same_values(read(env, copy), copy_of(table.select(["id", *MATRICES]), rows))
 
 
+@needs_recent_arrow
 def test_console_filters_a_part_of_a_batch(env: KafkaEnv, table: pa.Table, topic: str, json_rows: list[Any]) -> None:
     api = Api(env.cluster.console_url)
     condition = {"field": "column", "name": "id", "op": ">=", "value": "5"}

@@ -288,7 +288,8 @@ def convert(array: pa.Array, kind: pa.DataType, rounds_times: bool = False) -> p
         return pa.Array.from_buffers(kind, len(array), [present] if types.is_struct(kind) else [present, present])
     if types.is_struct(kind):
         # Flattening makes the fields of a null struct null, so that the values hidden there are not converted.
-        fields = zip(array.flatten(), kind, strict=True)
+        # It can also give the keys of a map a bitmap, for which older versions of Arrow abort the process.
+        fields = zip(array.flatten() if array.null_count else children_of(array), kind, strict=True)
         return with_children(array, kind, [convert(child, field.type, rounds_times) for child, field in fields])
     if types.is_nested(kind):
         return _convert_lists(array, kind, rounds_times)
