@@ -33,7 +33,7 @@ WITHOUT_CLUSTER = ("demo", "log")
 
 # An equals sign is special only at the start of a word, in zsh.
 _SPECIAL_CHARACTER = re.compile(r"^=|[^A-Za-z0-9_@%+=:,./-]")
-_WORD = re.compile(r"""(?:\$'\\n'|"\$\(printf [\\0-7]+\)"|""" + r"""\\.|""|[^\s'`"\\])+""")
+_WORD = re.compile(r"""(?:"\$\{IFS:2:1\}"|"\$\(printf [\\0-7]+\)"|""" + r"""\\.|""|[^\s'`"\\])+""")
 # Fixed commands in older messages stand between backticks. The lookahead keeps a client's text that opens a command
 # from being closed by the quote of the next real one.
 ADVISED_COMMAND = re.compile(rf"(?P<mark>['`])rayqueue(?P<words>(?: (?>{_WORD.pattern}))++)(?P=mark)(?!rayqueue )")
@@ -46,7 +46,8 @@ def quote(text: str) -> str:
     def escape(match: re.Match[str]) -> str:
         character = match[0]
         if character == "\n":
-            return r"$'\n'"  # A command substitution would drop it. Bash and zsh know this form, and dash does not.
+            # A command substitution would drop it, and $'\n' has single quotes. This form needs bash or zsh.
+            return '"${IFS:2:1}"'
         if character == "\0":
             return r"\\0"  # No argument can contain it. Without it, the command could name someone else's object.
         is_last_space = character == " " and match.end() == len(text)

@@ -106,12 +106,13 @@ def _print_group(group: GroupDescription) -> None:
     lag = "unknown" if group.lag is None else f"{group.lag:,}"
     if group.lag and group.lag_s is not None:
         lag += f" ({output.seconds_text(group.lag_s)} behind)"
-    output.write(f"Group {group.group}: {group.state}, {output.count_text(len(group.members), 'member')}, lag {lag}")
+    members = output.count_text(len(group.members), "member")
+    output.write(printable(f"Group {group.group}: {group.state}, {members}, lag {lag}"))
     is_classic = group.type == "classic"
     epoch = f"Classic {group.protocol} group, generation {group.epoch}" if is_classic else f"Epoch {group.epoch}"
     is_share = group.type == "share"
     kind = f"Share group, epoch {group.epoch}" if is_share else f"{epoch}, assignor {group.assignor or 'none'}"
-    output.write(f"{kind}, coordinator on broker {group.coordinator}")
+    output.write(printable(f"{kind}, coordinator on broker {group.coordinator}"))
     if group.members:
         output.write("")
         columns = ("MEMBER", "INSTANCE", "CLIENT", "HOST", "EPOCH", "HEARTBEAT", "ASSIGNED", "REVOKING", "PENDING")
@@ -128,10 +129,11 @@ def _print_group(group: GroupDescription) -> None:
         if offset.error:
             output.info(f"Warning: {offset.topic}-{offset.partition}: {offset.error}")
         elif offset.blocked_offsets:
-            output.write(
+            note = (
                 f"An open transaction blocks {offset.topic}-{offset.partition} at offset {offset.last_stable_offset}. "
                 "The records from there on do not count as lag yet. See 'rayqueue transaction list'."
             )
+            output.write(output.for_this_cluster(note))
 
 
 def _member_row(member: GroupMember) -> tuple[Any, ...]:

@@ -12,7 +12,7 @@ from typing import IO, Any
 
 import click
 
-from rayqueue._internal.commands import for_cluster
+from rayqueue._internal.commands import for_cluster, words_and_commands
 from rayqueue._internal.error_text import printable
 
 _CLUSTER_KEY = "rayqueue.cluster"
@@ -121,7 +121,7 @@ def on_interrupt(note: str) -> Iterator[None]:
 
 def error(text: str) -> None:
     """Print an error as a single line on standard error."""
-    click.secho("Error: " + " ".join(text.split()), fg="red", err=True)
+    click.secho("Error: " + printable(" ".join(words_and_commands(text))), fg="red", err=True)
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Container[str] = ()) -> None:

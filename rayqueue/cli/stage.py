@@ -209,7 +209,7 @@ def _print_advice(
     if problem:
         output.write(output.for_this_cluster(f"\n{stage_finding(stage, group, problem, argument, stages)}"))
     for note in stage_notes(stage, argument, stages, keys):
-        output.write(output.for_this_cluster(f"\n{note}"))
+        output.write(output.for_this_cluster(f"\n{printable(note)}"))
 
 
 @stage_commands.command()

@@ -23,6 +23,7 @@ from rayqueue.health.stages import SourceFile, StageStatus, stages_before
 from rayqueue.operations.dead_letters import discard_dead_letters
 from rayqueue.operations.runner import Session
 from rayqueue.producer import Producer
+from rayqueue.protocol.client_json import decode_client_json
 from rayqueue.protocol.ledger import (
     FILE_PREFIX,
     HEADER_PREFIX,
@@ -33,8 +34,6 @@ from rayqueue.protocol.ledger import (
     LedgerHeader,
     RetryRequest,
     RetryRows,
-    decode_file_entry,
-    decode_retry_request,
     file_uri,
     path_in,
     path_key,
@@ -190,11 +189,12 @@ def _read_files(session: Session, stage: StageStatus) -> dict[str, _StoredFile]:
         latest[key] = shard, value
     files = {}
     for key, (shard, value) in latest.items():
-        if key.startswith(FILE_PREFIX) and value:  # The entry of a deleted document is a tombstone.
+        # The entry of a deleted document is a tombstone.
+        if key.startswith(FILE_PREFIX) and value and (entry := decode_client_json(value, FileEntry)):
             path = path_in(FILE_PREFIX, key)
-            entry = decode_file_entry(value)
-            if (request := latest.get(path_key(RETRY_PREFIX, path))) is not None:
-                entry = entry.after(decode_retry_request(request[1]))
+            _, requested = latest.get(path_key(RETRY_PREFIX, path), (shard, b""))
+            if requested and (request := decode_client_json(requested, RetryRequest)):
+                entry = entry.after(request)
             files[path] = _StoredFile(shard, entry)
     return files
 
@@ -205,7 +205,8 @@ def _read_records(session: Session, ledger: str) -> Iterator[tuple[int, bytes, b
     with closing(Consumer(session.settings, ledger, auto_offset_reset="earliest", stop_at="latest")) as consumer:
         for table in consumer.iter_batches(columns=columns):
             session.driver.check_usable()
-            yield from zip(*(table[name].to_pylist() for name in columns), strict=True)
+            records = zip(*(table[name].to_pylist() for name in columns), strict=True)
+            yield from ((shard, key, value) for shard, key, value in records if key is not None)
 
 
 def _as_list(values: Any) -> list[str]:

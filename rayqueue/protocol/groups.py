@@ -9,16 +9,11 @@ from __future__ import annotations
 import os
 import re
 import uuid
-from typing import Annotated, TypeVar
-
-import msgspec
 
 from rayqueue.format.codec import partition_of
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.stages import DescribedStage
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
-
-T = TypeVar("T")
 
 # Special values of `GroupHeartbeatRequest.member_epoch`, as in Kafka.
 JOIN_EPOCH = 0  # The member joins or rejoins, and owns no partitions.
@@ -236,18 +231,6 @@ def pipeline_mark(metadata: str) -> str:
         return STREAM_MARK
     match = _PIPELINE_TYPE.match(metadata)
     return "" if match is None else match[0] + "}"
-
-
-# A figure in the metadata of an offset. Any consumer can commit any text, so a view must not trust it.
-Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-
-
-def decode_progress(metadata: str, kind: type[T]) -> T | None:
-    """Decodes the JSON in the metadata of a pipeline's offset. Returns None if no pipeline would have written it."""
-    try:
-        return msgspec.json.decode(metadata, type=kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
-        return None
 
 
 class OffsetCommitRequest(ApiMessage):

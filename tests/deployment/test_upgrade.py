@@ -137,7 +137,7 @@ def test_upgrade_under_load_goes_back_and_forward_and_loses_nothing(new, data_di
         new.command("upgrade", "--name", NAME, "--finalize", status=1)
 
         new.command("upgrade", "--name", NAME)
-        new.command(*advised(rayqueue.status(NAME).upgrade_advice)["--finalize"], "--name", NAME)
+        new.command(*advised(rayqueue.status(NAME).upgrade_advice)["--finalize"])
         assert not rayqueue.status(NAME).upgrade_advice
         assert_runs(NEXT_RELEASE, NEXT_LEVEL)
         assert deletion_writes_the_next_record(data_dir)
@@ -208,7 +208,9 @@ def test_only_broker_and_coordinator_are_upgraded_after_an_installation_in_place
         assert_runs("998.0.0", LEVEL)
         shutil.rmtree(old_decoder)
         installed.command("upgrade", "--name", NAME)
-        installed.command("upgrade", "--name", NAME, "--finalize")
+        with rayqueue.AdminClient(rayqueue.connect(NAME).bootstrap_servers) as admin:
+            installed.command(*advised(admin.describe_health().upgrade_advice)["--finalize"])
+            wait_until(lambda: not admin.describe_health().upgrade_advice)
         producer.produce("kept", b"after").result()
     assert_runs(NEXT_RELEASE, NEXT_LEVEL)
     with rayqueue.Consumer("kept", cluster=NAME, auto_offset_reset="earliest", stop_at="latest") as consumer:
@@ -230,7 +232,9 @@ def test_interrupted_upgrade_continues_where_it_stopped(new, data_dir):
         assert cluster.status().releases == [RELEASE, NEXT_RELEASE]
         new.command("upgrade", "--name", NAME, "--finalize", status=1)
 
-        output = new.command("upgrade", "--name", NAME, "--json")
+        with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+            (command,) = advised(admin.describe_health().upgrade_advice).values()
+        output = new.command(*command, "--json")
         assert f"{NAME}/broker-2" in json.loads(output[output.index("{") :])["recreated"]
         assert_runs(NEXT_RELEASE, LEVEL)
         after = pids(cluster)

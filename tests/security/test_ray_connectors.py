@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 import rayqueue
 from rayqueue import Acl, errors
+from rayqueue.stage import deployment
+from rayqueue.stage.control.supervisor_handle import find_supervisors
+from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import wait_until
-from tests.security.support import SecureEnv
+from tests.security.support import TOKEN, SecureEnv
 from tests.support.env import unique_name
 from tests.support.stored_stage import StoredStage
 
@@ -54,6 +58,32 @@ def test_stage(env: SecureEnv) -> None:
         wait_until(lambda: env.admin.describe_topic(target).records == RECORDS, 120)
     finally:
         stage.stop()
+
+
+def test_stage_gets_the_token_of_the_environment(env: SecureEnv, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray's workers do not inherit the variable, because Ray is already running."""
+    source, group = env.topic(RECORDS), unique_name("group")
+    monkeypatch.setenv("RAYQUEUE_TOKEN", TOKEN)
+    servers = env.cluster.bootstrap_servers
+    with rayqueue.map_topic(
+        lambda _: None, source, None, group_id=group, num_cpus=0, bootstrap_servers=servers
+    ) as stage:
+        stage.wait(120, until_caught_up=True)
+    assert env.admin.describe_stage(group).records_in == RECORDS
+
+
+def test_deployment_that_cannot_log_in_fails_and_leaves_no_actor(env: SecureEnv, monkeypatch) -> None:
+    source, name = env.topic(), unique_name("sink")
+    login = create_user(env, f"stage.{name}.", f"read topic {source}", f"read group {name}")
+    create_supervisor = deployment._create_supervisor
+
+    def create_with_an_old_password(spec: StageSpec, *arguments: object) -> object:
+        return create_supervisor(replace(spec, connection={**spec.connection, "sasl_password": "old"}), *arguments)
+
+    monkeypatch.setattr(deployment, "_create_supervisor", create_with_an_old_password)
+    with pytest.raises(errors.StageFailed, match="AuthenticationError"):
+        rayqueue.map_topic(lambda _: None, source, None, name=name, num_cpus=0, **login)
+    wait_until(lambda: not find_supervisors(lambda supervisor: supervisor.name == name))
 
 
 def test_name_of_a_stopped_stage_is_denied_to_another_user(env: SecureEnv, tmp_path: Path) -> None:

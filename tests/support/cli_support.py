@@ -24,7 +24,7 @@ FAILURE, USAGE_ERROR = 1, 2
 def advised(text: object, **placeholders: object) -> dict[str, list[str]]:
     """Returns the arguments of the commands in an advice, by their second word or else by their only one."""
     commands = {}
-    for line in re.findall(r"['`]rayqueue (.*?)['`](?=[.,)]| [^-\d]|$)", " ".join(str(text).split())):
+    for _, line in re.findall(r"(['`])rayqueue ([^'\n]*?)\1", str(text)):
         filled = re.sub(r"\b[A-Z_]+\b", lambda word: str(placeholders.get(word[0], word[0])), line)
         arguments = shlex.split(filled)
         commands[arguments[:2][-1]] = arguments

@@ -35,14 +35,8 @@ from rayqueue.errors import (
 )
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
 from rayqueue.protocol.backlog import RoomWait
-from rayqueue.protocol.groups import (
-    SHARE_GROUP,
-    STAGE_MARK,
-    Count,
-    DescribeGroupResponse,
-    decode_progress,
-    pipeline_mark,
-)
+from rayqueue.protocol.client_json import Count, decode_client_json
+from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.protocol.stages import (
     FINAL_STATES,
@@ -112,7 +106,7 @@ class StageProgress(msgspec.Struct, tag_field="type", tag="rayqueue.stage", omit
         """Returns the progress in the metadata of an offset, or None if a stage has not committed that offset."""
         if not metadata or not metadata.startswith('{"type":"rayqueue.stage"'):
             return None
-        return decode_progress(metadata, StageProgress)
+        return decode_client_json(metadata, StageProgress)
 
 
 def metadata_after_reset(metadata: str) -> str:

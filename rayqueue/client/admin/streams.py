@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.protocol.groups import STREAM_MARK, decode_progress, pipeline_mark
+from rayqueue.protocol.client_json import decode_client_json
+from rayqueue.protocol.groups import STREAM_MARK, pipeline_mark
 
 
 class StreamFailure(msgspec.Struct, tag_field="type", tag="rayqueue.stream"):
@@ -27,4 +28,4 @@ class StreamFailure(msgspec.Struct, tag_field="type", tag="rayqueue.stream"):
         """Returns the failure in the metadata of an offset, or None if it contains none."""
         if pipeline_mark(metadata) != STREAM_MARK:
             return None
-        return decode_progress(metadata, StreamFailure)
+        return decode_client_json(metadata, StreamFailure)

@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.deployment.acceptance.test_tls import tls_config
-from tests.support.cli_support import Cli
+from tests.support.cli_support import FAILURE, Cli, advised
 from tests.support.env import Env
 from tests.support.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
 from tests.support.transaction_support import commit_stage_progress, open_transaction
@@ -274,6 +274,22 @@ def test_directory_in_use_is_rejected(tmp_path):
     with InProcessCluster(tmp_path), pytest.raises(errors.StorageError):
         rayqueue.start("second", data_dir=tmp_path)
     rayqueue.shutdown("second")
+
+
+def test_advised_start_brings_back_an_empty_broker_of_the_cluster_that_was_asked(tmp_path):
+    with rayqueue.start("shop", 2, tmp_path, SMALL) as cluster:
+        cli = Cli(cluster.bootstrap_servers)
+        broker = cluster.status().brokers[1]
+        send_signal(broker, signal.SIGSTOP)  # The cluster would replace a killed broker before the status is taken.
+        try:
+            with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+                wait_until(lambda: len(admin.describe_cluster().brokers) == 1)  # The metadata omits it when fenced.
+            (problem,) = cli.json("status", status=FAILURE)["problems"]
+        finally:
+            send_signal(broker, signal.SIGKILL)
+        assert advised(problem) == {"--name": ["start", "--name", "shop"]}
+        assert cli.json(*advised(problem)["--name"])["cluster_id"] == cluster.status().cluster_id
+        assert len(wait_until_healthy(cluster, without=[broker]).brokers) == 2
 
 
 @pytest.mark.soak

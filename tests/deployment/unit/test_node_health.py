@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 import rayqueue
 from rayqueue.format.schema.schema_changes import UNTYPED
@@ -98,3 +99,36 @@ def test_broker_that_waits_for_its_move_is_a_problem_and_an_obstacle(tmp_path: P
         cluster._coordinators[0].placer = SimpleNamespace(report=placement, stop=lambda: None)
         status = admin.describe_health()
     assert "free-node" in status.problems[0] and "free-node" in status.obstacles[0]
+
+
+def test_broker_without_replicas_is_missed_until_it_has_restarted(tmp_path: Path) -> None:
+    with InProcessCluster(tmp_path, brokers=2) as cluster, rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+        cluster.kill_broker(1)
+        wait_until(lambda: len(admin.describe_cluster().brokers) == 1)  # The metadata omits it once it is fenced.
+        status = admin.describe_health()
+        assert [(broker.broker_id, broker.state) for broker in status.brokers] == [(0, "running"), (1, "gone")]
+        assert [finding.subject for finding in status.findings] == ["brokers"]
+        cluster.start_broker(1)
+        wait_until(lambda: admin.describe_health().healthy)
+
+
+@pytest.mark.parametrize("lost_nodes", [{"b"}, set()], ids=["through Ray", "by address"])
+def test_lost_node_is_one_finding_with_its_address_and_the_topics_of_the_user(lost_nodes: set[str]) -> None:
+    def topic(name: str, partitions: int, isr: list[int]) -> TopicInfo:
+        infos = [PartitionInfo(number, 0, 0, [0, 1, 2], isr, "h", 1, "replica-a") for number in range(partitions)]
+        return TopicInfo(name, name.encode(), UNTYPED, {"min.insync.replicas": "1"}, infos)
+
+    processes: list[tuple[Process, ProcessReport | None]] = []
+    for number, node in enumerate("abc"):
+        for role in ("coordinator", "broker", "replica", "groups"):
+            name = f"{role}-{node}"
+            process = Process(name, role, number, 0, node, name, f"10.0.0.{number}", 1)
+            processes.append((process, None if node == "b" else ProcessReport(role, 1, name, "running")))
+    sessions = {process.incarnation for process, response in processes if response}
+    controller = ControllerReport(1, 1, sessions, ["coordinator 1 has not responded for 9 s"], [0, 1, 2])
+    topics = [topic("__consumer_offsets", 16, [0, 2]), topic("orders", 40, [0, 2]), topic("slow", 1, [0])]
+    model = HealthModel(replace(metadata("abc", [0]), topics=topics))
+    outage, other_cause = model.status(ClusterReport(processes, controller), 0, lost_nodes).findings
+    assert "10.0.0.1" in outage.description and "slow" not in outage.description
+    assert outage.description.index("orders") < outage.description.index("__consumer_offsets")
+    assert other_cause.subject == "partitions" and "slow-0" in other_cause.description

@@ -1,0 +1,51 @@
+"""No error, traceback or dead letter shows a password."""
+
+from __future__ import annotations
+
+import pytest
+
+from rayqueue._internal import error_text
+from rayqueue.errors import ConfigError, SchemaMismatch
+from rayqueue.protocol.dead_letters import error_report
+
+PASSWORD = "hunter2"
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "uv run --index https://deploy:{}@packages.example/simple python",
+        "uv run --index https://{}@packages.example/simple python",
+        "uv run --index=https://deploy:a/{}@packages.example/simple python",
+        "env UV_INDEX_PRIVATE_PASSWORD={} uv run",
+        "env HF_TOKEN={} uv run",
+        "tool --password {} run",
+        "tool --db-password 'two {} words' run",
+        "tool --token={} run",
+        "host=db user=app password={} dbname=shop",
+        "Server=db;Password={};Database=shop",
+        "https://bucket.example/key?X-Amz-Signature={}&a=b",
+        "x" * 470 + " postgresql://app:{}" + "y" * 100 + "@db/shop",
+    ],
+)
+def test_password_is_hidden(template: str) -> None:
+    message = template.format(PASSWORD)
+    try:
+        raise OSError(message)
+    except OSError as error:
+        functions = error_text.first_line, error_text.last_line, error_text.summary, error_text.with_traceback
+        texts = [function(error) for function in (*functions, error_report)]
+    texts += [str(ConfigError(message)), repr(SchemaMismatch(message, field="x"))]
+    assert [text for text in texts if PASSWORD in text or "***" not in text] == []
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        "Pass token=..., or set RAYQUEUE_TOKEN. Set --token or sasl_password=... instead.",
+        "Failed to read s3://bucket/user@example.com/token=1/part.csv and abfs://container@account/x.",
+        "The tokenizer has eos_token=None.",
+    ],
+)
+def test_other_text_is_kept(message: str) -> None:
+    assert str(ConfigError(message)) == message
