@@ -168,6 +168,8 @@ def _arrow_size(array: pa.Array | pa.ChunkedArray) -> float:
         return len(array) * _arrow_size(array.values) / len(array.values)
     if types.is_struct(kind):
         return sum(_arrow_size(array.field(index)) for index in range(kind.num_fields))
+    if types.is_union(kind) or types.is_list_view(kind) or types.is_large_list_view(kind):
+        array.validate(full=True)  # Arrow follows the offset of each row to measure these types.
     if kind.num_fields == 1 and not types.is_union(kind):
         return _arrow_size(_list_values(array))
     return int(array.nbytes)

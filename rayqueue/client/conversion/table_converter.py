@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.integrity import check_table
 from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
@@ -106,7 +107,7 @@ class TableConverter:
             allow_pickle: Whether to unpickle an Arrow column of Python objects for a column of another type.
 
         Raises:
-            SchemaMismatch: A column is missing, is unknown, occurs twice or cannot be converted without loss.
+            SchemaMismatch: A column is missing, unknown or corrupt, occurs twice or cannot be converted without loss.
             SerializationError: A serializer failed or cannot be applied, or a timestamp is out of range.
         """
         if key_column is not None and not isinstance(key_column, str):
@@ -117,6 +118,7 @@ class TableConverter:
             table = self._from_columns(data, key_column)
             if self._key_serializer or self._value_serializer:
                 self._check_serialized(table, key_column)
+        check_table(table, self._types, self._topic)
         rows = table.num_rows
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
