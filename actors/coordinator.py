@@ -1012,13 +1012,14 @@ class _ActiveBackups:
 class ArrowSchemas:
     """The operations on Arrow schemas that the controller needs. The controller itself does not import pyarrow."""
 
-    def first_columns(self, user_schema: bytes) -> bytes:
+    def first_columns(self, user_schema: bytes, is_restored: bool = False) -> bytes:
         """Checks a user's serialized schema, and returns it with opaque extension types.
 
         Raises:
             SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
         """
-        return serialize_schema(parse_columns(user_schema), has_inferred_types(deserialize_schema(user_schema)))
+        columns = parse_columns(user_schema, is_restored)
+        return serialize_schema(columns, has_inferred_types(deserialize_schema(user_schema)))
 
     def check_table_types(self, schema: SchemaDefinition) -> None:
         """Raises `IncompatibleSchema` if a field has a type that Iceberg lacks."""

@@ -93,7 +93,12 @@ def _exported_type(column: ColumnType) -> pa.DataType:
     types = pa.types
     kind = column.base
     if column.children:
-        children = list(map(_exported_field, column.children))
+        # Parquet's writer rejects a null in a required field. In pyarrow 21, that includes one inside another null.
+        # A leader of release 0.6 could also store a null there.
+        children = [_exported_field(child).with_nullable(True) for child in column.children]
+        if types.is_map(kind):
+            key, item = children[0].type
+            return pa.map_(key.with_nullable(False), item, kind.keys_sorted)
         if types.is_fixed_size_list(kind) and not kind.list_size:
             return pa.list_(children[0])
         return with_fields(kind, children)

@@ -9,6 +9,7 @@ import pytest
 from rayqueue.errors import InvalidRecord, RecordTooLarge
 from tests.codec.twins import check_table_copier, compiled, stored_rows
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
+from tests.support.corrupt_arrays import CONTAINERS, TYPES_WITH_OFFSETS, with_offsets
 from tests.support.generated_values import generate_table
 from tests.support.seeds import seeded_random
 
@@ -55,6 +56,43 @@ def test_offset_outside_its_column_is_rejected(offset):
     for row in (0, 1, 2):
         with pytest.raises(InvalidRecord):
             compiled.table_copier(table.schema).distribute([table], [[(0, [row])]])
+
+
+@needs_extension
+@pytest.mark.parametrize("kind", TYPES_WITH_OFFSETS, ids=str)
+def test_slice_of_a_corrupt_table_is_rejected_at_every_depth(kind):
+    """The last offset of the first slice is beyond the buffer. The second slice has the offset in its middle."""
+    for container in CONTAINERS:
+        table = pa.record_batch({"a": container(with_offsets(kind, [0, 1, 5, 3, 4]))})
+        for rows in table[:2], table:
+            with pytest.raises(InvalidRecord):
+                compiled.table_copier(table.schema).write([rows])
+
+
+@needs_extension
+@pytest.mark.parametrize("kind", [pa.int64(), pa.bool_(), pa.binary()], ids=str)
+def test_buffer_that_is_shorter_than_its_column_is_rejected(kind):
+    memory = pa.allocate_buffer(1024, resizable=True)
+    np.frombuffer(memory, np.uint8)[:] = 0
+    buffers = [None, memory, pa.py_buffer(b"")][: kind.num_buffers]
+    table = pa.record_batch({"a": pa.Array.from_buffers(kind, 100, buffers)})
+    memory.resize(8)
+    with pytest.raises(InvalidRecord):
+        compiled.table_copier(table.schema).write([table])
+
+
+@needs_extension
+def test_values_without_bytes_cannot_overflow_their_count():
+    nulls = pa.Array.from_buffers(pa.null(), 2**47, [None])
+    table = pa.record_batch({"a": pa.FixedSizeListArray.from_arrays(nulls, 2**30)})
+    with pytest.raises(RecordTooLarge):
+        compiled.table_copier(table.schema).write([table] * 3)
+
+
+def test_unused_inner_list_is_written_with_a_valid_offset(codec):
+    table = pa.record_batch({"a": pa.ListArray.from_arrays([1, 1], with_offsets(pa.list_(pa.int8()), [2, 2]))})
+    copy = pa.ipc.read_record_batch(codec.table_copier(table.schema).write([table]), table.schema)
+    assert copy.equals(table) and copy["a"].values.offsets[0].as_py() == 0
 
 
 @needs_extension

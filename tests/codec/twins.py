@@ -87,15 +87,20 @@ def _outcome(function: Callable[..., Any], *arguments: Any) -> Any:
         return type(error)
 
 
+def assert_same_rows(actual: pa.RecordBatch, expected: pa.RecordBatch) -> None:
+    actual.validate(full=True)
+    for found, wanted in zip(actual.columns, expected.columns, strict=True):
+        # A NaN equals itself only as text.
+        assert found.equals(wanted) or _as_text(found) == _as_text(wanted)
+
+
+def _as_text(column: pa.Array) -> str:
+    """Returns all values. Unlike `to_pylist`, it also works for times that Python cannot represent."""
+    return column.to_string(window=9999, container_window=9999)
+
+
 def check_table_copier(codec: Any, rows: pa.RecordBatch, random: Random) -> None:
     """Distributes and joins random slices of a valid batch, and compares the results with the selected rows."""
-
-    def assert_equal(actual: pa.RecordBatch, parts: list[pa.RecordBatch]) -> None:
-        actual.validate(full=True)
-        for found, wanted in zip(actual.columns, pa.concat_batches(parts).columns, strict=True):
-            # A NaN equals itself only as text.
-            assert found.equals(wanted) or repr(found.to_pylist()) == repr(wanted.to_pylist())
-
     tables = [rows.slice(random.randrange(len(rows)), random.randint(1, len(rows))) for _ in range(2)] + [rows]
     assignments = []
     for table in tables:
@@ -110,8 +115,8 @@ def check_table_copier(codec: Any, rows: pa.RecordBatch, random: Random) -> None
     copies = copier.distribute(tables, assignments)
     assert copies.keys() == expected.keys()
     for partition, copy in copies.items():
-        assert_equal(copy, expected[partition])
-    assert_equal(pa.ipc.read_record_batch(copier.write(tables), rows.schema), tables)
+        assert_same_rows(copy, pa.concat_batches(expected[partition]))
+    assert_same_rows(pa.ipc.read_record_batch(copier.write(tables), rows.schema), pa.concat_batches(tables))
 
 
 def check_twins(name: str, *arguments: Any) -> Any:

@@ -20,30 +20,35 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import to_python_or_scalars
+from rayqueue.client.conversion.integrity import check_table
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge
+from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge, SchemaMismatch
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
+    OPTIONAL_COLUMNS,
     SPARSE_BATCH,
     BatchHeader,
+    BatchLayout,
     pack_entry,
     parse_entries,
 )
 from rayqueue.format.codec import plain, wire_crc
 from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.format.log.batches import encode_batch, with_offsets
+from rayqueue.format.log.projection import layout_converter
+from rayqueue.format.schema.column_types import ColumnType, offset_width
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory
 from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.protocol.kafka import apis, records
 from rayqueue.protocol.kafka.json_records import JsonCodec
 from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.server.replication.log_validator import LogValidator
+from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
 from tests.codec import twins
 from tests.codec.json_samples import SAMPLES
 from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
@@ -111,7 +116,9 @@ def _evolved_topic() -> Topic:
 
     stop = pa.struct({"city": pa.string(), "zip": pa.int32()})
     columns = {"km": pa.float32(), "n": pa.uint8(), "note": pa.string(), "stops": pa.map_(pa.string(), stop)}
-    definition = typed_definition({**columns, "legs": pa.list_(stop)})
+    definition = typed_definition(
+        {**columns, "legs": pa.list_(stop), "grid": pa.list_(pa.list_(pa.list_(pa.int8(), 2)))}
+    )
     ids = {one.path: one.id for one in LogSchema(definition).root.walk()}
     changes = [
         WidenField(ids["km"], field("km", pa.float64())),
@@ -122,19 +129,28 @@ def _evolved_topic() -> Topic:
         DropField(ids["stops.zip"]),
         DropField(ids["legs.city"]),
         AddField(ROOT_ID, field("tip", pa.list_(pa.float32(), 3))),
+        AddField(ROOT_ID, field("rule", pa.struct([_REQUIRED, ("b", pa.list_(pa.list_(_REQUIRED)))]))),
+        WidenField(max(one.id for one in LogSchema(definition).root.walk()), field("item", pa.int32())),
     ]
     values = [
         b'{"km":0.1,"n":200,"note":"n","stops":{"a":{"city":"Oslo","zip":1}},"legs":[{"city":"A"},{"zip":2}]}',
+        b'{"grid":[[[1,null],null],null,[]],"legs":[null]}',
         b'{"distance":1,"stops":{"a":{"town":"Oslo"},"b":null},"tip":[1,2,3]}',
         None,
     ]
     return Topic(SchemaHistory(definition.with_update(SchemaUpdate(changes, "", 0))), [(None, one) for one in values])
 
 
+_REQUIRED = pa.field("a", pa.int8(), nullable=False)
 _NESTED_SAMPLES = [
     (pa.list_(pa.struct({"a": pa.list_(pa.string(), 2), "b": pa.bool_()}), 2), [b'[{"a":["x",null],"b":true},null]']),
     (pa.map_(pa.string(), pa.map_(pa.string(), pa.json_())), [b'{"a":{"a":{"a":1},"b":[]},"b":{}}']),
     (pa.list_(pa.field("item", pa.int8(), nullable=False), 2), [b"[1,2]"]),
+    (pa.list_(pa.list_(pa.int8(), 2), 2), [b"[[1,2],null]", b"null", b"[[null,4],[5,6]]"]),
+    (pa.list_(pa.list_(pa.list_(pa.string()), 1), 2), [b'[[["a",null]],[null]]', b"null", b"[null,[[]]]"]),
+    (pa.list_(pa.large_list(pa.list_(pa.int16()))), [b"[[[1,null],null,[]],null]", b"[]", b"[[],[[2]]]"]),
+    (pa.struct([_REQUIRED, ("b", pa.list_(_REQUIRED, 2))]), [b'{"a":1,"b":null}', b"null", b'{"a":2,"b":[3,4]}']),
+    (pa.map_(pa.string(), pa.list_(pa.struct([_REQUIRED]))), [b'{"k":[{"a":1},null],"l":null}', b"{}"]),
     (pa.list_(pa.null(), 2), [b"[null,null]"]),
     (pa.decimal32(9, 3), [b"-123456.789"]),
     (pa.time32("ms"), [b'"12:00:00.5"']),
@@ -401,11 +417,19 @@ def _widen(number: int) -> int:
     return number if exponent > 63 else min(2**exponent + excess - 1, 2**63 - 1)
 
 
-def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, message: ipc.IpcMessage) -> bool:
+def _validate(
+    history: SchemaHistory,
+    schema: LogSchema,
+    attributes: int,
+    message: ipc.IpcMessage,
+    config: TopicConfig = _PERMISSIVE,
+    optional_columns: int = 0,
+) -> ValidatedBatch | type[Exception]:
+    """Returns what the leader would store, or the type of its error."""
     # The request must declare the timestamps, which precede the optional columns.
     start, _ = struct.unpack_from("<qq", message.buffers, 16 * (schema.count_nodes_and_buffers(0)[1] - 1))
     if start < 0 or message.length <= 0 or start + 8 * message.length > message.body.size:
-        return False
+        return ProtocolError
     times = struct.unpack_from(f"<{message.length}q", message.body, start)
     data = ipc.EMPTY_HEADER.join(ipc.metadata_template(message)) + message.body.to_pybytes()
     request = ProduceBatch(
@@ -422,13 +446,16 @@ def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, 
         crc=wire_crc(pa.py_buffer(data)),
         schema_version=schema.version,
     )
+    try:
+        return LogValidator(history, _BROKER).validate(request, _exact(data), config, NOW_MS, optional_columns)
+    except RayQueueError as error:
+        return type(error)
 
+
+def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, message: ipc.IpcMessage) -> bool:
     def rejection(config: TopicConfig) -> type[Exception] | None:
-        try:
-            LogValidator(history, _BROKER).validate(request, _exact(data), config, NOW_MS)
-        except RayQueueError as error:
-            return type(error)
-        return None
+        outcome = _validate(history, schema, attributes, message, config)
+        return outcome if isinstance(outcome, type) else None
 
     for config in (_COMPACTED_AT_ANY_TIME, _PERMISSIVE):
         with mock.patch("rayqueue.format.codec.SMALL_BATCH_BYTES", -1):
@@ -467,6 +494,94 @@ def fuzz_typed_rows(data: bytes) -> None:
     rows = [dict(zip(stored.declared, values, strict=True)) for values in zip(*columns, strict=True)]
     for schema in (stored, TOPICS[other % len(TOPICS)].first):
         twins.check_row_writer(schema, rows)
+
+
+def _accepted_rows(
+    history: SchemaHistory, schema: LogSchema, attributes: int, message: ipc.IpcMessage
+) -> pa.RecordBatch | None:
+    """Returns the rows of a message that has few values, or None if it has many or the leader rejects it."""
+    is_small = max(memoryview(message.nodes).cast("q")) < 1000
+    if not is_small or isinstance(_validate(history, schema, attributes, message), type):
+        return None
+    serialized, _ = twins.store((message, _header_for(message, 0, attributes, schema)))
+    return pa.ipc.read_record_batch(pa.py_buffer(_exact(serialized)), schema.stored(attributes))
+
+
+def _random_slice(rows: pa.RecordBatch, random: Random) -> pa.RecordBatch:
+    return rows.slice(random.randrange(len(rows)), random.randint(1, len(rows)))
+
+
+def fuzz_rewritten_batch(data: bytes) -> bool:
+    """Converts and slices an accepted batch, as servers do. Returns whether the leader has accepted the batch.
+
+    Each result must have the same values, and must be a batch that the leader would accept.
+    """
+    history, stored, attributes, _, seed, message = _parse_message(data)
+    rows = _accepted_rows(history, stored, attributes, message)
+    if rows is None:
+        return False
+    random = Random(seed)
+    part = _random_slice(rows, random)
+    twins.assert_same_rows(_accepted_rows(history, stored, attributes, encode_batch(part)), part)
+    if not stored.typed:
+        return True
+    twins.check_json_writer(part, stored, history.current)
+
+    target = BatchLayout(history.latest, attributes | random.getrandbits(16) & OPTIONAL_COLUMNS)
+    converted = _validate(history, stored, attributes, message, optional_columns=target.attributes)
+    assert converted.layout == target
+    result = ipc.split_message(pa.py_buffer(ipc.EMPTY_HEADER.join(converted.template) + bytes(converted.body)))
+    assert _leader_accepts(history, history.current, target.attributes, result)
+    actual = pa.ipc.read_record_batch(result.header + bytes(result.body), history.stored(target))
+    twins.assert_same_rows(
+        actual, layout_converter(stored, attributes, history.current, target.attributes).convert(rows)
+    )
+    return True
+
+
+def _with_own_buffers(array: pa.Array, offsets: list[np.ndarray]) -> pa.Array:
+    """Copies each buffer of an unsliced array to its own allocation, and appends writable views of its offsets."""
+    kind = array.type
+    copies = [None if one is None else _exact(one.to_pybytes()) for one in array.buffers()[: kind.num_buffers]]
+    if kind.num_buffers == (2 if kind.num_fields else 3):  # The others are the bitmap and the bytes.
+        offsets.append(np.frombuffer(copies[1], f"i{offset_width(kind)}", len(array) + 1))
+    children = [array.field(index) if pa.types.is_struct(kind) else array.values for index in range(kind.num_fields)]
+    children = [_with_own_buffers(child, offsets) for child in children]
+    buffers = [None if copy is None else pa.py_buffer(copy) for copy in copies]
+    return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=children or None)
+
+
+def fuzz_hostile_table(data: bytes) -> bool:
+    """Changes offsets of a table after Arrow has checked it. Returns whether the producer rejects a slice of it.
+
+    The copier must stay within the buffers of any table, and must copy the tables that the producer accepts.
+    """
+    history, stored, attributes, _, seed, message = _parse_message(data)
+    rows = _accepted_rows(history, stored, attributes, message)
+    if rows is None:
+        return False
+    random = Random(seed)
+    offsets: list[np.ndarray] = []
+    table = pa.record_batch([_with_own_buffers(column, offsets) for column in rows.columns], schema=rows.schema)
+    table = _random_slice(table, random)
+    for column in random.sample(offsets, min(len(offsets), random.randint(1, 3))):
+        limits = np.iinfo(column.dtype)
+        choices = [limits.min, -1, random.randint(0, 9), int(column[-1]) + 1, limits.max]
+        column[random.randrange(len(column))] = random.choice(choices)
+    if twins.compiled is not None:
+        copier = twins.compiled.table_copier(table.schema)
+        with contextlib.suppress(InvalidRecord):
+            copier.write([table, table])
+        with contextlib.suppress(InvalidRecord):
+            copier.distribute([table], [[(0, range(len(table)))]])
+    try:
+        check_table(pa.Table.from_batches([table]), {field.name: ColumnType(field) for field in table.schema}, "t")
+    except SchemaMismatch:
+        return True
+    for implementation in {plain, twins.compiled or plain}:
+        copy = pa.ipc.read_record_batch(implementation.table_copier(table.schema).write([table]), table.schema)
+        check_table(pa.Table.from_batches([copy]), {}, "t")
+    return False
 
 
 def fuzz_table_copier(data: bytes) -> None:
@@ -545,6 +660,8 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_joined_batches: _produced_message_seeds,
     fuzz_typed_rows: _produced_message_seeds,
     fuzz_table_copier: _produced_message_seeds,
+    fuzz_rewritten_batch: _produced_message_seeds,
+    fuzz_hostile_table: _produced_message_seeds,
 }
 
 

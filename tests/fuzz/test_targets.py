@@ -41,6 +41,13 @@ def test_leader_accepts_the_seeds_of_native_producers():
 
 
 @pytest.mark.slow
+def test_seeds_reach_rewritten_batches_and_corrupt_tables():
+    *produced, _ = targets.TARGETS[targets.fuzz_rewritten_batch]()
+    assert all(map(targets.fuzz_rewritten_batch, produced[-8:]))
+    assert set(map(targets.fuzz_hostile_table, produced)) == {False, True}
+
+
+@pytest.mark.slow
 @pytest.mark.skipif(codec.NAME != "compiled", reason="The fast path needs the extension.")
 def test_fast_path_handles_the_seeds_of_kafka_producers():
     seeds = targets.TARGETS[targets.fuzz_produce_requests]()

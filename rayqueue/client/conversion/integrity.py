@@ -63,8 +63,7 @@ def _check_offsets(array: pa.Array, will_be_cast: bool) -> None:
         for child in children_of(array):
             _check_offsets(child, will_be_cast)
     elif is_list(kind) or pa.types.is_map(kind):
-        if not pa.types.is_fixed_size_list(kind):
-            _check_list_offsets(array)
+        _check_list_offsets(array)
         # A cast also reads items that belong to no list.
         _check_offsets(array.values if will_be_cast else children_of(array)[0], will_be_cast)
     elif not _has_fixed_width(kind):
@@ -72,6 +71,10 @@ def _check_offsets(array: pa.Array, will_be_cast: bool) -> None:
 
 
 def _check_list_offsets(array: pa.Array) -> None:
+    if pa.types.is_fixed_size_list(array.type):  # The validation of pyarrow 21 ignores the array's own offset.
+        if (array.offset + len(array)) * array.type.list_size > len(array.values):
+            raise ValueError("a fixed-size list has too few items")
+        return
     offsets = stored_offsets(array)
     first, last = offsets[0], offsets[-1]
     if not len(array):  # Even an empty array has an offset, which `nbytes` follows.

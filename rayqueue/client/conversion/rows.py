@@ -72,6 +72,7 @@ class RowValidator:
         self._names = frozenset(self._types)
         self._former_names = schema.former_names
         self._checks = [(name, column.field.nullable, fast_check(column)) for name, column in self._types.items()]
+        self._null_sizes = {name: math.ceil(null_size(column.storage)) for name, column in self._types.items()}
 
     def validate(self, row: Any, is_partial: bool = False) -> tuple[dict[str, Any], int]:
         """Returns a copy of the row that shares no mutable value with it, and its approximate size in bytes.
@@ -105,6 +106,8 @@ class RowValidator:
                     value, value_size = check(value) or _prepare(value, self._types[name])
                     copy[name] = value
                     size += value_size
+                else:
+                    size += self._null_sizes[name]
             except CONVERSION_ERRORS:
                 with explaining_rejections(name, self._topic):
                     exact_array([value], self._types[name])  # This finds the nested field that has the value.

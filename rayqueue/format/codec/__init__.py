@@ -1,12 +1,14 @@
 """The loops over the bytes of each record: Arrow messages of records, Kafka's records, JSON, and key hashing.
 
-Each function, and the `RecordBuffer` that collects a producer's records, exists twice. The optional extension
-`_compiled` is fast and releases the GIL for large inputs. Its twin in `plain` is simple, needs no C compiler, and
-documents the function. Both return the same bytes and raise the same errors, so processes with and without the
-extension work together. Some classes handle only the usual input, and their twin is the general code that defines the
-result: `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`,
-`RowValidator` for `RowWriter`, Arrow's validation for `BatchChecker`, and the server's general path for
-`ProduceRequest`. The two implementations of `TableCopier` return the same values, but not the same bytes.
+The optional extension `_compiled` is fast and releases the GIL for large inputs. `plain` is simple, needs no C
+compiler, and documents the functions. Processes with and without the extension work together.
+
+* The functions for untyped records, checksums and hashes, and the `RecordBuffer`, have a twin in `plain`. Both return
+  the same bytes and raise the same errors.
+* The two implementations of `TableCopier` return the same values for a valid table, but not the same bytes.
+* The other classes exist only in the extension, and handle only the usual input. General code defines their results:
+  `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`, `RowValidator`
+  for `RowWriter`, `LogValidator` for `BatchChecker`, and the server's general path for `ProduceRequest`.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.

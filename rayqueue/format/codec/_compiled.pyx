@@ -1,5 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False, binding=False
-"""The compiled twins of the functions in `plain`, which documents them.
+"""The compiled part of the codec. `plain` and `types` document its functions and classes.
+
+The includes share one namespace. The header of each one lists the names that it uses from the others, which must be
+earlier ones. `tests/codec/test_sources.py` checks these lists, and each constant that repeats a value from Python.
 
 The input is hostile. A function checks every length before it uses it, and allocates memory only for bytes that it has
 read. It reads each length and offset once, so input that changes during a call cannot defeat a check.
@@ -74,6 +77,7 @@ SMALL_BATCH_RECORDS = 256
 include "memory.pxi"
 include "utf8.pxi"
 include "murmur2.pxi"
+include "json_syntax.pxi"
 include "arrow_writer.pxi"
 include "arrow_reader.pxi"
 include "record_messages.pxi"
@@ -85,7 +89,6 @@ include "table_copier.pxi"
 include "row_reader.pxi"
 include "row_writer.pxi"
 include "record_buffer.pxi"
-include "json_syntax.pxi"
 include "json_parser.pxi"
 include "json_writer.pxi"
 include "kafka_records.pxi"

@@ -2,6 +2,12 @@
 #
 # The checker accepts the form that Arrow's writers produce, in which offsets start at 0 and a child has exactly the
 # values of its parent. It declines everything else, whether that is valid or not, and Arrow then decides.
+#
+# Uses memory.pxi: Bounds, Declined, Input, Span, decline, fail_corrupt, load_int64, load_offset
+# Uses utf8.pxi: is_utf8
+# Uses arrow_reader.pxi: Column, MAX_NODE_LENGTH, Message, int64_at, is_null, open_column, open_message, read_bounds
+# Uses fields.pxi: Field, FieldTable, KIND_DATE, KIND_DECIMAL, KIND_JSON, KIND_LIST, KIND_MAP, KIND_NULL, KIND_OPAQUE,
+#   KIND_STRING, KIND_TIME, check_range, has_values, load_integer, value_bits
 
 cdef int64_t MAX_VALUES_WITHOUT_BYTES = ipc.MAX_VALUES_WITHOUT_BYTES
 
@@ -166,6 +172,39 @@ cdef class MessageChecker:
         cdef const Column* column = &self.columns[field.node]
         return column.length > 0 if field.kind == KIND_NULL else column.validity.size >= 0
 
+    cdef int check_required_fields(self) except -1:
+        """Declines a null in a required field at any depth, unless it is inside a null or belongs to no row."""
+        cdef const Field* root = self.table.fields
+        cdef int position
+        for position in range(root.child_count):
+            if self._has_required_nulls(&root.children[position]):
+                self._check_required(&root.children[position], Bounds(0, self.message.rows))
+        return 0
+
+    cdef bint _has_required_nulls(self, const Field* field) noexcept:
+        cdef int position
+        for position in range(field.child_count):
+            if self._has_required_nulls(&field.children[position]):
+                return True
+        return not field.nullable and self.has_nulls(field)
+
+    cdef int _check_required(self, const Field* field, Bounds rows) except -1:
+        cdef const Column* column = &self.columns[field.node]
+        cdef int64_t row
+        cdef int position
+        cdef Bounds nested
+        for row in range(rows.start, rows.end):
+            if field.kind == KIND_NULL or is_null(column, row):
+                if not field.nullable:
+                    decline()
+                continue
+            nested = Bounds(row, row + 1)
+            if field.kind in (KIND_LIST, KIND_MAP):
+                read_items(&nested, column, field, row, self.columns[field.children.node].length)
+            for position in range(field.child_count):
+                self._check_required(&field.children[position], nested)
+        return 0
+
 
 cdef class CompiledBatchChecker:
     """Implements `types.BatchChecker`."""
@@ -179,15 +218,11 @@ cdef class CompiledBatchChecker:
 
     def check(self, message):
         cdef MessageChecker checker = MessageChecker(self.table)
-        cdef const Field* root = self.table.fields
-        cdef int position
         try:
             checker.check_object(message)
+            checker.check_required_fields()
         except (Declined, CorruptRecord):
             return None
-        for position in range(root.child_count):
-            if not root.children[position].nullable and checker.has_nulls(&root.children[position]):
-                return None
 
         cdef const Field* key = self.table.key_column
         cdef const Column* times = &checker.columns[self.timestamp_node]

@@ -1,4 +1,9 @@
 # Reading index entries, and the columns of uncompressed Arrow messages with the metadata that `ipc` describes.
+#
+# Uses memory.pxi: Bounds, Input, MIN_BYTES_WITHOUT_GIL, Span, bit_at, fail_corrupt, load_int32, load_int64,
+#   load_uint16, null_span
+# Uses arrow_writer.pxi: CRC_AT, CRC_END, METADATA_PATTERN, NODES_AT, ROWS_AT, VALUE_AT, metadata_size,
+#   write_fixed_metadata
 
 cdef int64_t MAX_NODE_LENGTH = ipc.MAX_NODE_LENGTH
 cdef int64_t ENTRY_SIZE = batch_header.ENTRY_SIZE
@@ -26,6 +31,22 @@ assert NODES_AT <= MAX_FIXED_METADATA
 # Index entries
 
 
+# The positions of fields in a packed entry.
+cdef enum:
+    ENTRY_BASE_OFFSET_AT = 0
+    ENTRY_LAST_OFFSET_AT = 8
+    ENTRY_POSITION_AT = 16
+    ENTRY_MAX_TIMESTAMP_AT = 32
+    ENTRY_LENGTH_AT = 48
+    ENTRY_HEADER_LENGTH_AT = 52
+    ENTRY_RECORD_COUNT_AT = 56
+    ENTRY_CRC_AT = 60
+    ENTRY_LEADER_EPOCH_AT = 64
+    ENTRY_ATTRIBUTES_AT = 74
+    ENTRY_SCHEMA_VERSION_AT = 76
+    ENTRY_FORMAT_VERSION_AT = 78
+
+
 # The fields of `batch_header.IndexEntry` that the codec needs.
 cdef struct Entry:
     int64_t base_offset
@@ -45,18 +66,18 @@ cdef struct Entry:
 cdef inline Entry entry_at(Span entries, int64_t index) noexcept nogil:
     cdef const uint8_t* packed = entries.data + index * ENTRY_SIZE
     cdef Entry entry
-    entry.base_offset = load_int64(packed)
-    entry.last_offset = load_int64(packed + 8)
-    entry.position = load_int64(packed + 16)
-    entry.max_timestamp = load_int64(packed + 32)
-    entry.length = <uint32_t>load_int32(packed + 48)
-    entry.header_length = <uint32_t>load_int32(packed + 52)
-    entry.record_count = load_int32(packed + 56)
-    entry.crc = <uint32_t>load_int32(packed + 60)
-    entry.leader_epoch = load_int32(packed + 64)
-    entry.attributes = load_uint16(packed + 74)
-    entry.schema_version = load_uint16(packed + 76)
-    entry.format_version = packed[78]
+    entry.base_offset = load_int64(packed + ENTRY_BASE_OFFSET_AT)
+    entry.last_offset = load_int64(packed + ENTRY_LAST_OFFSET_AT)
+    entry.position = load_int64(packed + ENTRY_POSITION_AT)
+    entry.max_timestamp = load_int64(packed + ENTRY_MAX_TIMESTAMP_AT)
+    entry.length = <uint32_t>load_int32(packed + ENTRY_LENGTH_AT)
+    entry.header_length = <uint32_t>load_int32(packed + ENTRY_HEADER_LENGTH_AT)
+    entry.record_count = load_int32(packed + ENTRY_RECORD_COUNT_AT)
+    entry.crc = <uint32_t>load_int32(packed + ENTRY_CRC_AT)
+    entry.leader_epoch = load_int32(packed + ENTRY_LEADER_EPOCH_AT)
+    entry.attributes = load_uint16(packed + ENTRY_ATTRIBUTES_AT)
+    entry.schema_version = load_uint16(packed + ENTRY_SCHEMA_VERSION_AT)
+    entry.format_version = packed[ENTRY_FORMAT_VERSION_AT]
     return entry
 
 
@@ -186,7 +207,7 @@ cdef int open_column(
     int64_t buffer,
     int64_t min_length,
     int offset_width,
-    int64_t value_bits,
+    int64_t bits_per_value,
 ) except -1 nogil:
     """Locates the buffers of a field node whose type is not null. `buffer` is the position of the first one."""
     if not 0 <= node < message.node_count:
@@ -202,18 +223,13 @@ cdef int open_column(
     if offset_width:
         buffer += 1
         open_buffer(&column.offsets, message, buffer, offset_width * (length + 1) if length else 0)
-    if value_bits != NO_VALUES:
-        open_buffer(&column.values, message, buffer + 1, (<int128>value_bits * length + 7) // 8)
+    if bits_per_value != NO_VALUES:
+        open_buffer(&column.values, message, buffer + 1, (<int128>bits_per_value * length + 7) // 8)
     return 0
 
 
 cdef inline bint is_null(const Column* column, int64_t row) noexcept nogil:
     return column.validity.size >= 0 and not bit_at(column.validity.data, row)
-
-
-cdef struct Bounds:
-    int64_t start
-    int64_t end
 
 
 cdef inline int read_bounds(Bounds* bounds, const Column* column, int64_t row, int64_t limit) except -1 nogil:

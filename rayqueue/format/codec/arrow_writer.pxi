@@ -1,5 +1,9 @@
 # Building columns value by value, and writing them as an Arrow message with the metadata that `ipc` describes.
+#
+# Uses memory.pxi: Buffer, MIN_BYTES_WITHOUT_GIL, Span, append, append_bit, append_byte, append_repeated, extend,
+#   fail_too_large, padded, release_large, span_of, store_int32, store_int64
 
+cdef int64_t PREFIX_SIZE = ipc.PREFIX_SIZE
 cdef int64_t BODY_LENGTH_AT = ipc.BODY_LENGTH_AT
 cdef int64_t VALUE_AT = ipc.VALUE_AT
 cdef int64_t CRC_AT = ipc.CRC_AT
@@ -20,7 +24,7 @@ cdef struct ColumnBuilder:
     int64_t length
     int64_t null_count
     bint has_validity
-    bint has_values
+    bint has_value_buffer
     int offset_width  # It is 0 if the type has no offsets.
     bint is_omitted  # Whether the message leaves this column out.
     Buffer validity
@@ -28,10 +32,10 @@ cdef struct ColumnBuilder:
     Buffer values
 
 
-cdef inline void declare_column(ColumnBuilder* column, int offset_width, bint has_values) noexcept nogil:
+cdef inline void declare_column(ColumnBuilder* column, int offset_width, bint has_value_buffer) noexcept nogil:
     column.has_validity = True
     column.offset_width = offset_width
-    column.has_values = has_values
+    column.has_value_buffer = has_value_buffer
 
 
 cdef inline int add_row(ColumnBuilder* column, bint is_valid) except -1 nogil:
@@ -86,7 +90,7 @@ cdef void write_fixed_metadata(
 ) noexcept nogil:
     """Writes the first `NODES_AT` bytes of a message."""
     memcpy(message, METADATA_PATTERN, NODES_AT)
-    store_int32(message + 4, <int32_t>(metadata_size(node_count, buffer_count) - 8))
+    store_int32(message + 4, <int32_t>(metadata_size(node_count, buffer_count) - PREFIX_SIZE))
     store_int64(message + BODY_LENGTH_AT, body_size)
     store_int64(message + ROWS_AT, rows)
     store_int32(message + BUFFERS_REFERENCE_AT, <int32_t>(NODES_AT + 16 * node_count + 4 - BUFFERS_REFERENCE_AT))
@@ -128,7 +132,7 @@ cdef void write_buffer(BodyWriter* writer, int64_t leading_zeros, const Buffer* 
 
 
 cdef class MessageBuilder:
-    """The columns of one message, in the order of their field nodes. They have the null type until they are declared."""
+    """The columns of one message, in the order of their field nodes. An undeclared column has the null type."""
 
     cdef ColumnBuilder* columns
     cdef int column_count
@@ -176,7 +180,7 @@ cdef class MessageBuilder:
             if column.offset_width:
                 self.buffer_count += 1
                 self.body_size += padded(column.offset_width + column.ends.size)
-            if column.has_values:
+            if column.has_value_buffer:
                 self.buffer_count += 1
                 self.body_size += padded(column.values.size)
 
@@ -198,6 +202,6 @@ cdef class MessageBuilder:
                 write_buffer(&writer, 0, &column.validity)
             if column.offset_width:
                 write_buffer(&writer, column.offset_width, &column.ends)
-            if column.has_values:
+            if column.has_value_buffer:
                 write_buffer(&writer, 0, &column.values)
         return crc32c_extend(crc32c_extend(0, writer.body, writer.size), message, body_at)

@@ -1,4 +1,13 @@
 # Joining small stored batches into one message. `runs` defines the result.
+#
+# Uses memory.pxi: Bounds, Declined, Input, MIN_BYTES_WITHOUT_GIL, Span, append, append_bit, bit_at, decline,
+#   store_int64
+# Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_end, add_row
+# Uses arrow_reader.pxi: COMPRESSION_MASK, Column, ENTRY_SIZE, Entry, FORMAT_VERSION, LAYOUT_ATTRIBUTES,
+#   LOG_APPEND_TIME, Message, SPARSE_BATCH, entry_at, int64_at, is_null, matches_crc, message_of, open_column,
+#   read_bounds
+# Uses fields.pxi: Field, FieldTable, KIND_BOOLEAN, KIND_NULL, KIND_TIMESTAMP, declare_fields, has_values
+# Uses arrow_checker.pxi: MessageChecker
 
 cdef int CONTROL_BATCH = batch_header.CONTROL_BATCH
 cdef int RUN_ATTRIBUTES = batch_header.RUN_ATTRIBUTES
@@ -104,7 +113,7 @@ cdef class JoinedMessage:
         self.rows += rows
         return 0
 
-    cdef int extend(
+    cdef int add_batches(
         self, Span data, Span entries, const Entry* first, int64_t max_bytes, bint check_crc
     ) except -1 nogil:
         cdef Entry entry
@@ -149,10 +158,10 @@ cdef class CompiledBatchJoiner:
         cdef JoinedMessage joined = JoinedMessage(self, start)
         try:
             if messages.span.size < 8 * MIN_BYTES_WITHOUT_GIL:  # Copying is much faster than parsing.
-                joined.extend(messages.span, index.span, &first_entry, max_bytes, check_crc)
+                joined.add_batches(messages.span, index.span, &first_entry, max_bytes, check_crc)
             else:
                 with nogil:
-                    joined.extend(messages.span, index.span, &first_entry, max_bytes, check_crc)
+                    joined.add_batches(messages.span, index.span, &first_entry, max_bytes, check_crc)
         except (Declined, CorruptRecord, RecordTooLarge):
             # The caller passes the next batch to Arrow, which decodes it or describes its damage.
             if not joined.is_consistent:

@@ -1,4 +1,6 @@
 # The proleptic Gregorian calendar for the years 1 to 9999. A day is counted from 1970-01-01.
+#
+# Uses no other include.
 
 cdef enum:
     SECONDS_PER_DAY = 86400

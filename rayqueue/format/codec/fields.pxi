@@ -1,26 +1,33 @@
 # The fields of a `RowLayout` in a form that needs no GIL.
+#
+# Uses memory.pxi: Span, append_bit, append_repeated, decline
+# Uses json_syntax.pxi: json_label
+# Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_bytes, add_end, add_fixed, add_row, declare_column
+# Uses arrow_reader.pxi: Column, NO_VALUES, read_bytes
+# Uses calendar.pxi: MILLISECONDS_PER_DAY, SECONDS_PER_DAY
 
 # The values are those of `types.FieldKind`.
 cdef enum Kind:
-    KIND_NULL
-    KIND_BOOLEAN
-    KIND_INTEGER
-    KIND_FLOAT
-    KIND_DECIMAL
-    KIND_STRING
-    KIND_BINARY
-    KIND_UUID
-    KIND_JSON
-    KIND_DATE
-    KIND_TIME
-    KIND_TIMESTAMP
-    KIND_DURATION
-    KIND_OPAQUE
-    KIND_STRUCT
-    KIND_LIST
-    KIND_MAP
+    KIND_NULL = 0
+    KIND_BOOLEAN = 1
+    KIND_INTEGER = 2
+    KIND_FLOAT = 3
+    KIND_DECIMAL = 4
+    KIND_STRING = 5
+    KIND_BINARY = 6
+    KIND_UUID = 7
+    KIND_JSON = 8
+    KIND_DATE = 9
+    KIND_TIME = 10
+    KIND_TIMESTAMP = 11
+    KIND_DURATION = 12
+    KIND_OPAQUE = 13
+    KIND_STRUCT = 14
+    KIND_LIST = 15
+    KIND_MAP = 16
 
-assert types.FieldKind.MAP == KIND_MAP
+cdef enum:
+    INTEGER_KEY_BYTES = 8
 
 
 # A current or former name in a struct.
@@ -48,7 +55,7 @@ cdef struct Field:
     int64_t null_size
     int64_t per_second  # For a time, the number of its units in a second.
     Span name
-    PyObject* key  # The name as a `str`, which belongs to the `FieldLayout`.
+    PyObject* name_object  # The name as a `str`, which belongs to the `FieldLayout`.
     Span label  # The name as a JSON string, followed by a colon.
     const Field* children
     int child_count
@@ -85,12 +92,12 @@ cdef inline int128 load_integer(const uint8_t* at, const Field* field) noexcept 
     return value
 
 
-cdef inline Span integer_key(uint8_t* eight_bytes, int128 value) noexcept nogil:
+cdef inline Span integer_key(uint8_t* output, int128 value) noexcept nogil:
     """Writes the record key for a value of an integer column, as `log_schema.key_bytes` does."""
     cdef int index
-    for index in range(8):
-        eight_bytes[index] = <uint8_t>(<uint64_t>value >> (56 - 8 * index))
-    return Span(eight_bytes, 8)
+    for index in range(INTEGER_KEY_BYTES):
+        output[index] = <uint8_t>(<uint64_t>value >> 8 * (INTEGER_KEY_BYTES - 1 - index))
+    return Span(output, INTEGER_KEY_BYTES)
 
 
 cdef inline bint fits_integer(const Field* field, int128 value) noexcept nogil:
@@ -140,6 +147,8 @@ cdef class FieldTable:
     cdef Name* names
     cdef int name_count
     cdef const Field* key_column  # It is NULL if the topic has none.
+    # Code that finds fields by name cannot use a table in which two fields of a struct have the same name.
+    cdef bint has_repeated_names
     cdef int node_count
     cdef int buffer_count
     cdef int64_t max_value_bytes
@@ -192,7 +201,7 @@ cdef class FieldTable:
         target.has_zone = bool(field.zone)
         target.is_tensor = field.shape is not None
         name = field.name
-        target.key = <PyObject*>name
+        target.name_object = <PyObject*>name
         target.scale = field.scale
         target.precision = field.precision
         target.per_second = 10 ** min(field.scale, 9)
@@ -203,6 +212,7 @@ cdef class FieldTable:
         target.child_count = len(field.children)
 
         positions = {child.name: position for position, child in enumerate(field.children)}
+        self.has_repeated_names |= len(positions) < target.child_count
         positions |= {former: positions.get(current, -1) for former, current in field.former_names.items()}
         encoded = [(name.encode(), position) for name, position in positions.items()]
         target.names = &self.names[self.name_count]

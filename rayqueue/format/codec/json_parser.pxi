@@ -1,4 +1,16 @@
 # Parsing JSON objects into columns. `json_columns` defines the form of each type.
+#
+# Uses memory.pxi: Buffer, Cursor, Span, append_byte, bit_at, cursor_of, decline, extend, load_offset, span_of,
+#   spans_are_equal
+# Uses utf8.pxi: is_utf8
+# Uses json_syntax.pxi: JsonCopier, Number, QUOTE, accept, accept_word, expect, expect_end, expect_token, has_next_item,
+#   peek, read_digits, read_hex, read_number, read_string
+# Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_boolean, add_bytes, add_end, add_fixed, add_row
+# Uses calendar.pxi: MILLISECONDS_PER_DAY, SECONDS_PER_DAY, first_day_of
+# Uses fields.pxi: Field, FieldTable, INTEGER_KEY_BYTES, KIND_BINARY, KIND_BOOLEAN, KIND_DATE, KIND_DECIMAL,
+#   KIND_DURATION, KIND_FLOAT, KIND_INTEGER, KIND_JSON, KIND_LIST, KIND_MAP, KIND_STRING, KIND_STRUCT, KIND_TIME,
+#   KIND_TIMESTAMP, KIND_UUID, Name, add_content, add_empty, check_range, declare_fields, find_name, fits_integer,
+#   integer_key, load_integer
 
 cdef enum:
     MAX_DECIMAL_DIGITS = 38
@@ -243,9 +255,9 @@ cdef class JsonParser:
             if field.kind == KIND_STRING and not is_utf8(key):
                 decline()
             return add_content(&self.columns[field.node], field, key)
-        if not is_tombstone or key.size != 8:
+        if not is_tombstone or key.size != INTEGER_KEY_BYTES:
             decline()
-        for index in range(8):
+        for index in range(INTEGER_KEY_BYTES):
             number = number << 8 | key.data[index]
         if field.is_signed or field.value_width < 8:
             return add_integer(&self.columns[field.node], field, <int64_t>number)
@@ -256,11 +268,11 @@ cdef class JsonParser:
         cdef const ColumnBuilder* column = &self.columns[field.node]
         cdef Span values = span_of(&column.values)
         cdef int64_t start = row * field.value_width
-        cdef uint8_t[8] number
+        cdef uint8_t[INTEGER_KEY_BYTES] number
         if column.null_count and not bit_at(column.validity.data, row):
             decline()
         if field.offset_width and row:
-            start = load_int32(column.ends.data + (row - 1) * field.offset_width)  # A batch is smaller than 2 GiB.
+            start = load_offset(column.ends.data, field.offset_width, row - 1)
         cdef Span stored = Span(values.data + start, values.size - start)
         if field.kind == KIND_INTEGER:
             stored = integer_key(number, load_integer(stored.data, field))

@@ -2,6 +2,10 @@
 #
 # The JSON code of the extension never reports what is wrong with a value. It *declines* whatever is invalid, and also
 # some rare valid forms. The caller then uses `json_columns`, which defines the behaviour.
+#
+# Uses memory.pxi: Bounds, Buffer, Cursor, Span, append, append_byte, bytes_or_none, cursor_of, decline, extend,
+#   load_int64, span_of, spans_are_equal
+# Uses utf8.pxi: append_code_point, multibyte_length
 
 cdef enum:
     MAX_JSON_DEPTH = 64

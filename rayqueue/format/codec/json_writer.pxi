@@ -1,4 +1,17 @@
 # Writing the rows of columns as JSON objects. `json_columns` defines the form of each type.
+#
+# Uses memory.pxi: Bounds, Buffer, Cursor, Span, append, append_byte, append_repeated, bit_at, cursor_of, decline,
+#   extend, null_span, span_of
+# Uses utf8.pxi: is_utf8
+# Uses json_syntax.pxi: JsonCopier, QUOTE, accept, expect_end, peek, read_digits, write_hex, write_string
+# Uses arrow_reader.pxi: Column, MAX_NODE_LENGTH, Message, is_null, open_column
+# Uses calendar.pxi: Date, FIRST_DAY, LAST_DAY, MILLISECONDS_PER_DAY, SECONDS_PER_DAY, date_of, floor_divide,
+#   floor_modulo
+# Uses fields.pxi: Field, FieldTable, INTEGER_KEY_BYTES, KIND_BINARY, KIND_BOOLEAN, KIND_DATE, KIND_DECIMAL,
+#   KIND_DURATION, KIND_FLOAT, KIND_INTEGER, KIND_JSON, KIND_LIST, KIND_MAP, KIND_NULL, KIND_STRING, KIND_STRUCT,
+#   KIND_TIME, KIND_TIMESTAMP, KIND_UUID, integer_key, load_integer, read_content, value_bits
+# Uses arrow_checker.pxi: read_items
+# Uses json_parser.pxi: UUID_BYTES
 
 
 # Numbers
@@ -190,7 +203,7 @@ cdef class JsonWriter:
     cdef JsonCopier copier
     cdef Buffer output
     cdef Buffer checked  # The copy that checks the text of a JSON column.
-    cdef uint8_t[8] key
+    cdef uint8_t[INTEGER_KEY_BYTES] key
 
     def __cinit__(self, FieldTable table):
         self.table = table

@@ -1,6 +1,12 @@
 # The common form of Kafka's Produce request, and its response. `types.ProduceRequest` describes what is declined.
+#
+# Uses memory.pxi: Buffer, Cursor, Declined, Input, Span, append, append_byte, bytes_or_none, cursor_of, decline,
+#   extend, span_of
+# Uses utf8.pxi: is_utf8
+# Uses kafka_records.pxi: MAX_ITEMS_PER_BATCH, check_end, take
 
 cdef enum:
+    PRODUCE_API_KEY = 0
     MIN_PRODUCE_VERSION = 3
     FIRST_LOG_START_VERSION = 5
     FIRST_ERROR_MESSAGE_VERSION = 8
@@ -110,7 +116,7 @@ cdef class CompiledProduceRequest:
     cdef int _read_header(self, Cursor* source) except -1:
         cdef Span client_id
         read_big_endian(source, 4)  # The connection has checked the size.
-        if read_big_endian(source, 2) != 0:  # This is the API key.
+        if read_big_endian(source, 2) != PRODUCE_API_KEY:
             decline()
         self.version, self.correlation_id = read_big_endian(source, 2), read_big_endian(source, 4)
         if not MIN_PRODUCE_VERSION <= self.version <= MAX_PRODUCE_VERSION:

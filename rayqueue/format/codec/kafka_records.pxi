@@ -1,4 +1,19 @@
 # Kafka's records, which `plain` describes. The values are bytes in an untyped topic, and JSON in a typed one.
+#
+# Uses memory.pxi: Bounds, Buffer, Cursor, Declined, Input, MIN_BYTES_WITHOUT_GIL, Span, append, append_byte, bit_at,
+#   bytes_or_none, cursor_of, decline, fail_corrupt, fail_invalid, null_span, release_large, reserve_large, span_of,
+#   wrapping_add, wrapping_subtract
+# Uses utf8.pxi: is_utf8
+# Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_boolean, add_bytes, add_fixed, declare_column
+# Uses arrow_reader.pxi: COMPRESSION_MASK, Column, ENTRY_SIZE, Entry, HAS_HEADERS, HAS_KEYS, HAS_RESCUED,
+#   HAS_TOMBSTONES, LAYOUT_ATTRIBUTES, LOG_APPEND_TIME, Message, SPARSE_BATCH, VARIABLE_SIZE, entry_at, int64_at,
+#   message_of, open_column, open_message, parse_message, read_bytes
+# Uses record_messages.pxi: HEADER_BUFFERS, HEADER_NODES, HeaderBuilders, RECORD_BUFFERS, RECORD_NODES, RecordBuilders,
+#   RecordColumns, add_header, declare_default_schema, declare_records, end_headers, open_headers, open_records,
+#   read_header, read_header_bounds
+# Uses fields.pxi: FieldTable
+# Uses json_parser.pxi: JsonParser
+# Uses json_writer.pxi: JsonWriter
 
 cdef int64_t MAX_ITEMS_PER_BATCH = types.MAX_ITEMS_PER_BATCH
 cdef int64_t MAX_OFFSET_DELTA = types.MAX_OFFSET_DELTA
@@ -6,6 +21,9 @@ cdef int64_t NO_TIMESTAMP = batch_header.NO_TIMESTAMP
 
 cdef enum:
     MAX_VARINT_BYTES = 10
+    # The columns `rescued_value` and `rescued_error` together.
+    RESCUED_NODES = 2
+    RESCUED_BUFFERS = 6
 
 
 # From Kafka
@@ -88,7 +106,11 @@ cdef class KafkaBatchReader:
         self.parser = JsonParser(table, self.builder, max_null_bytes)
         # The tombstones take the place of the values, which a typed topic does not store as bytes.
         self.records = declare_records(
-            self.builder, keys=timestamps + 1, values=timestamps + 6, headers=timestamps + 2, timestamps=timestamps
+            self.builder,
+            keys=timestamps + 1,
+            values=timestamps + 2 + HEADER_NODES,
+            headers=timestamps + 2,
+            timestamps=timestamps,
         )
         self.tombstones = self.records.values
         declare_column(self.tombstones, 0, True)
@@ -332,8 +354,8 @@ cdef class KafkaBatchWriter:
             buffer += 2
         if attributes & HAS_RESCUED:
             open_column(&self.rescued_values, message, node, buffer, message.rows, 4, VARIABLE_SIZE)
-            node += 2
-            buffer += 6
+            node += RESCUED_NODES
+            buffer += RESCUED_BUFFERS
         if message.node_count != node + is_sparse or message.buffer_count != buffer + 2 * is_sparse:
             fail_corrupt("The batch does not have the columns of its topic.")
         return 0
@@ -447,4 +469,5 @@ cdef class CompiledJsonConverter:
 
 
 def json_converter(layout):
-    return CompiledJsonConverter(layout)
+    cdef CompiledJsonConverter converter = CompiledJsonConverter(layout)
+    return None if converter.table.has_repeated_names else converter

@@ -1,4 +1,6 @@
 # Ranges of bytes, growing buffers, and errors.
+#
+# Uses no other include.
 
 # A call keeps the GIL for less input than this, because getting the GIL back can take longer than the work.
 cdef enum:
@@ -18,6 +20,12 @@ cdef struct Span:
 cdef struct Cursor:
     const uint8_t* at
     const uint8_t* end
+
+
+# The positions from `start` up to `end`, which is excluded.
+cdef struct Bounds:
+    int64_t start
+    int64_t end
 
 
 # Memory that grows. It is empty if all fields are zero. Its owner must free `data`.

@@ -1,4 +1,6 @@
 # Kafka's hash of a key.
+#
+# Uses memory.pxi: Input, MIN_BYTES_WITHOUT_GIL, Span, load_int32, load_int64, store_int32
 
 
 cdef uint32_t hash_key(Span key) noexcept nogil:

@@ -73,6 +73,7 @@ from rayqueue.format.codec.types import (
     run_key,
 )
 from rayqueue.format.ipc import Bytes
+from rayqueue.format.schema.column_types import with_zero_based_lists
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -512,7 +513,7 @@ class TableCopier:
 
     def write(self, tables: Sequence[pa.RecordBatch]) -> pa.Buffer:
         """Returns one uncompressed message with all rows of at least one table."""
-        return _concatenate(tables).serialize()
+        return with_zero_based_lists(_concatenate(tables)).serialize()
 
 
 def table_copier(schema: pa.Schema) -> TableCopier:

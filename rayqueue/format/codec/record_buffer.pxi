@@ -4,6 +4,15 @@
 # accepting a record, it runs no Python code, creates no object that could start the garbage collector, and keeps the
 # GIL. So the arguments cannot change between these steps, and no thread, signal handler or finalizer sees a part of a
 # record. The readers accept only a sealed buffer, whose memory no longer changes or moves.
+#
+# Uses memory.pxi: Buffer, Cursor, MIN_BYTES_WITHOUT_GIL, Span, append, bytes_or_none, cursor_of, extend,
+#   fail_too_large, load_int32, release_large, reserve, reserve_large, span_of, store_int32, store_int64
+# Uses arrow_writer.pxi: MessageBuilder, add_bytes, add_fixed
+# Uses arrow_reader.pxi: HAS_HEADERS, HAS_KEYS
+# Uses record_messages.pxi: HEADER_NODES, HeaderBuilders, RECORD_NODES, RecordBuilders, add_header,
+#   declare_default_schema, declare_records, end_headers
+# Uses fields.pxi: declare_fields
+# Uses row_writer.pxi: CompiledRowWriter, EncodedRow
 
 from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 
@@ -15,7 +24,7 @@ cdef int64_t USUAL_TIMESTAMPS_STOP = types.USUAL_TIMESTAMPS.stop
 
 
 # A record is stored as this prefix, followed by its key, its value, and the name and the content of each header. Each
-# of these fields is an int32 size, which is -1 for null, and the bytes.
+# of these parts is an int32 size, which is -1 for null, and the bytes.
 cdef struct RecordPrefix:
     int64_t timestamp
     int64_t size  # It includes the prefix.
@@ -23,40 +32,45 @@ cdef struct RecordPrefix:
     int32_t header_count
 
 
-# A pass over the fields of a new record. It only measures them if `output` is NULL.
-cdef struct FieldWriter:
+cdef struct TimeRange:
+    int64_t smallest
+    int64_t largest
+
+
+# A pass over the parts of a new record. It only measures them if `output` is NULL.
+cdef struct PartWriter:
     uint8_t* output
-    int64_t field_count
+    int64_t part_count
     int64_t data_size
 
 
-cdef inline bint put_field(FieldWriter* writer, object field) except -1:
+cdef inline bint put_part(PartWriter* writer, object part) except -1:
     """Adds None, `bytes` or a `str`. Returns false for anything else, and for invalid Unicode."""
     cdef const char* data = <const char*>NO_BYTES
     cdef Py_ssize_t size = 0
-    if type(field) is bytes:
-        data, size = PyBytes_AS_STRING(field), PyBytes_GET_SIZE(field)
-    elif type(field) is str:
+    if type(part) is bytes:
+        data, size = PyBytes_AS_STRING(part), PyBytes_GET_SIZE(part)
+    elif type(part) is str:
         try:
-            data = PyUnicode_AsUTF8AndSize(field, &size)
+            data = PyUnicode_AsUTF8AndSize(part, &size)
         except UnicodeEncodeError:
             return False
-    elif field is not None:
+    elif part is not None:
         return False
     if writer.output != NULL:
-        store_int32(writer.output, -1 if field is None else <int32_t>size)
+        store_int32(writer.output, -1 if part is None else <int32_t>size)
         memcpy(writer.output + 4, data, size)
         writer.output += 4 + size
-    writer.field_count += 1
+    writer.part_count += 1
     writer.data_size += size
     return True
 
 
-cdef inline bint put_header(FieldWriter* writer, object name, object content) except -1:
-    return type(name) is str and put_field(writer, name) and put_field(writer, content)
+cdef inline bint put_header(PartWriter* writer, object name, object content) except -1:
+    return type(name) is str and put_part(writer, name) and put_part(writer, content)
 
 
-cdef bint put_headers(FieldWriter* writer, object headers) except -1:
+cdef bint put_headers(PartWriter* writer, object headers) except -1:
     cdef Py_ssize_t position = 0
     cdef PyObject* name
     cdef PyObject* content
@@ -76,8 +90,8 @@ cdef bint put_headers(FieldWriter* writer, object headers) except -1:
     return True
 
 
-cdef inline bint put_fields(FieldWriter* writer, object key, object value, object headers) except -1:
-    return put_field(writer, key) and put_field(writer, value) and (headers is None or put_headers(writer, headers))
+cdef inline bint put_parts(PartWriter* writer, object key, object value, object headers) except -1:
+    return put_part(writer, key) and put_part(writer, value) and (headers is None or put_headers(writer, headers))
 
 
 cdef inline bint is_integer_in(object number, int64_t start, int64_t stop, int64_t* result) except -1:
@@ -101,33 +115,33 @@ cdef inline int pad_with_none(list objects, int64_t length) except -1:
 
 
 cdef inline const uint8_t* read_prefix(RecordPrefix* prefix, const uint8_t* record) noexcept nogil:
-    """Returns the address of the record's first field."""
+    """Returns the address of the record's first part."""
     memcpy(prefix, record, sizeof(RecordPrefix))
     return record + sizeof(RecordPrefix)
 
 
-cdef inline Span next_buffered_field(const uint8_t** at) noexcept nogil:
-    cdef Span field = Span(at[0] + 4, load_int32(at[0]))
-    at[0] = field.data + max(field.size, 0)
-    return field
+cdef inline Span next_buffered_part(const uint8_t** at) noexcept nogil:
+    cdef Span part = Span(at[0] + 4, load_int32(at[0]))
+    at[0] = part.data + max(part.size, 0)
+    return part
 
 
-cdef int add_buffered_records(RecordBuilders* builders, Span records, Bounds* times) except -1 nogil:
-    """Adds records to a message. `times` keeps the smallest and the largest timestamp."""
+cdef int add_buffered_records(RecordBuilders* builders, Span records, TimeRange* times) except -1 nogil:
+    """Adds records to a message. It widens `times` to include their timestamps."""
     cdef Cursor rest = cursor_of(records)
     cdef RecordPrefix prefix
     cdef Span name
     cdef int32_t _
     while rest.at < rest.end:
         rest.at = read_prefix(&prefix, rest.at)
-        add_bytes(builders.keys, next_buffered_field(&rest.at))
-        add_bytes(builders.values, next_buffered_field(&rest.at))
+        add_bytes(builders.keys, next_buffered_part(&rest.at))
+        add_bytes(builders.values, next_buffered_part(&rest.at))
         for _ in range(prefix.header_count):
-            name = next_buffered_field(&rest.at)
-            add_header(builders.headers, name, next_buffered_field(&rest.at))
+            name = next_buffered_part(&rest.at)
+            add_header(builders.headers, name, next_buffered_part(&rest.at))
         end_headers(builders.headers, prefix.header_count > 0)
         add_fixed(builders.timestamps, &prefix.timestamp, 8)
-        times.start, times.end = min(times.start, prefix.timestamp), max(times.end, prefix.timestamp)
+        times[0] = TimeRange(min(times.smallest, prefix.timestamp), max(times.largest, prefix.timestamp))
     return 0
 
 
@@ -152,17 +166,17 @@ cdef class RecordBuffer:
         free(self.timestamps.data)
 
     def append(self, value, key, partition, headers, timestamp, on_delivery, int64_t max_size, int64_t size=-1):
-        cdef FieldWriter writer = FieldWriter(NULL, 0, 0)
+        cdef PartWriter writer = PartWriter(NULL, 0, 0)
         cdef RecordPrefix prefix
         cdef int64_t chosen = -1
         cdef bint is_prepared = size >= 0
-        cdef CompiledRowWriter row_writer = (<EncodedRow>value).writer if type(value) is EncodedRow else None
+        cdef CompiledRowWriter value_writer = (<EncodedRow>value).writer if type(value) is EncodedRow else None
         if self.stores_rows and not is_prepared:
             # The caller must compare a key with the key column.
-            if row_writer is None or (key is not None and row_writer.table.key_column != NULL):
+            if value_writer is None or (key is not None and value_writer.table.key_column != NULL):
                 return -1
         stored_value = None if self.stores_rows else value
-        if not put_fields(&writer, key, stored_value, headers):
+        if not put_parts(&writer, key, stored_value, headers):
             return -1
         if partition is not None and not is_integer_in(partition, 0, INT32_MAX, &chosen):
             return -1
@@ -178,11 +192,11 @@ cdef class RecordBuffer:
             size = RECORD_OVERHEAD + writer.data_size + ((<EncodedRow>value).size if self.stores_rows else 0)
         if size > max_size or size > self.room or self.is_sealed:
             return -1
-        prefix.size = sizeof(RecordPrefix) + 4 * writer.field_count + writer.data_size
+        prefix.size = sizeof(RecordPrefix) + 4 * writer.part_count + writer.data_size
         if prefix.size > INT32_MAX:
             fail_too_large("The record has 2 GiB or more. Send smaller records.")
         prefix.partition = <int32_t>chosen
-        prefix.header_count = <int32_t>(writer.field_count // 2 - 1)
+        prefix.header_count = <int32_t>(writer.part_count // 2 - 1)
 
         cdef object row = self.count
         if self.records.capacity - self.records.size <= prefix.size:
@@ -198,11 +212,11 @@ cdef class RecordBuffer:
         cdef uint8_t* record = extend(&self.records, prefix.size)
         memcpy(record, &prefix, sizeof(RecordPrefix))
         writer.output = record + sizeof(RecordPrefix)
-        put_fields(&writer, key, stored_value, headers)
+        put_parts(&writer, key, stored_value, headers)
         store_int64(extend(&self.timestamps, 8), prefix.timestamp)
         if self.stores_rows:
             self.row_objects[self.count] = value
-            self.row_writer = row_writer if self.count == 0 or row_writer is self.row_writer else None
+            self.row_writer = value_writer if self.count == 0 or value_writer is self.row_writer else None
         if on_delivery is not None:
             self.callback_objects[self.count] = on_delivery
         self.has_partitions |= partition is not None
@@ -239,11 +253,11 @@ cdef class RecordBuffer:
             return [(<EncodedRow?>row).key(column) for row in self.rows()]
         cdef Cursor rest = cursor_of(span_of(&self.records))
         cdef RecordPrefix prefix
-        cdef const uint8_t* field
+        cdef const uint8_t* part
         cdef list keys = []
         while rest.at < rest.end:
-            field = read_prefix(&prefix, rest.at)
-            keys.append(bytes_or_none(next_buffered_field(&field)))
+            part = read_prefix(&prefix, rest.at)
+            keys.append(bytes_or_none(next_buffered_part(&part)))
             rest.at += prefix.size
         return keys
 
@@ -295,7 +309,7 @@ cdef tuple write_records(object buffers, CompiledRowWriter writer):
     """Writes the columns of a typed topic with a writer, and otherwise those of the default schema."""
     cdef MessageBuilder builder = MessageBuilder(RECORD_NODES + (0 if writer is None else writer.table.node_count))
     cdef RecordBuilders builders
-    cdef Bounds times = Bounds(INT64_MAX, -INT64_MAX)
+    cdef TimeRange times = TimeRange(INT64_MAX, -INT64_MAX)
     cdef RecordBuffer buffer
     cdef Span records
     cdef int first
@@ -320,7 +334,7 @@ cdef tuple write_records(object buffers, CompiledRowWriter writer):
                 add_buffered_records(&builders, records, &times)
     cdef int optional_columns = 0 if writer is None else omit_unused_columns(&builders)
     message, crc = builder.finish(builders.values.length)
-    return message, crc, times.start, times.end, optional_columns
+    return message, crc, times.smallest, times.largest, optional_columns
 
 
 cdef int add_encoded_rows(MessageBuilder builder, CompiledRowWriter writer, RecordBuffer buffer) except -1:

@@ -1,10 +1,26 @@
 # Record messages, which have the default schema. `plain` describes their layout.
+#
+# Uses memory.pxi: Bounds, Input, Span, bytes_or_none, null_span
+# Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_bytes, add_end, add_fixed, add_row, declare_column
+# Uses arrow_reader.pxi: Column, Message, NO_VALUES, VARIABLE_SIZE, int64_at, is_null, open_column, open_message,
+#   read_bounds, read_bytes
 
 cdef enum:
     RECORD_NODES = 7
     RECORD_BUFFERS = 17
     HEADER_NODES = 4
     HEADER_BUFFERS = 9
+
+# The position of each column's first field node and first buffer.
+cdef enum:
+    KEY_NODE_AT = 0
+    KEY_BUFFER_AT = 0
+    VALUE_NODE_AT = 1
+    VALUE_BUFFER_AT = 3
+    HEADERS_NODE_AT = 2
+    HEADERS_BUFFER_AT = 6
+    TIMESTAMP_NODE_AT = 6
+    TIMESTAMP_BUFFER_AT = 15
 
 
 # Writing
@@ -43,7 +59,7 @@ cdef RecordBuilders declare_records(MessageBuilder builder, int keys, int values
 
 
 cdef inline RecordBuilders declare_default_schema(MessageBuilder builder) noexcept:
-    return declare_records(builder, 0, 1, 2, 2 + HEADER_NODES)
+    return declare_records(builder, KEY_NODE_AT, VALUE_NODE_AT, HEADERS_NODE_AT, TIMESTAMP_NODE_AT)
 
 
 cdef inline int add_header(HeaderBuilders* headers, Span name, Span content) except -1 nogil:
@@ -133,10 +149,10 @@ cdef struct RecordColumns:
 
 
 cdef int open_records(RecordColumns* records, const Message* message) except -1 nogil:
-    open_column(&records.keys, message, 0, 0, message.rows, 4, VARIABLE_SIZE)
-    open_column(&records.values, message, 1, 3, message.rows, 4, VARIABLE_SIZE)
-    open_headers(&records.headers, message, 2, 6)
-    return open_column(&records.timestamps, message, 2 + HEADER_NODES, 6 + HEADER_BUFFERS, message.rows, 0, 64)
+    open_column(&records.keys, message, KEY_NODE_AT, KEY_BUFFER_AT, message.rows, 4, VARIABLE_SIZE)
+    open_column(&records.values, message, VALUE_NODE_AT, VALUE_BUFFER_AT, message.rows, 4, VARIABLE_SIZE)
+    open_headers(&records.headers, message, HEADERS_NODE_AT, HEADERS_BUFFER_AT)
+    return open_column(&records.timestamps, message, TIMESTAMP_NODE_AT, TIMESTAMP_BUFFER_AT, message.rows, 0, 64)
 
 
 cdef list binary_objects(const Column* column, int64_t rows):

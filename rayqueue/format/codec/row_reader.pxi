@@ -1,4 +1,13 @@
 # Converting the rows of a message to Python values. `decoding.to_python` defines the value of each type.
+#
+# Uses memory.pxi: Bounds, Declined, Span, bit_at, bytes_or_none, decline
+# Uses arrow_reader.pxi: Column, is_null
+# Uses calendar.pxi: Date, FIRST_DAY, LAST_DAY, MILLISECONDS_PER_DAY, SECONDS_PER_DAY, date_of, floor_divide,
+#   floor_modulo
+# Uses fields.pxi: Field, FieldTable, KIND_BINARY, KIND_BOOLEAN, KIND_DATE, KIND_DECIMAL, KIND_DURATION, KIND_FLOAT,
+#   KIND_INTEGER, KIND_JSON, KIND_LIST, KIND_MAP, KIND_NULL, KIND_OPAQUE, KIND_STRING, KIND_STRUCT, KIND_TIME,
+#   KIND_UUID, load_integer, read_content
+# Uses arrow_checker.pxi: MessageChecker, read_items
 
 import_datetime()
 
@@ -46,11 +55,9 @@ cdef class CompiledRowReader:
         cdef dict result = (<dict>self.empty_rows[field - self.table.fields]).copy()
         cdef const Field* child
         cdef int position
-        if len(result) != field.child_count:
-            decline()  # Two fields have the same name.
         for position in range(field.child_count):
             child = &field.children[position]
-            result[<object>child.key] = self._value(columns, child, row)
+            result[<object>child.name_object] = self._value(columns, child, row)
         return result
 
     cdef object _value(self, const Column* columns, const Field* field, int64_t row):
@@ -140,4 +147,4 @@ def row_reader(layout):
         # Arrow returns nanoseconds in the classes of pandas.
         if field.kind == KIND_OPAQUE or (field.kind != KIND_DECIMAL and field.scale == 9):
             return None
-    return reader
+    return None if reader.table.has_repeated_names else reader

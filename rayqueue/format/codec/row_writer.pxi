@@ -3,6 +3,15 @@
 # A row is first copied into an `EncodedRow`, because its partition and its batch are not known yet. Each value in that
 # copy starts with a `Tag`. A value of a fixed size follows as Arrow stores it. Text, bytes, lists and maps have their
 # length as an int64, and then their content. A struct has its fields in the order of the schema.
+#
+# Uses memory.pxi: Buffer, Declined, Input, Span, append, append_byte, bytes_or_none, decline, extend, load_int64,
+#   store_int64
+# Uses arrow_writer.pxi: ColumnBuilder, add_boolean, add_end, add_row
+# Uses calendar.pxi: MILLISECONDS_PER_DAY, SECONDS_PER_DAY, first_day_of
+# Uses fields.pxi: Field, FieldTable, INTEGER_KEY_BYTES, KIND_BINARY, KIND_BOOLEAN, KIND_DATE, KIND_DECIMAL,
+#   KIND_DURATION, KIND_FLOAT, KIND_INTEGER, KIND_JSON, KIND_LIST, KIND_MAP, KIND_OPAQUE, KIND_STRING, KIND_STRUCT,
+#   KIND_TIME, KIND_TIMESTAMP, KIND_UUID, add_content, add_empty, fits_integer, has_values, integer_key, load_integer
+# Uses row_reader.pxi: MICROSECONDS_PER_SECOND
 
 cdef enum Tag:
     TAG_NULL
@@ -29,7 +38,7 @@ cdef class EncodedRow:
 
     def __cinit__(self, CompiledRowWriter writer not None, dict row not None):
         self.writer = writer
-        self.put_struct(writer.table.fields, row, True)
+        self.put_struct(writer.table.fields, row)
 
     def __dealloc__(self):
         free(self.data.data)
@@ -40,23 +49,23 @@ cdef class EncodedRow:
 
     # Each method that returns a boolean adds nothing if it returns false.
 
-    cdef int put_struct(self, const Field* field, dict value, bint is_row) except -1:
+    cdef int put_struct(self, const Field* field, dict value) except -1:
         cdef const Field* child
         cdef PyObject* found
         cdef Py_ssize_t found_count = 0
         cdef int position
         for position in range(field.child_count):
             child = &field.children[position]
-            found = PyDict_GetItemWithError(value, <object>child.key)
+            found = PyDict_GetItemWithError(value, <object>child.name_object)
             found_count += found != NULL
-            item = None if found == NULL else <object>found
-            self.put_value(child, item)
-            if is_row and item is None:
-                self.size -= child.null_size  # `RowValidator` counts only nested nulls.
+            self.put_value(child, None if found == NULL else <object>found)
         return 0 if found_count == len(value) else decline()
 
     cdef int put_value(self, const Field* field, object value) except -1:
         if value is None:
+            # A null is the only value whose size is not bounded by the memory of its copy.
+            if field.null_size > INT32_MAX - self.size:
+                decline()
             self.size += field.null_size
             return append_byte(&self.data, TAG_NULL) if field.nullable else decline()
         if self.put_usual(field, value):
@@ -68,6 +77,7 @@ cdef class EncodedRow:
     cdef bint put_usual(self, const Field* field, object value) except -1:
         """Adds a value that has exactly the built-in class for its field."""
         cdef uint8_t flag = value is True
+        cdef bint is_sequence
         if field.kind == KIND_FLOAT:
             return type(value) is float and self.put_float(field, value)
         if field.kind == KIND_INTEGER:
@@ -79,12 +89,13 @@ cdef class EncodedRow:
         if field.kind == KIND_BINARY:
             return type(value) is bytes and self.put_bytes(field, value)
         if field.kind == KIND_LIST:
-            return not field.is_tensor and (type(value) is list or type(value) is tuple) and self.put_items(field, value)
+            is_sequence = type(value) is list or type(value) is tuple
+            return is_sequence and not field.is_tensor and self.put_items(field, value)
         if field.kind == KIND_MAP:
             return type(value) is dict and self.put_items(field, (<dict>value).items())
         if field.kind == KIND_STRUCT and type(value) is dict:
             append_byte(&self.data, TAG_VALUE)
-            self.put_struct(field, value, False)
+            self.put_struct(field, value)
             return True
         if field.kind == KIND_TIMESTAMP:
             return PyDateTime_CheckExact(value) and self.put_timestamp(field, value)
@@ -229,7 +240,7 @@ cdef class EncodedRow:
         """Returns the bytes that the partitioner hashes for a column of text, bytes or integers."""
         cdef const Field* root = self.writer.table.fields
         cdef const uint8_t* at = self.data.data
-        cdef uint8_t[8] number
+        cdef uint8_t[INTEGER_KEY_BYTES] number
         cdef int position
         if not 0 <= column < root.child_count:
             raise IndexError(f"The row has no column {column}.")
@@ -341,4 +352,5 @@ cdef class CompiledRowWriter:
 
 
 def row_writer(layout, schema):
-    return CompiledRowWriter(layout, schema)
+    cdef CompiledRowWriter writer = CompiledRowWriter(layout, schema)
+    return None if writer.table.has_repeated_names else writer

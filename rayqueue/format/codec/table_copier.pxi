@@ -3,8 +3,14 @@
 # The batches are read through Arrow's C data interface. A first pass measures each message, and a second one fills it.
 # Both passes run the same functions, which write only if the column has its buffers.
 #
-# The interface has no sizes of buffers. When Arrow creates a batch, it checks them against the length and the last
-# offset of each array, so those are the limits here. The leader checks the offsets inside a range of rows.
+# A batch is hostile input, and its memory can change at any time. The interface has no sizes of buffers, so those come
+# from pyarrow. `check_exported` compares them with the length of each array, and `copy_offsets` with each offset.
+#
+# Uses memory.pxi: Bounds, Buffer, MIN_BYTES_WITHOUT_GIL, append, bit_at, fail_invalid, fail_too_large, load_int64,
+#   load_offset, store_int32, store_int64
+# Uses arrow_writer.pxi: BodyWriter, NODES_AT, metadata_size, place_buffer, start_body, write_fixed_metadata
+# Uses arrow_reader.pxi: MAX_NODE_LENGTH
+# Uses fields.pxi: Field, FieldTable, KIND_BOOLEAN, KIND_LIST, KIND_NULL, KIND_STRUCT, has_values, value_bits
 
 # The leading fields of the interface's `ArrowArray`.
 cdef struct ExportedArray:
@@ -30,7 +36,8 @@ cdef struct CopiedColumn:
 
 # Rows of one batch that go to one message.
 cdef struct Selection:
-    const ExportedArray* table
+    const ExportedArray* batch
+    const int64_t* offset_limits  # For each field node with offsets, the number of bytes or items that it really has.
     CopiedColumn* columns
     const uint8_t* rows  # The row numbers as int64, or NULL for all rows.
     int64_t count
@@ -42,6 +49,43 @@ cdef struct Ranges:
     int64_t count
     int64_t base
     int64_t length  # The total of all ranges.
+
+
+cdef int check_exported(
+    const Field* field, const ExportedArray* array, int128 min_length, object buffers, int64_t* offset_limits
+) except -1:
+    """Checks that the buffers and the children of an array are large enough for its length, and sets `offset_limits`.
+
+    `buffers` is an iterator over the result of pyarrow's `Array.buffers`, in which a parent precedes its children.
+    """
+    cdef int128 end = <int128>array.offset + array.length
+    cdef int position
+    if array.offset < 0 or array.length < min_length or end > MAX_NODE_LENGTH or array.child_count != field.child_count:
+        fail_short_buffer()
+    cdef int64_t bitmap_size = next_buffer_size(buffers)
+    cdef int64_t offsets_size = next_buffer_size(buffers) if field.offset_width else 0
+    cdef int64_t values_size = next_buffer_size(buffers) if has_values(field) else 0
+    if array.length and field.kind != KIND_NULL:  # An empty array need not have buffers.
+        if array.buffers[0] != NULL and 8 * <int128>bitmap_size < end:
+            fail_short_buffer()
+        if offsets_size < field.offset_width * (end + 1) or 8 * <int128>values_size < value_bits(field) * end:
+            fail_short_buffer()
+
+    min_length = 0 if field.offset_width else end * field.list_size if field.kind == KIND_LIST else end
+    for position in range(field.child_count):
+        check_exported(&field.children[position], array.children[position], min_length, buffers, offset_limits)
+    if field.offset_width:
+        offset_limits[field.node] = array.children[0].length if field.child_count else values_size
+    return 0
+
+
+cdef inline int64_t next_buffer_size(object buffers) except -1:
+    buffer = next(buffers)
+    return 0 if buffer is None else buffer.size
+
+
+cdef int fail_short_buffer() except -1:
+    return fail_invalid("A column of the table is too short. Table.validate(full=True) shows the damage.")
 
 
 cdef inline void copy_bytes(uint8_t* target, const uint8_t* source, int64_t size) noexcept nogil:
@@ -101,40 +145,45 @@ cdef void clear_nulls(uint8_t* values, const ExportedArray* array, Ranges ranges
 
 
 cdef int64_t copy_offsets(
-    CopiedColumn* column, const ExportedArray* array, int width, Ranges ranges, Bounds* contents
+    CopiedColumn* column, const ExportedArray* array, int width, int64_t limit, Ranges ranges, Bounds* contents
 ) except -1 nogil:
     """Copies offsets, fills `contents` with the ranges of their bytes or items, and returns the total of those."""
     cdef const uint8_t* source = array.buffers[1] + ranges.base * width
     cdef uint8_t* target = column.offsets
-    cdef int64_t limit = load_offset(array.buffers[1], width, array.offset + array.length)
-    cdef int64_t index, row, first, last, end = column.end
+    cdef int64_t index, row, first, last, previous, offset, end = column.end
     cdef Bounds rows
     if target != NULL:
         target += (column.length + 1) * width
-    if array.child_count:
-        limit = min(limit, array.children[0].length)
     for index in range(ranges.count):
         rows = ranges.items[index]
         first, last = load_offset(source, width, rows.start), load_offset(source, width, rows.end)
         if not 0 <= first <= last <= limit:
-            fail_invalid("A column of the table has invalid offsets. Table.validate(full=True) shows the damage.")
+            fail_invalid_offsets()
         if is_null_row(array, ranges, index):
             first = last
         if last - first > (INT32_MAX if width == 4 else MAX_NODE_LENGTH) - end:
             fail_too_large("A column of the batch has 2 GiB or more. Send less at once.")
-        if target != NULL and width == 4:
+        if target != NULL:
+            previous = first
             for row in range(rows.start + 1, rows.end + 1):
-                store_int32(target, <int32_t>(load_int32(source + 4 * row) + (end - first)))
-                target += 4
-        elif target != NULL:
-            for row in range(rows.start + 1, rows.end + 1):
-                store_int64(target, wrapping_add(load_int64(source + 8 * row), end - first))
-                target += 8
+                offset = last if row == rows.end else load_offset(source, width, row)
+                if not previous <= offset <= last:
+                    fail_invalid_offsets()
+                if width == 4:
+                    store_int32(target, <int32_t>(offset - first + end))
+                else:
+                    store_int64(target, offset - first + end)
+                target += width
+                previous = offset
         contents[index] = Bounds(first, last)
         end += last - first
     if target != NULL and end > column.measured_end:
         fail_changed_table()
     return end - column.end
+
+
+cdef int fail_invalid_offsets() except -1 nogil:
+    return fail_invalid("A column of the table has invalid offsets. Table.validate(full=True) shows the damage.")
 
 
 cdef int fail_changed_table() except -1 nogil:
@@ -146,15 +195,17 @@ cdef enum:
 
 
 cdef int copy_field(
-    CopiedColumn* columns, const Field* field, const ExportedArray* array, Ranges ranges
+    const Selection* selection, const Field* field, const ExportedArray* array, Ranges ranges
 ) except -1 nogil:
     """Appends at most `MAX_RANGES` ranges of a field and of its children."""
-    cdef CopiedColumn* column = &columns[field.node]
+    cdef CopiedColumn* column = &selection.columns[field.node]
     cdef Bounds[MAX_RANGES] bounds
     cdef Ranges contents = Ranges(&bounds[0], ranges.count, 0, 0)
-    cdef int64_t index
+    cdef int64_t index, limit
     if ranges.length == 0:  # An empty array need not have buffers.
         return 0
+    if (<int128>column.length + ranges.length) * max(1, field.value_width) > MAX_NODE_LENGTH:
+        fail_too_large("A column of the batch has too many values. Send less at once.")
     ranges.base += array.offset
     if field.kind == KIND_NULL or array.null_count == array.length:
         column.null_count += ranges.length
@@ -164,7 +215,8 @@ cdef int copy_field(
         copy_bits(column.validity, column.length, NULL, ranges)
 
     if field.offset_width:
-        contents.length = copy_offsets(column, array, field.offset_width, ranges, bounds)
+        limit = selection.offset_limits[field.node]
+        contents.length = copy_offsets(column, array, field.offset_width, limit, ranges, bounds)
         if column.values != NULL and contents.length:
             copy_values(column.values + column.end, array.buffers[2], contents, 1)
         column.end += contents.length
@@ -183,26 +235,26 @@ cdef int copy_field(
         clear_nulls(column.values + column.length * field.value_width, array, ranges, field.value_width)
     column.length += ranges.length
     for index in range(field.child_count):
-        copy_field(columns, &field.children[index], array.children[index], contents)
+        copy_field(selection, &field.children[index], array.children[index], contents)
     return 0
 
 
 cdef int copy_selection(const Field* root, const Selection* selection) except -1 nogil:
-    cdef const ExportedArray* table = selection.table
+    cdef const ExportedArray* batch = selection.batch
     cdef Bounds[MAX_RANGES] bounds
-    cdef Ranges ranges = Ranges(&bounds[0], 1, table.offset, table.length)
+    cdef Ranges ranges = Ranges(&bounds[0], 1, batch.offset, batch.length)
     cdef int64_t index, row, done = 0
-    bounds[0] = Bounds(0, table.length)
+    bounds[0] = Bounds(0, batch.length)
     while done < selection.count:
         if selection.rows != NULL:
             ranges.count = ranges.length = min(selection.count - done, <int64_t>MAX_RANGES)
             for index in range(ranges.count):
                 row = load_int64(selection.rows + 8 * (done + index))
-                if not 0 <= row < table.length:
+                if not 0 <= row < batch.length:
                     fail_invalid("The table lacks a selected row.")
                 bounds[index] = Bounds(row, row + 1)
         for index in range(root.child_count):
-            copy_field(selection.columns, &root.children[index], table.children[index], ranges)
+            copy_field(selection, &root.children[index], batch.children[index], ranges)
         done += ranges.length
     return 0
 
@@ -231,6 +283,27 @@ cdef void place_children(BodyWriter* writer, CopiedColumn* columns, const Field*
         elif has_values(field):
             column.values = place_buffer(writer, column.length * field.value_width, 0)
         place_children(writer, columns, field)
+
+
+@cython.final
+cdef class ExportedBatch:
+    """Keeps the memory of a record batch that has passed `check_exported`."""
+
+    cdef object capsule
+    cdef const ExportedArray* array
+    cdef int64_t* offset_limits
+
+    def __cinit__(self, batch, FieldTable table):
+        self.offset_limits = <int64_t*>calloc(table.node_count + 1, sizeof(int64_t))
+        if self.offset_limits == NULL:
+            raise MemoryError
+        rows = batch.to_struct_array()
+        self.capsule = rows.__arrow_c_array__()[1]
+        self.array = <const ExportedArray*>PyCapsule_GetPointer(self.capsule, "arrow_array")
+        check_exported(table.fields, self.array, 0, iter(rows.buffers()), self.offset_limits)
+
+    def __dealloc__(self):
+        free(self.offset_limits)
 
 
 @cython.final
@@ -286,19 +359,20 @@ cdef class CopyOperation:
     def __dealloc__(self):
         free(self.selections.data)
 
-    cdef const ExportedArray* export(self, table) except NULL:
-        if not self.copier.schema.equals(table.schema):
+    cdef ExportedBatch export(self, batch):
+        if not self.copier.schema.equals(batch.schema):
             raise ValueError("The table has another schema than the copier.")
-        capsule = table.__arrow_c_array__()[1]
-        self.owners.append(capsule)
-        return <const ExportedArray*>PyCapsule_GetPointer(capsule, "arrow_array")
+        cdef ExportedBatch exported = ExportedBatch(batch, self.copier.table)
+        self.owners.append(exported)
+        return exported
 
-    cdef int select(self, const ExportedArray* table, partition, rows) except -1:
-        """Adds some rows of a table, or all of them for None, to the message of a partition."""
+    cdef int select(self, ExportedBatch source, partition, rows) except -1:
+        """Adds some rows of a batch, or all of them for None, to the message of a partition."""
         cdef CopiedMessage message = self.messages.get(partition)
         if message is None:
             message = self.messages[partition] = CopiedMessage(self.copier.table.node_count)
-        cdef Selection selection = Selection(table, message.columns, NULL, table.length)
+        cdef const ExportedArray* batch = source.array
+        cdef Selection selection = Selection(batch, source.offset_limits, message.columns, NULL, batch.length)
         cdef bytes numbers
         if rows is not None:
             is_array = type(rows) is ndarray and rows.dtype is INT64
@@ -328,7 +402,7 @@ cdef class CopyOperation:
         return {partition: (<CopiedMessage>copied).data for partition, copied in self.messages.items()}
 
     cdef int _run_pass(self) except -1 nogil:
-        # The selections of a table are adjacent, so the table stays in the processor's cache while they are copied.
+        # The selections of a batch are adjacent, so the batch stays in the processor's cache while they are copied.
         cdef int64_t index
         for index in range(self.selections.size // <int64_t>sizeof(Selection)):
             copy_selection(self.copier.table.fields, <const Selection*>self.selections.data + index)
@@ -350,9 +424,8 @@ cdef class CompiledTableCopier:
 
     def distribute(self, tables, assignments):
         cdef CopyOperation operation = CopyOperation(self)
-        cdef const ExportedArray* exported
-        for table, assignment in zip(tables, assignments, strict=True):
-            exported = operation.export(table)
+        for batch, assignment in zip(tables, assignments, strict=True):
+            exported = operation.export(batch)
             for partition, rows in assignment:
                 operation.select(exported, partition, rows)
         read = pyarrow.ipc.read_record_batch
@@ -360,8 +433,8 @@ cdef class CompiledTableCopier:
 
     def write(self, tables):
         cdef CopyOperation operation = CopyOperation(self)
-        for table in tables:
-            operation.select(operation.export(table), 0, None)
+        for batch in tables:
+            operation.select(operation.export(batch), 0, None)
         return operation.finish()[0]
 
 

@@ -1,4 +1,6 @@
 # UTF-8 as RFC 3629 defines it, without overlong forms and without surrogates.
+#
+# Uses memory.pxi: Buffer, Cursor, Span, append_byte, cursor_of, extend, load_int64
 
 
 cdef inline int multibyte_length(const uint8_t* at, const uint8_t* end) noexcept nogil:

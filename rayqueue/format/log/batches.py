@@ -36,6 +36,7 @@ from rayqueue.format.batch_header import (
     parse_valid_entries,
 )
 from rayqueue.format.codec.types import Records
+from rayqueue.format.schema.column_types import with_zero_based_lists
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import deserialize_schema, empty_batch, serialize_schema, timestamp_array
 
@@ -314,6 +315,7 @@ def with_offsets(message: ipc.IpcMessage, offsets: Offsets) -> ipc.IpcMessage:
 
 def serialize_batch(batch: pa.RecordBatch, compression: str) -> pa.Buffer:
     """Returns the IPC message of a record batch, compressed with "none", "lz4" or "zstd"."""
+    batch = with_zero_based_lists(batch)
     if compression == "none":
         return batch.serialize()
     sink = pa.BufferOutputStream()  # Only the stream writer compresses. It writes the schema before the message.

@@ -46,6 +46,7 @@ _OPAQUE_PREFIX = b"rayqueue:opaque:"
 _MAX_DIMENSIONS = 32
 # The limit for the product of a tensor's dimensions, in which an empty dimension counts as 1.
 _MAX_TENSOR_ITEMS = 2**31 - 1
+_MAX_BINARY_WIDTH = (2**31 - 1) // 8  # Arrow counts the bits of a fixed-size value in an int32.
 _MAX_CODE_POINT = 0x10FFFF
 # Arrays with 32-bit offsets can be joined only up to 2 GB.
 _MAX_CHUNK_BYTES = 1 << 30
@@ -282,6 +283,8 @@ def _leaf_storage(kind: pa.DataType) -> pa.DataType:
     types = pa.types
     if types.is_timestamp(kind):
         return pa.timestamp(kind.unit, kind.tz)  # This rejects a time zone that is not UTF-8.
+    if types.is_fixed_size_binary(kind) and not 0 <= kind.byte_width <= _MAX_BINARY_WIDTH:
+        raise SchemaMismatch(f"The size of {kind} is not between 0 and {_MAX_BINARY_WIDTH}. Use the type binary.")
     if kind.id in _PLAIN_VIEWS:
         return _PLAIN_VIEWS[kind.id]
     if types.is_primitive(kind) or types.is_null(kind) or types.is_decimal(kind) or is_text_or_bytes(kind):
@@ -515,6 +518,77 @@ def with_children(array: pa.Array, kind: pa.DataType, children: Sequence[pa.Arra
         dtype = np.int64 if pa.types.is_large_list(kind) else np.int32
         buffers.append(pa.py_buffer((offsets - offsets[0]).astype(dtype)))
     return pa.Array.from_buffers(kind, len(array), buffers, array.null_count, children=children)
+
+
+def find_required_null(array: pa.Array, is_visible: npt.NDArray[np.bool_] | None = None) -> list[str] | None:
+    """Finds a nested field of a valid array that has a null although it is required.
+
+    A null does not count if it is inside another null, or if it belongs to no row. For example, the result for the type
+    `list<struct<a: int8 not null>>` is `["a"]` if a row is `[{"a": None}]`, but None if the only row is `[None]`.
+
+    Args:
+        array: An array of a storage type.
+        is_visible: For each row, whether none of the values that contain it is null. None stands for all rows.
+
+    Returns:
+        The names of the struct fields that lead to the null, or None if there is no such null.
+    """
+    if not _has_required_nulls(array):
+        return None
+    kind = array.type
+    is_present = validity(array) if is_visible is None else validity(array) & is_visible
+    if pa.types.is_fixed_size_list(kind):
+        is_present = np.repeat(is_present, kind.list_size)
+    elif not pa.types.is_struct(kind):
+        is_present = np.repeat(is_present, np.diff(stored_offsets(array)))
+    for field, child in _with_own_fields(array):
+        is_missing = not field.nullable and (is_present & ~validity(child)).any()
+        path = [] if is_missing else find_required_null(child, is_present)
+        if path is not None:
+            return [field.name, *path] if pa.types.is_struct(kind) else path
+    return None
+
+
+def _has_required_nulls(array: pa.Array) -> bool:
+    """Returns whether a required field inside an array has any nulls, including those that do not count."""
+    children = _with_own_fields(array)
+    return any((child.null_count and not field.nullable) or _has_required_nulls(child) for field, child in children)
+
+
+def _with_own_fields(array: pa.Array) -> list[tuple[pa.Field, pa.Array]]:
+    """Returns each of `children_of` with its field."""
+    children = children_of(array) if array.type.num_fields else []
+    return [(array.type.field(index), child) for index, child in enumerate(children)]
+
+
+def with_zero_based_lists(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Returns a batch that Arrow can serialize safely. It is a copy if the offsets of a nested list do not start at 0.
+
+    For a list array of which no row is used, Arrow's writer drops the items but keeps the first offset of the buffer.
+    A reader then follows that offset beyond the items, which aborts its process.
+    """
+    for index, kind in enumerate(batch.schema.types):
+        if _has_nested_list(kind) and _has_unused_first_items(batch.column(index)):
+            return pa.concat_batches([batch])
+    return batch
+
+
+def _has_nested_list(kind: pa.DataType) -> bool:
+    children = [kind.field(index).type for index in range(kind.num_fields)]
+    return any(_has_item_offsets(child) or _has_nested_list(child) for child in children)
+
+
+def _has_item_offsets(kind: pa.DataType) -> bool:
+    return isinstance(kind, (pa.ListType, pa.LargeListType, pa.MapType))
+
+
+def _has_unused_first_items(array: pa.Array) -> bool:
+    kind = array.type
+    if _has_item_offsets(kind) and any(bytes((array.buffers()[1] or b"")[: offset_width(kind)])):
+        return True
+    if pa.types.is_struct(kind):
+        return any(map(_has_unused_first_items, children_of(array)))
+    return kind.num_fields > 0 and _has_unused_first_items(array.values)
 
 
 def has_bitmap(array: pa.Array) -> bool:

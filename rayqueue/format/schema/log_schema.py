@@ -14,7 +14,8 @@ of a batch show which of them it has, and together with the schema version they 
 * `rescued_error` is the reason why a value does not fit the schema, and `rescued_value` has its original bytes. The
   user's columns hold the fields that do fit.
 
-Tombstones and rescued records can have nulls in required columns.
+Tombstones and rescued records can have nulls in required columns. A required field inside a column can be null only
+if a value that contains it is null.
 """
 
 # Decision: No column name is reserved. If a typed topic has a column named like a metadata column, the metadata column
@@ -57,7 +58,14 @@ from rayqueue.format.batch_header import (
     BatchLayout,
 )
 from rayqueue.format.ipc import check_schema_message
-from rayqueue.format.schema.column_types import ColumnType, boolean_values, fixed_width_values, to_bitmap, validity
+from rayqueue.format.schema.column_types import (
+    ColumnType,
+    boolean_values,
+    find_required_null,
+    fixed_width_values,
+    to_bitmap,
+    validity,
+)
 from rayqueue.format.schema.fields import FieldTree, SchemaField, incompatible
 from rayqueue.format.schema.former_names import FormerNames
 from rayqueue.format.schema.row_sizes import null_size
@@ -76,6 +84,7 @@ from rayqueue.format.schema.schemas import (
     TIMESTAMP_TYPE,
     check_columns,
     deserialize_schema,
+    find_storage_problem,
     log_field,
     metadata_column,
     rejecting_invalid_schemas,
@@ -311,6 +320,9 @@ class LogSchema:
         Raises:
             SchemaMismatch: A row breaks a rule.
         """
+        for name in self._with_required_fields:
+            if (path := find_required_null(batch.column(name))) is not None:
+                raise _null_error(".".join([name, *path]))
         if batch.num_columns == len(self.declared) + 1:
             for name in (*self._required, self.names.timestamp):
                 if batch.column(name).null_count:
@@ -339,6 +351,15 @@ class LogSchema:
     @cached_property
     def _required(self) -> list[str]:
         return [name for name, column in self.declared.items() if not column.field.nullable]
+
+    @cached_property
+    def _with_required_fields(self) -> list[str]:
+        """The columns that contain a required field at any depth."""
+        return [
+            name
+            for name, column in self.declared.items()
+            if any(not nested.field.nullable for child in column.children for nested in child.walk())
+        ]
 
 
 class SchemaHistory:
@@ -428,6 +449,8 @@ def evolve(
     tree = field_tree(definition)
     columns = {column.name: column for column in tree.root.children}
     id_count = len(tree.fields)
+    # Release 0.6 accepted such columns. They must not prevent other changes.
+    tolerated = {column for column in columns.values() if find_storage_problem(ColumnType(column.to_field()))}
     try:
         with rejecting_invalid_schemas():
             for change in changes:
@@ -446,10 +469,13 @@ def evolve(
                     f"The schema would have {size} bytes, but the limit is {MAX_SCHEMA_BYTES}. Use fewer fields or "
                     "shorter names."
                 )
+            added = [field for field in tree.fields[id_count:] if field.parent and field.parent.id < id_count]
+            for field in (*added, *tree.root.children):
+                if field not in tolerated and (problem := find_storage_problem(ColumnType(field.to_field()))):
+                    raise incompatible(field.path, problem)
             check_columns(new_columns)
-            for field in tree.fields[id_count:]:
-                if field.parent is not None and field.parent.id < id_count:
-                    _check_null_size(field, max_record_bytes)
+            for field in added:
+                _check_null_size(field, max_record_bytes)
     except IncompatibleSchema:
         raise
     except SchemaMismatch as error:
@@ -537,8 +563,8 @@ def _has_values(column: pa.Array) -> bool:
     return bool(column.null_count < len(column))
 
 
-def _null_error(name: str) -> SchemaMismatch:
-    return SchemaMismatch(f"The column {name!r} has nulls but is not nullable.")
+def _null_error(path: str) -> SchemaMismatch:
+    return SchemaMismatch(f"The field {path!r} has a null where its type requires a value.", field=path)
 
 
 UNTYPED_SCHEMA = LogSchema(UNTYPED)

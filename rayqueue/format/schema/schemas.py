@@ -17,9 +17,11 @@ from contextlib import contextmanager
 import numpy as np
 import pyarrow as pa
 
+from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch
 from rayqueue.format.ipc import check_schema_message
 from rayqueue.format.schema.column_types import ColumnType, read_opaque_schema, to_bitmap
+from rayqueue.format.schema.row_sizes import null_size
 
 TIMESTAMP_TYPE = pa.timestamp("ms", tz="UTC")
 HEADERS_TYPE = pa.map_(pa.string(), pa.binary())
@@ -101,10 +103,17 @@ def opaque_columns(schema: pa.Schema) -> pa.Schema:
     repeated = sorted(name for name, count in Counter(names).items() if count > 1)
     if repeated:
         raise SchemaMismatch(f"These column names occur twice: {', '.join(repeated)}. Rename the columns.")
-    columns = [ColumnType(field) for field in schema]
-    for column in columns:
+    return pa.schema([_column_type(field).to_field() for field in schema])
+
+
+def _column_type(field: pa.Field) -> ColumnType:
+    """Returns the type of a user's column, or raises a `SchemaMismatch` with the name of the column."""
+    try:
+        column = ColumnType(field)
         column.check_dictionaries()
-    return pa.schema([column.to_field() for column in columns])
+    except SchemaMismatch as error:
+        raise SchemaMismatch(f"A topic cannot store column {field.name!r}. {error}", field=field.name) from error
+    return column
 
 
 def check_columns(schema: pa.Schema) -> pa.Schema:
@@ -126,6 +135,20 @@ def check_columns(schema: pa.Schema) -> pa.Schema:
     return columns
 
 
+def find_storage_problem(column: ColumnType) -> str | None:
+    """Returns a clause with the reason why values of a type could not be written and read back, or None if they can."""
+    for nested in column.walk():
+        names = Counter(child.field.name for child in nested.children)
+        if repeated := [name for name, count in names.items() if count > 1]:
+            return f"a struct has several fields named {repeated[0]!r}. Rename them"
+        if (size := null_size(nested.storage)) > MAX_RECORD_BYTES:
+            return (
+                f"even a null takes {size:.3g} bytes, but no record can have more than {MAX_RECORD_BYTES >> 20} MiB. "
+                "Use a type of variable size"
+            )
+    return None
+
+
 @contextmanager
 def rejecting_invalid_schemas() -> Iterator[None]:
     """Turns Arrow's errors in a block that works on a client's schema into `SchemaMismatch`."""
@@ -137,14 +160,23 @@ def rejecting_invalid_schemas() -> Iterator[None]:
         raise SchemaMismatch(f"The schema is invalid or not supported: {error!r}") from error
 
 
-def parse_columns(data: bytes) -> pa.Schema:
-    """Returns `check_columns` for a serialized schema.
+def parse_columns(data: bytes, is_restored: bool = False) -> pa.Schema:
+    """Returns `check_columns` for the serialized schema of a new topic.
+
+    Args:
+        data: The schema as an IPC message.
+        is_restored: Whether the topic has existed before. Its columns may then have a `find_storage_problem`.
 
     Raises:
         SchemaMismatch: The bytes are not a schema, or a log cannot use the schema.
     """
     check_schema_message(data)
-    return check_columns(deserialize_schema(data))
+    schema = deserialize_schema(data)
+    with rejecting_invalid_schemas():
+        for field in () if is_restored else schema:
+            if problem := find_storage_problem(_column_type(field)):
+                raise SchemaMismatch(f"A topic cannot store column {field.name!r}: {problem}.", field=field.name)
+    return check_columns(schema)
 
 
 def serialize_schema(schema: pa.Schema, is_inferred: bool = False) -> bytes:

@@ -124,8 +124,11 @@ _Waits = Mapping[str, Callable[[], frozenset[ActorKey]]]
 class Schemas(Protocol):
     """The Arrow operations that the controller needs. They are injected, so this package does not import pyarrow."""
 
-    def first_columns(self, user_schema: bytes) -> bytes:
-        """Checks a user's IPC schema, and returns it in the form that the metadata stores. Raises `SchemaMismatch`."""
+    def first_columns(self, user_schema: bytes, is_restored: bool = False) -> bytes:
+        """Checks a user's IPC schema, and returns it in the form that the metadata stores. Raises `SchemaMismatch`.
+
+        A restored topic may have the types that only earlier releases accepted.
+        """
         ...
 
     def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
@@ -232,7 +235,7 @@ class TopicCreator:
         """Creates a user's topic with all versions of its schema, and with a directory that already has its files."""
         _check_user_topic_name(spec.name)
         if schema.typed:
-            self._context.schemas.first_columns(schema.first_columns)
+            self._context.schemas.first_columns(schema.first_columns, is_restored=True)
         self.create(spec, schema, remote)
 
     def create(

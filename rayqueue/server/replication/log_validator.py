@@ -14,7 +14,7 @@ construction. If such an untyped batch is stored with compression, that also sav
 
 A segment has one layout. The leader therefore converts a batch from a producer with an older schema to the current
 version, and adds the optional columns of the active segment. Otherwise producers that differ in these respects would
-start a new segment with every batch.
+start a new segment with every batch. The result is what readers get, so the leader validates it too.
 
 Followers receive batches that a leader has validated, so they check only the CRCs.
 """
@@ -225,7 +225,7 @@ class LogValidator:
     def _convert(
         self, batch: ValidatedBatch, records: pa.RecordBatch, compression: str, target: BatchLayout
     ) -> ValidatedBatch:
-        """Returns the batch in the target layout, or unchanged if it would become too large."""
+        """Returns the batch in the target layout, or unchanged if it would become too large or invalid."""
         source = batch.layout
         version = self._schemas.version
         converter = layout_converter(
@@ -237,10 +237,16 @@ class LogValidator:
             return batch
         message = encode_batch(converter.convert(records), compression)
         template = ipc.metadata_template(message)
-        size = message.body.size
-        if compression != "none":
-            size = max(size, ipc.decompressed_body_size(message.buffers, message.body))
-        size += ipc.CRC_END + len(template[1])
+        schema = version(target.schema_version)
+        checker = schema.conversion(create_checker, target.attributes)
+        try:
+            size = self._check_sizes(message) + ipc.CRC_END + len(template[1])
+            if checker is None or size > codec.SMALL_BATCH_BYTES or not checker.check(message):
+                _decode(template, message.body, schema, schema.stored(target.attributes))
+        except (RecordTooLarge, SchemaMismatch):
+            # For example, a new column has more values than a batch of this size may have. The producer's batch is
+            # valid, so it must not be rejected.
+            return batch
         return ValidatedBatch(template, message.body, codec.crc_of(message.body), size, target)
 
     def _check_sizes(self, message: ipc.IpcMessage) -> int:

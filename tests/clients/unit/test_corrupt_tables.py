@@ -24,7 +24,6 @@ def assert_rejected(data: object, kind: pa.DataType) -> None:
     with pytest.raises(SchemaMismatch) as caught:
         convert(data, kind)
     assert caught.value.field == "x"
-    assert isinstance(caught.value.__cause__, ValueError)
 
 
 @pytest.mark.parametrize("kind", TYPES_WITH_OFFSETS, ids=str)
@@ -60,6 +59,15 @@ def test_invalid_dictionary_and_view_are_rejected():
 def test_empty_list_array_with_an_invalid_offset_is_rejected():
     column = pa.ListArray.from_arrays([0, 0], with_offsets(pa.list_(pa.int8()), [FAR]))
     assert_rejected(pa.table({"x": column}), column.type)
+
+
+def test_fixed_size_list_that_starts_beyond_its_items_is_rejected():
+    kind = pa.list_(pa.int8(), 2)
+    try:
+        table = pa.table({"x": pa.Array.from_buffers(kind, 1, [None], offset=9, children=[pa.array([1, 2], "int8")])})
+    except pa.ArrowInvalid:
+        pytest.skip("This version of pyarrow cannot create such an array.")
+    assert_rejected(table, kind)
 
 
 def test_items_outside_a_slice_are_checked_only_for_a_cast():

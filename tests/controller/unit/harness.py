@@ -52,7 +52,7 @@ TIMEOUTS = SessionTimeouts()
 class FakeSchemas:
     """Treats a schema as comma-separated column names. A name that ends with `!` cannot be hashed."""
 
-    def first_columns(self, user_schema: bytes) -> bytes:
+    def first_columns(self, user_schema: bytes, is_restored: bool = False) -> bytes:
         if user_schema == b"bad":
             raise SchemaMismatch("The schema is invalid.")
         return user_schema

@@ -30,12 +30,12 @@ from rayqueue.errors import (
 )
 from rayqueue.format import codec as record_codec
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, pack_entry
+from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_KEYS, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import decode, encode_batch, unpack_entries
 from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.schema.schema_changes import UNTYPED, SchemaDefinition
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.format.schema.schema_changes import ROOT_ID, UNTYPED, AddField, SchemaDefinition, SchemaUpdate
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch, parse_log_batches
@@ -44,6 +44,7 @@ from rayqueue.server.storage.log import Log, marker_path
 from tests.simulation.framework import soak_but
 from tests.storage.unit.harness import FastFiles, batch, log_directory, scratch, with_version
 from tests.support.batch_sizes import decompressed_size
+from tests.support.corrupt_arrays import CONTAINERS
 from tests.support.schemas import typed_definition, typed_schema
 from tests.support.seeds import seeded_random
 
@@ -460,3 +461,65 @@ def test_empty_slice_of_nested_lists_is_accepted() -> None:
     lists = pa.array([[[["a", "b"], ["c"]]], [], [[["d"]]]])
     schema = typed_schema({"items": lists.type}).stored()
     validate(pa.record_batch([lists.slice(1, 1), [NOW]], schema=schema))
+
+
+def message_with_an_unused_list() -> tuple[bytes, pa.Schema]:
+    """Returns the valid message of one row `[]`. Its child has one unused list, whose offsets start at 2."""
+    schema = typed_schema({"x": pa.list_(pa.list_(pa.int64()))}).stored()
+    data = bytearray(serialize(pa.record_batch([[[[1, 2]]], [NOW]], schema=schema)))
+    message = ipc.split_message(pa.py_buffer(bytes(data)))
+    for buffer, offset in (1, 1), (3, 2):
+        position, _ = struct.unpack_from("<qq", message.buffers, 16 * buffer)
+        struct.pack_into("<ii", data, len(message.header) + position, offset, offset)
+    return bytes(data), schema
+
+
+def test_converted_batch_has_no_empty_array_with_an_invalid_offset() -> None:
+    data, schema = message_with_an_unused_list()
+    validated = validator_of(schema).validate(describe(data, 1, version=1), data, CONFIG, NOW, HAS_KEYS)
+    assert validated.layout.attributes == HAS_KEYS
+    stored = ipc.EMPTY_HEADER.join(validated.template) + bytes(validated.body)
+    column = pa.ipc.read_record_batch(stored, SchemaHistory(definition_of(schema)).stored(validated.layout))["x"]
+    assert column.values.offsets[0].as_py() == 0 and column.to_pylist() == [[]]
+
+
+@pytest.mark.parametrize("codec", ["none", "lz4"])
+def test_accepted_batch_is_still_accepted_after_a_server_has_encoded_it_again(codec: str) -> None:
+    data, schema = message_with_an_unused_list()
+    validate(pa.ipc.read_record_batch(data, schema), codec)
+
+
+def test_batch_keeps_its_version_if_its_conversion_would_be_rejected() -> None:
+    """The nulls of the new column take no bytes, so a small batch may not have that many."""
+    added = AddField(ROOT_ID, serialize_schema(pa.schema({"nothing": pa.list_(pa.null(), 100_000)})))
+    history = SchemaHistory(typed_definition({"n": pa.int8()}).with_update(SchemaUpdate([added], "", 0)))
+    data = serialize(pa.record_batch([[1], [NOW]], schema=history.version(1).stored()))
+    validated = LogValidator(history, BROKER_CONFIG).validate(describe(data, 1, version=1), data, CONFIG, NOW)
+    assert validated.layout.schema_version == 1
+
+
+def with_required_child(kind: str, is_first_null: bool) -> pa.Array:
+    """Returns two rows with one required value each, of which the first is null."""
+    values, field = pa.array([None, 1], pa.int8()), pa.field("a", pa.int8(), nullable=False)
+    bitmap, offsets = pa.py_buffer(b"\2" if is_first_null else b"\3"), pa.array([0, 1, 2], pa.int32()).buffers()[1]
+    if kind == "map":
+        map_type = pa.map_(pa.int8(), field)
+        entries = pa.StructArray.from_arrays([pa.array([1, 2], pa.int8()), values], fields=list(map_type.field(0).type))
+        return pa.Array.from_buffers(map_type, 2, [bitmap, offsets], children=[entries])
+    arrow_type = {"struct": pa.struct([field]), "list": pa.list_(field), "fixed": pa.list_(field, 1)}[kind]
+    return pa.Array.from_buffers(arrow_type, 2, [bitmap, offsets][: arrow_type.num_buffers], children=[values])
+
+
+@pytest.mark.parametrize("codec", ["none", "lz4"])  # The extension checks only uncompressed batches.
+@pytest.mark.parametrize("kind", ["struct", "list", "fixed", "map"])
+def test_required_nested_field_may_be_null_only_inside_a_null(kind: str, codec: str) -> None:
+    def validate_column(column: pa.Array) -> None:
+        validate(pa.record_batch([column, [NOW] * 2], schema=typed_schema({"x": column.type}).stored()), codec)
+
+    for container in CONTAINERS:
+        validate_column(container(with_required_child(kind, is_first_null=True)))
+        column = container(with_required_child(kind, is_first_null=False))
+        with pytest.raises(SchemaMismatch) as caught:
+            validate_column(column)
+        assert caught.value.field.startswith("x")
+        validate_column(pa.StructArray.from_arrays([column], ["outer"], mask=pa.array([True, False])))
