@@ -3,21 +3,25 @@
 Arrow's kernels follow offsets without checking them, and neither an IPC reader nor `Array.from_buffers` checks more
 than the first and the last one. A corrupt table could therefore crash the producer, or put other memory into the log.
 
-Arrow's full validation would cost too much. It reads every byte of text, which the leader does anyway. It also reads
-all values of a nested column for each slice of that column.
+Arrow's full validation would cost too much for a large table. It reads every byte of text, which the leader does
+anyway. It also reads all values of a nested column for each slice of that column.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.error_text import first_line
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType, children_of, is_list, offset_width, stored_offsets
+from rayqueue.format.schema.column_types import ColumnType, children_of, offset_width, stored_offsets
 
-_TEXT_AS_BYTES = {pa.string().id: pa.binary(), pa.large_string().id: pa.large_binary()}
+# Up to this size, one call of Arrow's full validation is faster than a check of each column in Python.
+_MAX_FULLY_VALIDATED_BYTES = 64 << 10
+_BYTE_ARRAYS = (pa.StringArray, pa.LargeStringArray, pa.BinaryArray, pa.LargeBinaryArray)
+_LIST_ARRAYS = (pa.ListArray, pa.LargeListArray, pa.FixedSizeListArray)  # A `MapArray` is also a `ListArray`.
 
 
 def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: str) -> None:
@@ -31,20 +35,31 @@ def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: 
     Raises:
         SchemaMismatch: A column is corrupt.
     """
-    for position, column in enumerate(table.columns):
+    schema = table.schema
+    is_small = table.get_total_buffer_size() <= _MAX_FULLY_VALIDATED_BYTES
+    is_covered = _is_flat if is_small else _has_fixed_width
+    suspects = [position for position, kind in enumerate(schema.types) if not is_covered(kind)]
+    try:
+        table.validate(full=is_small)
+    except pa.ArrowException:  # The loop finds the column, and ignores values that are invalid but safe to read.
+        suspects = list(range(len(schema)))
+    for position in suspects:
+        field = schema.field(position)
+        stored = stored_types.get(field.name)
         try:
-            column.validate()
-            if not _has_fixed_width(column.type):
-                stored = stored_types.get(table.field(position).name)
-                for chunk in column.chunks:
-                    _check_offsets(chunk, will_be_cast=stored is None or stored.storage != column.type)
+            for chunk in table.column(position).chunks:
+                chunk.validate()
+                _check_array(chunk, will_be_cast=stored is None or stored.storage != field.type)
         except (pa.ArrowException, ValueError) as error:
-            name = table.field(position).name
             raise SchemaMismatch(
-                f"Column {name!r} of the table for topic {topic!r} is corrupt ({first_line(error)}). Repair the file "
-                "or the code that the table comes from.",
-                field=name,
+                f"Column {field.name!r} of the table for topic {topic!r} is corrupt ({first_line(error)}). Repair the "
+                "file or the code that the table comes from.",
+                field=field.name,
             ) from error
+
+
+def _is_flat(kind: pa.DataType) -> bool:
+    return not kind.num_fields and not isinstance(kind, pa.BaseExtensionType)
 
 
 def _has_fixed_width(kind: pa.DataType) -> bool:
@@ -52,33 +67,43 @@ def _has_fixed_width(kind: pa.DataType) -> bool:
     return isinstance(kind, pa.FixedSizeBinaryType) or pa.types.is_primitive(kind)
 
 
-def _check_offsets(array: pa.Array, will_be_cast: bool) -> None:
-    """Checks an array that has passed `validate`, which covers the first and the last offset of each nested array."""
-    kind = array.type
-    if kind.id in _TEXT_AS_BYTES:
-        array.view(_TEXT_AS_BYTES[kind.id]).validate(full=True)
+def _check_array(array: pa.Array, will_be_cast: bool) -> None:
+    """Checks an array that has passed `validate`, so that its buffers have room for its rows at every depth."""
+    if isinstance(array, _BYTE_ARRAYS):
+        _check_offsets(array, len(array.buffers()[2] or b""))
     elif isinstance(array, pa.ExtensionArray):
-        _check_offsets(array.storage, will_be_cast)
-    elif pa.types.is_struct(kind):
+        _check_array(array.storage, will_be_cast)
+    elif isinstance(array, pa.StructArray):
         for child in children_of(array):
-            _check_offsets(child, will_be_cast)
-    elif is_list(kind) or pa.types.is_map(kind):
-        _check_list_offsets(array)
+            _check_array(child, will_be_cast)
+    elif isinstance(array, _LIST_ARRAYS):
+        items = array.values
+        start, end = _check_item_range(array, len(items))
         # A cast also reads items that belong to no list.
-        _check_offsets(array.values if will_be_cast else children_of(array)[0], will_be_cast)
-    elif not _has_fixed_width(kind):
+        _check_array(items if will_be_cast else items.slice(start, end - start), will_be_cast)
+    elif not _has_fixed_width(array.type):
         array.validate(full=True)
 
 
-def _check_list_offsets(array: pa.Array) -> None:
-    if pa.types.is_fixed_size_list(array.type):  # The validation of pyarrow 21 ignores the array's own offset.
-        if (array.offset + len(array)) * array.type.list_size > len(array.values):
-            raise ValueError("a fixed-size list has too few items")
-        return
+def _check_item_range(array: pa.Array, item_count: int) -> tuple[int, int]:
+    """Returns the positions at which the items of all lists or maps start and end."""
+    kind = array.type
+    if isinstance(array, pa.FixedSizeListArray):  # The validation of pyarrow 21 ignores the array's own offset.
+        start, end = array.offset * kind.list_size, (array.offset + len(array)) * kind.list_size
+    elif len(array):
+        return _check_offsets(array, item_count)
+    else:  # Even an empty array has an offset, which `nbytes` follows.
+        width = offset_width(kind)
+        start = end = int.from_bytes(bytes((array.buffers()[1] or b"")[array.offset * width :][:width]), "little")
+    if end > item_count:
+        raise ValueError("a list has too few items")
+    return start, end
+
+
+def _check_offsets(array: pa.Array, limit: int) -> tuple[int, int]:
+    """Requires offsets that ascend from 0 or more to at most `limit`. Returns the first and the last one."""
     offsets = stored_offsets(array)
-    first, last = offsets[0], offsets[-1]
-    if not len(array):  # Even an empty array has an offset, which `nbytes` follows.
-        width = offset_width(array.type)
-        first = last = int.from_bytes(bytes((array.buffers()[1] or b"")[array.offset * width :][:width]), "little")
-    if first < 0 or last > len(array.values) or (offsets[1:] < offsets[:-1]).any():
-        raise ValueError("the offsets of a list are out of order or out of range")
+    first, last = int(offsets[0]), int(offsets[-1])
+    if first < 0 or last > limit or np.count_nonzero(offsets[1:] < offsets[:-1]):
+        raise ValueError("its offsets are out of order or out of range")
+    return first, last

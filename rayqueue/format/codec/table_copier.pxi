@@ -7,7 +7,7 @@
 # from pyarrow. `check_exported` compares them with the length of each array, and `copy_offsets` with each offset.
 #
 # Uses memory.pxi: Bounds, Buffer, MIN_BYTES_WITHOUT_GIL, append, bit_at, fail_invalid, fail_too_large, load_int64,
-#   load_offset, store_int32, store_int64
+#   load_offset, store_int64, wrapping_add
 # Uses arrow_writer.pxi: BodyWriter, NODES_AT, metadata_size, place_buffer, start_body, write_fixed_metadata
 # Uses arrow_reader.pxi: MAX_NODE_LENGTH
 # Uses fields.pxi: Field, FieldTable, KIND_BOOLEAN, KIND_LIST, KIND_NULL, KIND_STRUCT, has_values, value_bits
@@ -144,13 +144,33 @@ cdef void clear_nulls(uint8_t* values, const ExportedArray* array, Ranges ranges
         values += (ranges.items[index].end - ranges.items[index].start) * width
 
 
+cdef inline int write_ends(
+    uint8_t* target, const uint8_t* source, int width, Bounds rows, Bounds content, int64_t new_start
+) except -1 nogil:
+    """Writes the offset at which each row ends after `content` has moved to `new_start`. The offsets must ascend."""
+    cdef int64_t row, offset, moved, previous = content.start, shift = new_start - content.start
+    if rows.start == rows.end:
+        return 0
+    for row in range(rows.start + 1, rows.end):
+        offset = load_offset(source, width, row)
+        if offset < previous:
+            fail_invalid_offsets()
+        moved = wrapping_add(offset, shift)
+        memcpy(target, &moved, width)
+        target += width
+        previous = offset
+    moved = content.end + shift
+    memcpy(target, &moved, width)
+    return 0 if previous <= content.end else fail_invalid_offsets()
+
+
 cdef int64_t copy_offsets(
     CopiedColumn* column, const ExportedArray* array, int width, int64_t limit, Ranges ranges, Bounds* contents
 ) except -1 nogil:
     """Copies offsets, fills `contents` with the ranges of their bytes or items, and returns the total of those."""
     cdef const uint8_t* source = array.buffers[1] + ranges.base * width
     cdef uint8_t* target = column.offsets
-    cdef int64_t index, row, first, last, previous, offset, end = column.end
+    cdef int64_t index, first, last, end = column.end
     cdef Bounds rows
     if target != NULL:
         target += (column.length + 1) * width
@@ -164,17 +184,11 @@ cdef int64_t copy_offsets(
         if last - first > (INT32_MAX if width == 4 else MAX_NODE_LENGTH) - end:
             fail_too_large("A column of the batch has 2 GiB or more. Send less at once.")
         if target != NULL:
-            previous = first
-            for row in range(rows.start + 1, rows.end + 1):
-                offset = last if row == rows.end else load_offset(source, width, row)
-                if not previous <= offset <= last:
-                    fail_invalid_offsets()
-                if width == 4:
-                    store_int32(target, <int32_t>(offset - first + end))
-                else:
-                    store_int64(target, offset - first + end)
-                target += width
-                previous = offset
+            if width == 4:  # A constant width gives each loop its own instructions.
+                write_ends(target, source, 4, rows, Bounds(first, last), end)
+            else:
+                write_ends(target, source, 8, rows, Bounds(first, last), end)
+            target += (rows.end - rows.start) * width
         contents[index] = Bounds(first, last)
         end += last - first
     if target != NULL and end > column.measured_end:

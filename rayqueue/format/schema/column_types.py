@@ -568,7 +568,7 @@ def with_zero_based_lists(batch: pa.RecordBatch) -> pa.RecordBatch:
     A reader then follows that offset beyond the items, which aborts its process.
     """
     for index, kind in enumerate(batch.schema.types):
-        if _has_nested_list(kind) and _has_unused_first_items(batch.column(index)):
+        if kind.num_fields and _has_nested_list(kind) and _has_unused_first_items(batch.column(index)):
             return pa.concat_batches([batch])
     return batch
 

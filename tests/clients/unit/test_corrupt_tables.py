@@ -16,6 +16,11 @@ from tests.support.schemas import typed_schema
 FAR = 2**31 - 1
 
 
+@pytest.fixture(autouse=True, params=[1 << 20, 0], ids=["small", "large"])
+def table_size(request, monkeypatch):
+    monkeypatch.setattr("rayqueue.client.conversion.integrity._MAX_FULLY_VALIDATED_BYTES", request.param)
+
+
 def convert(data: object, kind: pa.DataType) -> pa.RecordBatch:
     return TableConverter(typed_schema({"x": kind}), "t").convert(data, 0)
 
