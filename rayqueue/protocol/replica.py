@@ -11,6 +11,7 @@ from typing import Annotated
 import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
+from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.versions import ApiMessage, Since
 
@@ -48,6 +49,8 @@ UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 
 # The limit for the compressed batches of one request after decompression. It does not apply to the first one.
 MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
+# The correlation id of a response that has a `SchemaNotice`. The ids of requests are not negative.
+NOTICE_CORRELATION_ID = -1
 
 
 class ProduceBatch(ApiMessage, gc=False):
@@ -58,7 +61,7 @@ class ProduceBatch(ApiMessage, gc=False):
         attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
         schema_version: The version of the topic's schema with which the producer encoded the batch.
-        position: Unused. It keeps the layout of release 0.5.
+        position: Unused. It keeps the layout of release 0.6.
         size: Unused, like `position`.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
@@ -66,6 +69,8 @@ class ProduceBatch(ApiMessage, gc=False):
         adds_partition: Whether the producer uses version 2 of the transaction protocol (KIP-890). The batch then adds
             its partition to the transaction, and each transaction starts with the sequence number 0.
         delay_ms: The time after the append at which a queue may deliver the records.
+        schema_check: When the batch is outdated. Except with `NONE`, the connection also gets each `SchemaNotice`
+            for the topic from now on.
     """
 
     topic_id: TopicId
@@ -86,6 +91,7 @@ class ProduceBatch(ApiMessage, gc=False):
     transactional_id: Name = ""
     adds_partition: bool = False
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    schema_check: Annotated[SchemaCheck, Since(6, ignorable=True)] = SchemaCheck.NONE
 
 
 class ProduceRequest(ApiMessage, gc=False):
@@ -119,15 +125,24 @@ class ProduceResult(ApiMessage, gc=False):
     schema_version: int = 0
 
 
+class SchemaNotice(ApiMessage):
+    """Announces the current version of a topic's schema to a producer that has written an older one."""
+
+    topic_id: bytes
+    version: int
+
+
 class ProduceResponse(ApiMessage, gc=False):
     """Has one result for each batch of the request.
 
     Attributes:
         throttle_ms: The time for which a quota makes the server wait before it reads the next request (KIP-219).
+        notice: The content of a response with `NOTICE_CORRELATION_ID`, which belongs to no request.
     """
 
     results: list[ProduceResult]
     throttle_ms: int = 0
+    notice: Annotated[SchemaNotice | None, Since(6)] = None
 
 
 # Fetching
@@ -482,7 +497,7 @@ class SkippedResult(ApiMessage):
     count: int = 0
     error: int = 0
     message: str = ""
-    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
+    usage: DiskUsage | None = None
 
 
 class CountSkippedResponse(ApiMessage):
@@ -618,7 +633,7 @@ class LogDescription(ApiMessage):
     last_stable_offset: int
     last_marker_offset: int
     local_start: int = 0
-    usage: Annotated[DiskUsage | None, Since(5, ignorable=True)] = None
+    usage: DiskUsage | None = None
 
 
 class DescribeLogsResponse(ApiMessage):
@@ -635,7 +650,6 @@ DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, 
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
 FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, IntervalsResponse)
 VERIFY_BATCH = Api(10_109, "VerifyBatch", VerifyBatchRequest, Empty)
-# A producer of 0.5 sends the key 10,110 to a server that offers it, so no other RPC can have that key.
 LOCATE_DATA = Api(10_111, "LocateData", Empty, DataDirectory)
 FIND_TIMESTAMPS = Api(10_112, "FindTimestamps", FindTimestampsRequest, ListOffsetsResponse)
 COUNT_SKIPPED = Api(10_113, "CountSkipped", CountSkippedRequest, CountSkippedResponse)

@@ -13,6 +13,7 @@ import pyarrow.compute as pc
 
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
+from rayqueue.client.conversion.foreign_tensors import nested_as_numpy
 from rayqueue.client.conversion.integrity import check_table
 from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
@@ -67,6 +68,9 @@ class TableConverter:
         topic: The topic's name, for error messages.
         key_serializer: The producer's key serializer. A topic with a key column ignores it.
         value_serializer: The producer's value serializer. A typed topic ignores it.
+        translated_names: A set that receives the names of the metadata columns in the data, and its former names. See
+            `FormerNames.note_translation`.
+        ignored_names: A set that receives the names of the levels of an index for which a typed topic has no column.
     """
 
     def __init__(
@@ -76,8 +80,12 @@ class TableConverter:
         *,
         key_serializer: Serializer | None = None,
         value_serializer: Serializer | None = None,
+        translated_names: set[str] | None = None,
+        ignored_names: set[str] | None = None,
     ) -> None:
         self.schema = schema
+        self._translated_names = set() if translated_names is None else translated_names
+        self._ignored_names = set() if ignored_names is None else ignored_names
         self._fields = {field.name: field for field in (*schema.stored(OPTIONAL_COLUMNS), *schema.stored())}
         self._timestamp_column = schema.names.timestamp
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
@@ -122,7 +130,9 @@ class TableConverter:
         rows = table.num_rows
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
-                fields, translated = self._former_names.translate_columns(list(table.schema), table.columns)
+                fields, translated = self._former_names.translate_columns(
+                    list(table.schema), table.columns, self._translated_names
+                )
             table = pa.Table.from_arrays(translated, schema=pa.schema(fields))
         if inherited is not None and inherited.num_rows >= rows:
             table = self._with_inherited(table, inherited.slice(0, rows))
@@ -217,7 +227,7 @@ class TableConverter:
             for name, column in data.items():
                 if not isinstance(column, np.ndarray):  # The caller has converted the lists.
                     raise _wrong_columns(
-                        f"Column {name!r} of the dict must be a list or a NumPy array, not {type(column).__name__}. "
+                        f"Column {name!r} of the dict must be a list or an array, not {type(column).__name__}. "
                         "Use pa.table() for other columns, or produce() for a single record."
                     )
             return self._from_arrays(list(data.items()), _from_numpy)
@@ -261,7 +271,7 @@ class TableConverter:
         translated = column.copy()
         with explaining_conflicts(self._topic):
             for position, value in enumerate(column):
-                translated[position] = nested.translate_value(value)
+                translated[position] = nested.translate_value(value, self._translated_names)
         return translated
 
     def _from_arrays(
@@ -274,6 +284,7 @@ class TableConverter:
         for name, (_, column) in zip(names, columns, strict=True):
             current = self._current_name(name)
             if current is None:  # The column only keeps the number of rows.
+                self._translated_names.add(name)
                 arrays.append(pa.nulls(len(column)))
                 fields.append(pa.field(name, pa.null()))
                 continue
@@ -298,6 +309,8 @@ class TableConverter:
             name = index_column_name(level_name, level, names)
             if self._current_name(name) in self._fields or name == key_column:
                 columns.append((name, frame.index.get_level_values(level)))
+            elif level_name is not None and self.schema.typed:
+                self._ignored_names.add(name)
         return self._from_arrays(columns, _from_pandas_array)
 
     def _from_dicts(self, rows: Sequence[Any], key_column: str | None) -> pa.Table:
@@ -347,6 +360,7 @@ class TableConverter:
 
     def _plan(self, schema: pa.Schema, key_column: str | None) -> _Plan:
         plan = _Plan((schema, key_column), {}, set())
+        self._translated_names.update(name for name in schema.names if name in self.schema.names)
         for position, (name, kind) in enumerate(zip(schema.names, schema.types, strict=True)):
             is_label = self._is_position(name, kind) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:
@@ -452,7 +466,7 @@ def _nullable(column: ColumnType) -> ColumnType:
 
 def _from_list(values: list[Any], column: ColumnType | None) -> pa.Array:
     """Converts Python values to the type of their column. Arrow infers the type if the topic lacks the column."""
-    return pa.array(values) if column is None else exact_array(values, column)
+    return pa.array(nested_as_numpy(values)) if column is None else exact_array(values, column)
 
 
 def _nan_is_null(column: ColumnType | None) -> bool:
