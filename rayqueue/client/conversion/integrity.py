@@ -47,15 +47,24 @@ def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: 
         field = schema.field(position)
         stored = stored_types.get(field.name)
         try:
-            for chunk in table.column(position).chunks:
-                chunk.validate()
-                _check_array(chunk, will_be_cast=stored is None or stored.storage != field.type)
+            check_column(table.column(position), will_be_cast=stored is None or stored.storage != field.type)
         except (pa.ArrowException, ValueError) as error:
             raise SchemaMismatch(
                 f"Column {field.name!r} of the table for topic {topic!r} is corrupt ({first_line(error)}). Repair the "
                 "file or the code that the table comes from.",
                 field=field.name,
             ) from error
+
+
+def check_column(column: pa.Array | pa.ChunkedArray, will_be_cast: bool = False) -> None:
+    """Checks a column of a table, or an array that is one value of a row.
+
+    Raises:
+        ValueError, pyarrow.ArrowException: The column is corrupt.
+    """
+    column.validate()
+    for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:
+        _check_array(chunk, will_be_cast)
 
 
 def _is_flat(kind: pa.DataType) -> bool:

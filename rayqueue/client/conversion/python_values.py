@@ -40,6 +40,7 @@ import pyarrow as pa
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.conversion.decoding import PickledBytes
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor, is_tensor_type, nested_as_numpy
+from rayqueue.client.conversion.integrity import check_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, RejectedValue, UnfitValue, inside_field
 from rayqueue.client.conversion.tensors import (
     copy_items,
@@ -60,6 +61,7 @@ _UNITS_PER_DAY = {"s": 86_400, "ms": 86_400 * 10**3, "us": 86_400 * 10**6, "ns":
 OVERFLOW_THRESHOLDS = {pa.float16(): 2.0**16 - 2.0**4, pa.float32(): 2.0**128 - 2.0**103}
 BOOL8 = "arrow.bool8"
 # The classes of `pandas.NA`, `pandas.NaT` and `numpy.ma.masked`. Importing pandas would take a second.
+_ARROW_CLASSES = (pa.Scalar, pa.Array, pa.ChunkedArray)
 _NULL_CLASS_NAMES = frozenset({"NAType", "NaTType", "MaskedConstant"})
 
 _WIDEN = "Correct the value, or write it to a column with a wider type."
@@ -220,8 +222,10 @@ def converter_for(column: ColumnType) -> _Converter:
             return None
         if not keeps_nan and isinstance(value, (float, np.floating, np.datetime64, np.timedelta64)) and value != value:
             return None
-        if isinstance(value, pa.Scalar):
-            return _to_scalar(column, value) if value.is_valid else None
+        if isinstance(value, _ARROW_CLASSES):
+            if isinstance(value, pa.Scalar):
+                return _to_scalar(column, value) if value.is_valid else None
+            check_column(value)
         return convert(value)
 
     return convert_value

@@ -20,7 +20,16 @@ CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, ArithmeticError, 
 
 _MAX_TYPE_CHARACTERS = 200
 
-_abbreviator = reprlib.Repr()
+
+class _Abbreviator(reprlib.Repr):
+    def repr_instance(self, x: object, level: int) -> str:
+        """Omits the content of Arrow's containers. To print a corrupt one, Arrow would read beyond its buffers."""
+        if isinstance(x, (pa.Array, pa.ChunkedArray, pa.ListScalar, pa.StructScalar)):
+            return f"<{type(x).__name__}>"
+        return super().repr_instance(x, level)
+
+
+_abbreviator = _Abbreviator()
 _abbreviator.maxstring = 80
 _abbreviator.maxother = 120
 

@@ -8,6 +8,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.client.conversion.large_inputs import divide
+from rayqueue.client.conversion.rows import RowValidator
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.errors import SchemaMismatch
 from tests.support.corrupt_arrays import CONTAINERS, TYPES_WITH_OFFSETS, with_offsets
@@ -50,6 +51,15 @@ def test_corrupt_chunk_is_rejected_in_a_data_frame_and_in_an_extension_type():
     chunks = [with_offsets(pa.string(), [0, 1, offset, 3, 4]) for offset in (2, FAR)]
     assert_rejected(pd.DataFrame({"x": pd.arrays.ArrowExtensionArray(pa.chunked_array(chunks))}), pa.string())
     assert_rejected(pa.table({"x": pa.json_().wrap_array(chunks[1])}), pa.json_())
+
+
+def test_corrupt_array_is_rejected_as_the_value_of_a_row():
+    kind = pa.list_(pa.binary())
+    items = with_offsets(pa.binary(), [0, 1, FAR, 3, 4])
+    for value in items, items[:2], pa.chunked_array([items]):
+        assert_rejected([{"x": value}], kind)
+        with pytest.raises(SchemaMismatch):
+            RowValidator(typed_schema({"x": kind}), "t").validate_record({"x": value}, None)
 
 
 def test_invalid_dictionary_and_view_are_rejected():
