@@ -27,6 +27,11 @@ MAX_UNAUTHENTICATED = 256
 MAX_UNAUTHENTICATED_BYTES = MAX_URL_BYTES + (64 << 10)
 MAX_UNAUTHENTICATED_REQUESTS = 200
 
+# aiohttp pauses and resumes the same stream for its own buffers. With a separate reason, neither undoes the other.
+_WAITS_FOR_MEMORY = "memory"
+# This covers the method, the version and the separators in the first line of a request, and the empty line.
+_REQUEST_LINE_BYTES = 32
+
 
 class HttpConnections:
     """Creates the protocols for the accepted sockets of the console.
@@ -61,7 +66,7 @@ class ConsoleConnection(asyncio.BufferedProtocol):
         self._connections = connections
         self._http = http
         self._charges = Charges(connections.memory, self)
-        self._transport: asyncio.Transport
+        self._transport: ScheduledStream
         self._buffer = receive_buffer()
         self._arriving_bytes = 0
         self._unauthenticated_bytes = 0
@@ -80,12 +85,16 @@ class ConsoleConnection(asyncio.BufferedProtocol):
             if self._unauthenticated_requests > MAX_UNAUTHENTICATED_REQUESTS:
                 self.evict()
                 raise ConnectionError("The peer has sent too many requests without authenticating.")
-        if request.can_read_body:
-            await request.read()
-        size, self._arriving_bytes = self._arriving_bytes, 0
+        body = await request.read() if request.can_read_body else b""
+        # The bytes of the requests that the peer has sent behind this one stay charged.
+        size = min(self._arriving_bytes, _head_bytes(request) + len(body))
+        self._arriving_bytes -= size
+        self._charges.stop_waiting()  # The last bytes of the request can have started a wait.
+        self._resume_reading()
         self._charges.hold(size)
-        self._charges.set_arriving(0)
+        self._charges.set_arriving(self._arriving_bytes)
         self._charges.request_dispatched()
+        self._limit_reading()
         try:
             return await self._connections.scheduler.in_turns(self.share, handler(request))
         finally:
@@ -105,14 +114,18 @@ class ConsoleConnection(asyncio.BufferedProtocol):
         self._arriving_bytes += nbytes
         self._charges.set_arriving(self._arriving_bytes)
         self._http.data_received(bytes(self._buffer[:nbytes]))
-        if not self._charges.is_paused and not self._charges.may_use(self._arriving_bytes):
+        self._limit_reading()
+
+    def _limit_reading(self) -> None:
+        """Stops reading while there is no memory for the requests that have started to arrive."""
+        if self._arriving_bytes and not self._charges.may_use(self._arriving_bytes):
             self._charges.is_paused = True
-            self._transport.pause_reading()
+            self._transport.pause_reading(_WAITS_FOR_MEMORY)
             self._charges.wait_to_read(self._arriving_bytes, self._resume_reading)
 
     def _resume_reading(self) -> None:
         self._charges.is_paused = False
-        self._transport.resume_reading()
+        self._transport.resume_reading(_WAITS_FOR_MEMORY)
 
     # Writing
 
@@ -131,7 +144,7 @@ class ConsoleConnection(asyncio.BufferedProtocol):
     # Opening and closing
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)
+        self._transport = cast(ScheduledStream, transport)
         self._http.connection_made(transport)
         self._connections.unauthenticated.add(self.evict)
 
@@ -141,10 +154,17 @@ class ConsoleConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._connections.unauthenticated.remove(self.evict)
+        self._arriving_bytes = 0  # A request that is still handled must not charge the bytes again.
         self._charges.close()
         self._http.connection_lost(exc)
         if self._task is not None and self.share.principal is Principal.NONE:
             self._task.cancel()  # A login that waits for its turn would keep its request in memory.
+
+
+def _head_bytes(request: web.Request) -> int:
+    """Returns the size of a request without its body. It is slightly too large for a request in the usual form."""
+    header_bytes = sum(len(name) + len(b": \r\n") + len(value) for name, value in request.raw_headers)
+    return _REQUEST_LINE_BYTES + len(request.raw_path) + header_bytes
 
 
 @web.middleware

@@ -108,6 +108,10 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
         """Returns the memory to allocate for a large frame of which `received` bytes have arrived, or 0 to wait."""
         return size
 
+    def admit_large_frame(self, start: memoryview, size: int) -> bool:
+        """Returns whether the rest of a large frame may be read. Otherwise it pauses reading, and is called again."""
+        return True
+
     def allocate_frame(self, capacity: int) -> Buffer:
         """Returns the memory for the large frame that is arriving. It replaces any smaller memory of that frame."""
         return self._allocate(capacity)
@@ -146,7 +150,8 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
                     start += size
                     self.frame_received(data[start - size : start], True)
                     continue
-                if size > SMALL_FRAME_BYTES and (capacity := self.frame_capacity(size, end - start)):
+                capacity = self.frame_capacity(size, end - start) if size > SMALL_FRAME_BYTES else 0
+                if capacity and self.admit_large_frame(data[start:], size):
                     self._large_frame_size = size
                     self._move_large_frame(data[start:], capacity)
                     start = end

@@ -32,7 +32,6 @@ from rayqueue.protocol.kafka.apis import error_code
 from rayqueue.protocol.replica import ProduceResult
 from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.security.caller import Caller
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka import produce
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import ELEMENT_BYTES, KafkaServer, KafkaSession, PendingResponse
@@ -98,7 +97,7 @@ class FastProduce:
             partitions.append(append.partition)
 
         if connection.throttle.quotas is not None:
-            connection.throttle.quotas.record(QuotaType.PRODUCE, len(frame))
+            connection.throttle.record_produced(len(frame))
         memory_bytes = converted_bytes + len(appends) * ELEMENT_BYTES + HANDLER_BYTES
         connection.charges.hold(memory_bytes)
         connection.request_started()

@@ -110,8 +110,7 @@ class ProduceApi:
 
     def _produce(self, request: KafkaRequest) -> Awaitable[Message | None]:
         """Starts appending the batches of a request, and returns its response."""
-        if (quotas := request.connection.throttle.quotas) is not None:
-            quotas.record(QuotaType.PRODUCE, request.size)
+        request.connection.throttle.record_produced(request.size)
         entries = []
         for topic in request.body["topic_data"]:
             key = topic_key(topic)

@@ -257,6 +257,9 @@ class ServerConnection(FramedConnection):
             size = -(-size // FRAME_GROWTH_FACTOR)
         return size
 
+    def admit_large_frame(self, start: memoryview, size: int) -> bool:
+        return self.turns.admit_large_frame(start, size, self._session.is_one_way)
+
     def allocate_frame(self, capacity: int) -> Buffer:
         if self.peer.principal is Principal.MEMBER or self.charges.reserve_frame(capacity):
             return super().allocate_frame(capacity)
@@ -320,7 +323,7 @@ class ServerConnection(FramedConnection):
             self.share.used_s += elapsed_s
             if throttle.quotas is not None:
                 throttle.record_request_time()
-            if memory.finishing is not None:
+            if memory.finishing:
                 self.charges.request_dispatched()
 
     def _inspect_unauthenticated(self, frame: memoryview) -> None:
@@ -363,6 +366,7 @@ class ServerConnection(FramedConnection):
         self.peer.log_in(login)
         self._server.unauthenticated.remove(self.close)
         self.share.principal = login.principal
+        self.charges.set_user(self.peer.user)
         self.throttle.update()
         self._shared_buffer = receive_buffer()
         self.max_frame_bytes = self._server.max_client_frame_bytes
@@ -405,4 +409,5 @@ class ServerConnection(FramedConnection):
         if self._linger_timer is not None:
             self._linger_timer.cancel()
         self.charges.close()
+        self.throttle.refund()
         self._session = self._native_session  # This frees the responses that a Kafka session has not sent.

@@ -192,6 +192,7 @@ class HttpConnection(ServerConnection):
             if _header(head, b"origin") is not None:  # A web page could otherwise use a cluster that has no token.
                 raise HttpError(403, "The schema registry does not accept requests from web pages.")
             await self._authenticate(_header(head, b"authorization") or b"")
+            await self._wait_for_quota()
             body = await self._read_body(head)
         except h11.RemoteProtocolError as error:
             response = HttpError(error.error_status_hint, "The request is not valid HTTP, or is too large.").response
@@ -204,12 +205,18 @@ class HttpConnection(ServerConnection):
             await self._wait(lambda: self.on_drain(self._wake))
         return self._parser.our_state is h11.DONE
 
-    async def _handle(self, request: HttpRequest) -> HttpResponse:
-        size = self._received_bytes * BODY_MEMORY_FACTOR
+    async def _wait_for_quota(self) -> None:
+        """Returns when the body may be read. As in `Turns`, the received bytes are not charged during the wait."""
         while not self.closed and (delay_s := self.throttle.delay_s(_API_KEY)):
+            self.charges.set_arriving(0)
             await asyncio.sleep(min(delay_s, QUOTA_CHECK_INTERVAL_S))
             if self.share.has_disconnected():
                 self.close()
+        self._check_open()
+        self.charges.set_arriving(self._received_bytes)
+
+    async def _handle(self, request: HttpRequest) -> HttpResponse:
+        size = self._received_bytes * BODY_MEMORY_FACTOR
         while not self.charges.may_use(size):
             await self._wait(lambda: self.charges.wait_to_read(size, self._wake))
         self._check_open()  # A closed connection has released its charges, and must not add new ones.

@@ -6,8 +6,9 @@ that do not read cannot block producers.
 
 * While the requests exceed their budget, a connection that needs more than `ALLOWANCE_BYTES` waits. A small request,
   which fits into that allowance, waits only until the earlier requests of its connection have finished.
-* Incomplete large requests could fill the budget and then wait for each other, so one connection at a time may finish
-  its request. None may while handlers hold half of the budget beyond the allowances, because they will free it.
+* Incomplete large requests could fill the budget and then wait for each other, so one connection of each user at a time
+  may finish its request. None may while the user's handlers hold its share of the memory, because they will free it.
+  A user whose requests arrive slowly or wait for long, such as a JoinGroup, therefore blocks only its own requests.
 * Incomplete requests take memory from a pool only while their capacity fits into the budget.
 * While the responses exceed their budget, fetches read only a little at a time. At twice the budget, they wait.
 * While a budget is exceeded, a peer that keeps memory in use because it does not send or read is disconnected.
@@ -18,17 +19,24 @@ All methods must be called on the process's event loop.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from rayqueue.net.framing import SMALL_FRAME_BYTES
 
 ALLOWANCE_BYTES = 2 * SMALL_FRAME_BYTES
+# The number of users that may finish a request beyond the budget at the same time.
+MAX_FINISHING_USERS = 4
 
 # A peer has stalled if it transfers less than this fraction of its charged bytes in this many consecutive checks.
 MIN_PROGRESS = 1 / 8
 STALLED_CHECKS = 4
 CHECK_INTERVAL_S = 0.5
+
+
+# The name of a user. None stands for the superuser, and for the peers that have not authenticated.
+User = str | None
 
 
 class ChargedConnection(Protocol):
@@ -56,15 +64,16 @@ class MemoryAccount:
         arriving_bytes: The size of the requests that have not reached a handler.
         reserved_bytes: The capacity of the incomplete frames that may use a memory pool.
         held_bytes: The size of the requests that handlers are using.
-        excess_held_bytes: The part of `held_bytes` that exceeds the allowances of the connections.
+        excess_held_bytes: The part of `held_bytes` that exceeds the allowances of the connections, for each user that
+            has such bytes.
         response_bytes: The size of the responses that are being read or sent.
         unsent_bytes: The part of `response_bytes` that waits for the peers.
         requests_are_full: Whether the requests exceed their budget.
         waiting_for_peer: The connections that have arriving or unsent bytes.
         small_waiters: The connections that wait with a request that fits into the allowance.
-        large_waiters: The connections that wait with another request, the oldest first.
+        large_waiters: The connections that wait with another request, by user and the oldest first.
         waiting_to_respond: The futures of the fetches that wait for the budget.
-        finishing: The connection that may finish its request although the budget is exceeded.
+        finishing: The connections that may finish their requests although the budget is exceeded, by user.
         evictions: The number of stalled connections that were closed.
     """
 
@@ -73,17 +82,17 @@ class MemoryAccount:
         self.arriving_bytes = 0
         self.reserved_bytes = 0
         self.held_bytes = 0
-        self.excess_held_bytes = 0
+        self.excess_held_bytes: Counter[User] = Counter()
         self.response_bytes = 0
         self.unsent_bytes = 0
         self.requests_are_full = False
         self.waiting_for_peer: dict[Charges, None] = {}
         self.small_waiters: dict[Charges, _Waiter] = {}
-        self.large_waiters: dict[Charges, _Waiter] = {}
+        self.large_waiters: dict[User, dict[Charges, _Waiter]] = {}
         self.waiting_to_respond: list[asyncio.Future[None]] = []
-        self.finishing: Charges | None = None
+        self.finishing: dict[User, Charges] = {}
         self.evictions = 0
-        self._prefers_smallest = False
+        self._prefers_smallest: set[User] = set()
         self._check_is_scheduled = False
 
     @property
@@ -108,8 +117,10 @@ class MemoryAccount:
     def update(self) -> None:
         """Resumes the connections that can continue after a change, and starts looking for stalled ones."""
         self.requests_are_full = 2 * (self.arriving_bytes + self.held_bytes) >= self.limit_bytes
-        if self.large_waiters and self.finishing is None:
-            self._let_one_finish()
+        if self.large_waiters:
+            for user in list(self.large_waiters):
+                if self._may_finish(user):
+                    self._let_one_finish(user)
         if not self.requests_are_full and (self.small_waiters or self.large_waiters):
             self._resume_all()
         if self.waiting_to_respond and not self.fetches_must_wait:
@@ -121,21 +132,34 @@ class MemoryAccount:
             self._check_is_scheduled = True
             asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._evict_stalled)
 
-    def _let_one_finish(self) -> None:
-        """Chooses a large request, also if the budget has room. Small requests could take that room before its turn."""
+    def _may_finish(self, user: User) -> bool:
+        """Returns whether a large request of a user may be chosen to finish."""
+        if user in self.finishing or len(self.finishing) >= MAX_FINISHING_USERS:
+            return False
         # The allowances do not count. Many long polls could otherwise keep every large request waiting for ever.
-        handlers_will_make_room = 4 * self.excess_held_bytes >= self.limit_bytes
-        if self.requests_are_full and handlers_will_make_room:
-            return
+        held = self.excess_held_bytes
+        handlers_limit = self.limit_bytes / 4  # This is half of the budget for requests.
+        has_used_its_share = held[user] * len(held) >= handlers_limit
+        handlers_will_make_room = has_used_its_share and held.total() >= handlers_limit
+        return not (self.requests_are_full and handlers_will_make_room)
+
+    def _let_one_finish(self, user: User) -> None:
+        """Chooses a large request, also if the budget has room. Small requests could take that room before its turn."""
+        waiters = self.large_waiters.pop(user)
         # The smallest and the oldest request alternate, so that neither kind waits for all of the others.
-        waiters = self.large_waiters
-        self._prefers_smallest = not self._prefers_smallest
-        chosen = min(waiters, key=lambda one: waiters[one].size) if self._prefers_smallest else next(iter(waiters))
-        self.finishing = chosen
-        waiters.pop(chosen).resume()
+        self._prefers_smallest ^= {user}
+        takes_smallest = user in self._prefers_smallest
+        chosen = min(waiters, key=lambda one: waiters[one].size) if takes_smallest else next(iter(waiters))
+        self.finishing[user] = chosen
+        waiter = waiters.pop(chosen)
+        if waiters:
+            self.large_waiters[user] = waiters  # The user is now the last one, so the users take turns.
+        waiter.resume()
 
     def _resume_all(self) -> None:
-        waiters = self.small_waiters | self.large_waiters
+        waiters = self.small_waiters.copy()
+        for of_user in self.large_waiters.values():
+            waiters |= of_user
         self.small_waiters.clear()
         self.large_waiters.clear()
         for waiter in waiters.values():
@@ -192,12 +216,21 @@ class Charges:
         self.account = account
         self.connection = connection
         self.is_paused = False
+        self._user: User = None
         self._arriving = 0
         self._reserved = 0
         self._held = 0
         self._unsent = 0
         self._sending = _Progress()
         self._reading = _Progress()
+
+    def set_user(self, user: User) -> None:
+        """Moves the charges to the user that has logged in. The connection must not be waiting to read."""
+        held = self._held
+        self.request_dispatched()
+        self.hold(-held)
+        self._user = user
+        self.hold(held)
 
     # Requests
 
@@ -229,7 +262,11 @@ class Charges:
 
     def hold(self, size: int) -> None:
         """Charges memory that a handler uses for a request."""
-        self.account.excess_held_bytes += max(self._held + size, ALLOWANCE_BYTES) - max(self._held, ALLOWANCE_BYTES)
+        if excess := max(self._held + size, ALLOWANCE_BYTES) - max(self._held, ALLOWANCE_BYTES):
+            by_user = self.account.excess_held_bytes
+            by_user[self._user] += excess
+            if not by_user[self._user]:
+                del by_user[self._user]
         self._held += size
         self.account.held_bytes += size
         self.account.update()
@@ -244,18 +281,28 @@ class Charges:
     def may_use(self, size: int) -> bool:
         """Returns whether the connection may continue with a request that needs `size` bytes."""
         account = self.account
-        return not account.requests_are_full or account.finishing is self or self._held + size <= ALLOWANCE_BYTES
+        if not account.requests_are_full:
+            return True
+        return account.finishing.get(self._user) is self or self._held + size <= ALLOWANCE_BYTES
 
     def wait_to_read(self, size: int, resume: Callable[[], None]) -> None:
         """Calls `resume` when the connection should check `may_use` again. The callback must not change the account."""
-        waiters = self.account.small_waiters if size <= ALLOWANCE_BYTES else self.account.large_waiters
+        account = self.account
+        waiters = account.small_waiters if size <= ALLOWANCE_BYTES else account.large_waiters.setdefault(self._user, {})
         waiters[self] = _Waiter(size, resume)
-        self.account.update()
+        account.update()
+
+    def stop_waiting(self) -> None:
+        """Undoes `wait_to_read`, if the connection still waits."""
+        self.account.small_waiters.pop(self, None)
+        waiters = self.account.large_waiters.get(self._user, {})
+        if waiters.pop(self, None) and not waiters:
+            del self.account.large_waiters[self._user]
 
     def request_dispatched(self) -> None:
         """Lets another connection exceed the budget, if this one has done so."""
-        if self.account.finishing is self:
-            self.account.finishing = None
+        if self.account.finishing.get(self._user) is self:
+            del self.account.finishing[self._user]
             self.account.update()
 
     # Responses
@@ -295,8 +342,7 @@ class Charges:
 
     def close(self) -> None:
         """Releases the bytes of the transport. Handlers release theirs when they finish."""
-        self.account.small_waiters.pop(self, None)
-        self.account.large_waiters.pop(self, None)
+        self.stop_waiting()
         self.set_arriving(0)
         self.release_frame()
         self.all_sent()

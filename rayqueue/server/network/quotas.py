@@ -55,10 +55,10 @@ class ClientQuotaManager:
         return ClientQuotas(self, limits) if limits else None
 
     def add_debt(self, account: _Account, seconds: float) -> None:
-        """Records a use that takes a quota this long to pay off."""
+        """Records a use that takes a quota this long to pay off. A negative time is a refund."""
         now_s = self._clock()
         paid_at = self._paid_at[account] = max(self._paid_at.get(account, now_s), now_s) + seconds
-        self.throttled_s[account[0]] += min(seconds, max(0.0, paid_at - now_s - BURST_S))
+        self.throttled_s[account[0]] += max(0.0, min(seconds, paid_at - now_s - BURST_S))
         if len(self._paid_at) > self._purge_size:
             self._paid_at = {key: at for key, at in self._paid_at.items() if at > now_s}
             self._purge_size = max(_MIN_PURGE_SIZE, 2 * len(self._paid_at))

@@ -39,7 +39,7 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
         self._scheduler = scheduler
         self._share = share
         self._buffer = receive_buffer()
-        self._is_paused = False
+        self._pause_reasons: set[str] = set()
         self._waits_for_turn = False
 
     def read_into(self, buffer: memoryview) -> int:
@@ -84,12 +84,12 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
     def _take_turn(self) -> None:
         self._waits_for_turn = False
         self._deliver()
-        if not self._is_paused and not self._waits_for_turn and not self.is_closing():
+        if not self._pause_reasons and not self._waits_for_turn and not self.is_closing():
             self.socket_transport.resume_reading()
 
     def _deliver(self) -> None:
         try:
-            while not self._is_paused and not self.is_closing():
+            while not self._pause_reasons and not self.is_closing():
                 protocol = self._protocol  # The previous bytes may have replaced it.
                 if not (size := self.read_into(cast(memoryview, protocol.get_buffer(-1)))):
                     return
@@ -112,13 +112,15 @@ class ScheduledStream(asyncio.BufferedProtocol, asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         return self.socket_transport.get_extra_info(name, default)
 
-    def pause_reading(self) -> None:
-        self._is_paused = True
+    def pause_reading(self, reason: str = "protocol") -> None:
+        """Stops reading until `resume_reading` has been called with each reason for which the stream was paused."""
+        self._pause_reasons.add(reason)
         self.socket_transport.pause_reading()
 
-    def resume_reading(self) -> None:
-        if self._is_paused:
-            self._is_paused = False
+    def resume_reading(self, reason: str = "protocol") -> None:
+        was_last_reason = self._pause_reasons == {reason}
+        self._pause_reasons.discard(reason)
+        if was_last_reason:
             self._wait_for_turn()  # Bytes may be left in `incoming`.
 
     def write(self, data: Buffer) -> None:

@@ -24,11 +24,13 @@ class Throttle:
         self._manager = manager
         self._peer = peer
         self._share = share
+        self._prepaid_bytes = 0
 
     def update(self) -> None:
         """Looks up the quotas again. Call it after a change of the peer's identity or of the configured quotas."""
         peer = self._peer
         self._share.used_s = 0.0
+        self._prepaid_bytes = 0
         self.quotas = self._manager.quotas_of(peer.user, peer.client_id) if peer.principal is Principal.CLIENT else None
 
     def delay_s(self, key: int) -> float:
@@ -44,6 +46,26 @@ class Throttle:
         if self.quotas is None or len(frame) < REQUEST_HEADER_END:
             return 0.0
         return self.delay_s(REQUEST_HEADER.unpack_from(frame, SIZE.size)[0])
+
+    def prepay(self, start: memoryview, size: int) -> None:
+        """Charges a large produce request before it is read, so that the client's other connections wait for it.
+
+        A client could otherwise start any number of requests on separate connections before it has a debt.
+        """
+        key = REQUEST_HEADER.unpack_from(start, SIZE.size)[0]
+        if self.quotas is not None and self._manager.metered.get(key) is QuotaType.PRODUCE:
+            self.quotas.record(QuotaType.PRODUCE, size)
+            self._prepaid_bytes = size
+
+    def record_produced(self, size: int) -> None:
+        """Charges the bytes of a produce request, except those that `prepay` has charged."""
+        if self.quotas is not None:
+            self.quotas.record(QuotaType.PRODUCE, size - self._prepaid_bytes)
+            self._prepaid_bytes = 0
+
+    def refund(self) -> None:
+        """Undoes `prepay` for a request that will not be handled."""
+        self.record_produced(0)
 
     def record_request_time(self) -> None:
         """Charges the time of the finished steps. The connection may never send another request."""

@@ -2,6 +2,10 @@
 
 A frame waits for three things in this order: the quotas of its client, the memory for its decoded form, and a turn at
 the `FairScheduler`. The connection does not read meanwhile, so at most one of its frames waits.
+
+A quota can make a frame wait for hours, so a throttled connection must not use the memory that all clients share. A
+large frame therefore waits for the quotas before its body is read, and not again afterwards. The bytes that a throttled
+connection has already received fit into its allowance, and are not charged until the wait has ended.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ HANDLER_BYTES = 8192
 # The event loop reads from a socket outside any step, so the time of a read is estimated.
 READ_S = 20e-6
 READ_S_PER_BYTE = 0.5e-9
+# This many bytes at the start of a large frame show its API, and whether it gets a response.
+HEAD_BYTES = 4096
 
 
 @types.coroutine
@@ -73,6 +79,8 @@ class Turns:
         self._throttle = connection.throttle
         self._buffered_bytes = 0  # The received bytes that have not been parsed.
         self._postponed_bytes = 0  # The size of the frame that waits.
+        self._is_throttled = False
+        self._large_frame_has_waited = False  # Whether the quotas have allowed the large frame that is parsed next.
 
     def start_handler(self, handler: Awaitable[None], size: int, awaited: Awaitable[Any] | None = None) -> None:
         """Runs a handler in the turns of the connection.
@@ -112,47 +120,97 @@ class Turns:
 
     # Frames
 
+    def admit_large_frame(self, start: memoryview, size: int, is_one_way: Callable[[memoryview], bool]) -> bool:
+        """Returns whether the quotas allow reading a frame of `size` bytes. If not, reading pauses until they do."""
+        if self._large_frame_has_waited or not self._throttle.frame_delay_s(start):
+            self._large_frame_has_waited = False
+            self._throttle.prepay(start, size)
+            return True
+
+        def admit() -> None:
+            self._large_frame_has_waited = True
+
+        # An abandoned frame is read too, because one-way requests can follow it. `postpone_frame` then discards it.
+        proceed = partial(self.postpone, 0, admit)
+        self._connection.pause_reading()
+        self._wait_for_quotas(memoryview(start[:HEAD_BYTES].tobytes()), is_one_way, proceed, proceed)
+        return False
+
     def postpone_frame(self, frame: memoryview, copy: bool, is_one_way: Callable[[memoryview], bool]) -> None:
         """Handles a frame when the connection's quotas allow it, its memory is available, and it has its turn.
 
         A client that disconnects has abandoned the requests that have a response, so they are discarded if they are
         throttled. It regards its one-way requests as complete, so they keep waiting.
-        """
-        self._postponed_bytes = len(frame)
-        self._charges.set_arriving(self._buffered_bytes + len(frame) if copy else len(frame))
-        self._connection.pause_reading()
-        self._wait_for_quotas(memoryview(frame.tobytes()) if copy else frame, is_one_way)
 
-    def _wait_for_quotas(self, frame: memoryview, is_one_way: Callable[[memoryview], bool]) -> None:
-        connection = self._connection
-        if connection.closed:
-            return
-        if not (delay_s := self._throttle.frame_delay_s(frame)):
-            self.postpone(len(frame) * DECODED_SIZE_FACTOR, partial(self._handle_postponed_frame, frame))
-            connection.resume_reading()
-        elif self._share.has_disconnected() and not is_one_way(frame):
-            self.postpone(0, self._release_postponed_frame)
-            connection.resume_reading()
+        Args:
+            frame: The frame.
+            copy: Whether the frame is in the shared buffer. Otherwise it has passed `admit_large_frame`.
+            is_one_way: Returns whether a request gets no response.
+        """
+        if copy:
+            frame = memoryview(frame.tobytes())
         else:
-            wait_s = min(delay_s, QUOTA_CHECK_INTERVAL_S)
-            asyncio.get_running_loop().call_later(wait_s, self._wait_for_quotas, frame, is_one_way)
+            self._buffered_bytes = 0
+        self._postponed_bytes = len(frame)
+        self._update_charge()
+        handle = partial(self.postpone, len(frame) * DECODED_SIZE_FACTOR, partial(self._handle_postponed_frame, frame))
+        discard = partial(self.postpone, 0, self._discard_postponed_frame)
+        if copy:
+            self._connection.pause_reading()
+            self._wait_for_quotas(frame, is_one_way, handle, discard)
+        elif self._throttle.frame_delay_s(frame) and self._is_abandoned(frame[:HEAD_BYTES], is_one_way):
+            discard()
+        else:
+            handle()
+
+    def _wait_for_quotas(
+        self,
+        frame: memoryview,
+        is_one_way: Callable[[memoryview], bool],
+        on_allowed: Callable[[], None],
+        on_abandoned: Callable[[], None],
+    ) -> None:
+        """Calls one of the two functions when the wait of a frame has ended, and then undoes the caller's pause."""
+        if self._connection.closed:
+            return
+        delay_s = self._throttle.frame_delay_s(frame)
+        self._is_throttled = delay_s > 0 and not self._is_abandoned(frame, is_one_way)
+        self._update_charge()
+        if self._is_throttled:
+            retry = partial(self._wait_for_quotas, frame, is_one_way, on_allowed, on_abandoned)
+            asyncio.get_running_loop().call_later(min(delay_s, QUOTA_CHECK_INTERVAL_S), retry)
+            return
+        proceed = on_abandoned if delay_s else on_allowed
+        proceed()
+        self._connection.resume_reading()
+
+    def _is_abandoned(self, frame: memoryview, is_one_way: Callable[[memoryview], bool]) -> bool:
+        return self._share.has_disconnected() and not is_one_way(frame)
 
     def _handle_postponed_frame(self, frame: memoryview) -> None:
         self._postponed_bytes = 0
         self._connection.frame_received(frame, False, is_admitted=True)
         self._release_postponed_frame()
 
+    def _discard_postponed_frame(self) -> None:
+        self._throttle.refund()
+        self._charges.request_dispatched()
+        self._release_postponed_frame()
+
     def _release_postponed_frame(self) -> None:
         self._postponed_bytes = 0
         if not self._connection.closed:
-            self._charges.set_arriving(self._buffered_bytes)
+            self._update_charge()
+
+    def _update_charge(self) -> None:
+        self._charges.set_arriving(0 if self._is_throttled else self._buffered_bytes + self._postponed_bytes)
 
     # Reads
 
     def set_buffered(self, size: int) -> None:
         """Charges the received bytes that have not been parsed, in addition to the frame that waits."""
         self._buffered_bytes = size
-        self._charges.set_arriving(size + self._postponed_bytes)
+        self._update_charge()
 
     def pay_for_read(self, nbytes: int) -> None:
         """Subtracts the estimated time of a read from the scheduler's round."""

@@ -98,7 +98,7 @@ class ProduceSession:
         on_written = None
         size = sum(map(len, buffers))
         if connection.throttle.quotas is not None:
-            connection.throttle.quotas.record(QuotaType.PRODUCE, size)
+            connection.throttle.record_produced(size)
         if size > MIN_CHARGED_BYTES and self._origin is AppendOrigin.CLIENT:
             connection.charges.hold(size)
             on_written = partial(connection.charges.release, size)
