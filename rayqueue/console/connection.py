@@ -85,12 +85,15 @@ class ConsoleConnection(asyncio.BufferedProtocol):
             if self._unauthenticated_requests > MAX_UNAUTHENTICATED_REQUESTS:
                 self.evict()
                 raise ConnectionError("The peer has sent too many requests without authenticating.")
+        session = request.app[AUTHENTICATOR].user_session(request)
+        self._stop_waiting()
+        self._charges.set_user(None if session is None else session.user)
+        self._limit_reading()
         body = await request.read() if request.can_read_body else b""
         # The bytes of the requests that the peer has sent behind this one stay charged.
         size = min(self._arriving_bytes, _head_bytes(request) + len(body))
         self._arriving_bytes -= size
-        self._charges.stop_waiting()  # The last bytes of the request can have started a wait.
-        self._resume_reading()
+        self._stop_waiting()  # The last bytes of the request can have started a wait.
         self._charges.hold(size)
         self._charges.set_arriving(self._arriving_bytes)
         self._charges.request_dispatched()
@@ -122,6 +125,10 @@ class ConsoleConnection(asyncio.BufferedProtocol):
             self._charges.is_paused = True
             self._transport.pause_reading(_WAITS_FOR_MEMORY)
             self._charges.wait_to_read(self._arriving_bytes, self._resume_reading)
+
+    def _stop_waiting(self) -> None:
+        self._charges.stop_waiting()
+        self._resume_reading()
 
     def _resume_reading(self) -> None:
         self._charges.is_paused = False

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 
 from rayqueue import AdminClient
 from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.kafka import apis
+from rayqueue.server.kafka import fetch
 from rayqueue.server.kafka.server import MAX_LARGE_RESPONSES
+from rayqueue.server.network.memory import Charges
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.kafka.support import FETCH_VERSION, RawKafkaConnection, build_batch, fetch_request, parse_records
 from tests.support.env import TIMEOUT
@@ -43,6 +46,26 @@ def test_fetch_shrinks_and_then_waits_as_the_memory_fills(tmp_path):
             response = connection.receive(apis.FETCH, FETCH_VERSION, correlation_id)
             assert len(parse_records(response["responses"][0]["partitions"][0]["records"])) > 40
             wait_until(lambda: not account.response_bytes and not account.request_bytes, TIMEOUT)
+
+
+def test_fetch_that_waits_for_more_records_returns_when_the_memory_is_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(fetch, "MAX_WAIT_S", 10 * TIMEOUT)
+    with InProcessCluster(tmp_path, config={"queued.max.bytes": LIMIT_BYTES}) as cluster:
+        with AdminClient(cluster.bootstrap_servers) as admin:
+            admin.create_topic("t")
+            host, port = admin.describe_topic("t").partitions[0].endpoint.split(":")
+        replica = cluster._replicas[0, 0]
+        account = replica.server.memory
+
+        with closing(RawKafkaConnection(host, int(port))) as connection:
+            connection.produce("t", build_batch([bytes(10_000)], timestamp=-1))
+            request = fetch_request("t", 0, max_wait=2**31 - 1, min_bytes=1 << 20)
+            correlation_id = connection.send(apis.FETCH, request, FETCH_VERSION)
+            wait_until(lambda: 10_000 < account.response_bytes < 11_000, TIMEOUT)
+
+            replica.call_on_loop(lambda: Charges(account, Mock()).add_response(LIMIT_BYTES // 2))
+            response = connection.receive(apis.FETCH, FETCH_VERSION, correlation_id)
+            assert len(parse_records(response["responses"][0]["partitions"][0]["records"])) == 1
 
 
 @pytest.mark.slow

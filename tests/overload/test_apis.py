@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import count, islice
@@ -23,8 +23,8 @@ from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
 from rayqueue.format import codec
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
-from rayqueue.protocol import controller, groups, share, transactions
-from rayqueue.protocol.api import HandshakeRequest, encode
+from rayqueue.protocol import controller, groups, replica, share, transactions
+from rayqueue.protocol.api import AUTHENTICATE, AuthenticateMessage, HandshakeRequest, encode
 from rayqueue.protocol.kafka import apis
 from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
 from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES
@@ -54,6 +54,7 @@ CONFIG = {
 MAX_GROWTH_BYTES = 500 << 20
 FLOOD_S = 2.0  # Longer than `broker.session.timeout.ms`.
 NATIVE_GREETING = b"".join(framing.build_frame(framing.handshake_header(0, "flood"), encode(HandshakeRequest())))
+PASSWORD = "password-of-the-guest"
 KAFKA_GREETING = request_frame(apis.API_VERSIONS, 0, {})
 
 
@@ -130,8 +131,11 @@ class World:
         partitions = [(one.leader, one.leader_epoch, one.incarnation) for one in metadata.topics[0].partitions]
         return partitions, metadata.coordinator_epoch, [server.process.is_running() for server in self.servers.values()]
 
-    def run(self, flood: Flood) -> None:
-        """Runs a flood until it has had responses, and checks that the cluster has not suffered from it."""
+    def run(self, flood: Flood, before_closing: Callable[[], None] | None = None) -> None:
+        """Runs a flood until it has had responses, and checks that the cluster has not suffered from it.
+
+        `before_closing` is called at the end of the flood, while its requests still wait at the servers.
+        """
         peaks = dict.fromkeys(self.servers, 0)
 
         def measure() -> None:
@@ -143,6 +147,8 @@ class World:
             while flood.open_connections and (time.monotonic() < end_s or not flood.received_bytes):
                 flood.poll(0.05)
                 measure()
+            if before_closing is not None:
+                before_closing()
         while any(self._is_busy()):
             measure()
         assert self.leaders() == before
@@ -284,6 +290,31 @@ def test_share_groups_that_wait_for_one_large_record(world: World, connections: 
     with rayqueue.Producer(cluster="overload") as producer:
         producer.produce("large", os.urandom(MAX_REQUEST_BYTES // 2))
     world.run(flood)
+
+
+@pytest.mark.parametrize("quota", [{"producer_byte_rate": 1_000}, {"request_percentage": 0.001}], ids=["bytes", "time"])
+def test_throttled_user(world: World, connections: int, quota: dict[str, float]) -> None:
+    """A user who has exceeded a quota keeps sending large requests, while another one writes large records."""
+    user, flood, target = f"guest-{'-'.join(quota)}", Flood(), world.target
+    world.admin.create_user(user, PASSWORD)
+    world.admin.create_acls([rayqueue.Acl(user, "write", "topic", "wide")])
+    login = f"\0{user}\0{PASSWORD}".encode()
+    native_greeting = native_frame(AUTHENTICATE, encode(AuthenticateMessage("PLAIN", login))) + NATIVE_GREETING
+    kafka_greeting = request_frame(apis.SASL_HANDSHAKE, 1, {"mechanism": "PLAIN"})
+    kafka_greeting += request_frame(apis.SASL_AUTHENTICATE, 1, {"auth_bytes": login})
+    address = world.servers["replica"].address
+    flood.add_many(connections, address, native_greeting, native_frames(replica.PRODUCE, target))
+    flood.add_many(connections, address, kafka_greeting, kafka_frames(apis.PRODUCE, target))
+    world.admin.set_quota(quota, user=user)
+    partition = next(one for one in world.admin.describe_topic("wide").partitions if one.leader == world.leader)
+
+    def write_large_records() -> None:
+        with rayqueue.Producer(cluster="overload") as producer:
+            for _ in range(5):
+                producer.produce("wide", bytes(500_000), partition=partition.partition).result(RAY_TIMEOUT)
+
+    world.run(flood, write_large_records)
+    world.admin.delete_quota(user=user)
 
 
 def test_schema_registry(world: World, connections: int) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, closing
 from typing import Any, TypeVar
 
 import rayqueue
 from rayqueue import Acl
+from rayqueue.protocol.kafka import apis
+from tests.kafka.support import RawKafkaConnection
 from tests.support.env import unique_name
 
 T = TypeVar("T")
@@ -64,3 +66,13 @@ class SecureEnv:
         defaults = {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "SCRAM-SHA-512"}
         given = self.login(user, **defaults | settings)
         return {"log_level": 0} | {name.replace("_", "."): value for name, value in given.items()}
+
+
+def connect(env: SecureEnv, user: str) -> RawKafkaConnection:
+    """Returns a Kafka connection of a user to the only replica actor."""
+    (replica,) = (one.endpoint for one in env.admin.describe_health().processes if one.role == "replica")
+    host, port = replica.split(":")
+    connection = env.open(closing(RawKafkaConnection(host, int(port))))
+    connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
+    connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
+    return connection

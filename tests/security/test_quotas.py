@@ -15,8 +15,8 @@ from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.network.quotas import BURST_S
 from rayqueue.testing import wait_until
-from tests.kafka.support import PRODUCE_VERSION, RawKafkaConnection, build_batch, produce_request, request_frame
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.kafka.support import PRODUCE_VERSION, build_batch, produce_request, request_frame
+from tests.security.support import PASSWORD, TOKEN, SecureEnv, connect
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, take, unique_name
 from tests.support.raw_connection import RawConnection
@@ -38,15 +38,6 @@ def limited_user(env: SecureEnv, **limits: float) -> str:
     user = env.user("all topic *", "all group *")
     env.admin.set_quota(limits, user=user)
     return user
-
-
-def connect(env: SecureEnv, user: str) -> RawKafkaConnection:
-    (replica,) = (one.endpoint for one in env.admin.describe_health().processes if one.role == "replica")
-    host, port = replica.split(":")
-    connection = env.open(closing(RawKafkaConnection(host, int(port))))
-    connection.call(apis.SASL_HANDSHAKE, {"mechanism": "PLAIN"})
-    connection.call(apis.SASL_AUTHENTICATE, {"auth_bytes": f"\0{user}\0{PASSWORD}".encode()})
-    return connection
 
 
 def test_small_kafka_request_counts_toward_the_quota(env: SecureEnv):
@@ -88,12 +79,12 @@ def test_records_without_acks_are_appended_after_the_producer_has_closed(env: Se
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [3, 9])
-def test_abandoned_request_is_discarded_and_the_next_one_is_kept(env: SecureEnv, version: int):
+@pytest.mark.parametrize(("version", "size"), [(3, 10), (9, 10), (9, 140_000)])
+def test_abandoned_request_is_discarded_and_the_next_one_is_kept(env: SecureEnv, version: int, size: int):
     topic, user = env.topic(), limited_user(env, producer_byte_rate=2000)
     requests = [
         produce_request(topic, build_batch([value], timestamp=-1), acks=acks)
-        for value, acks in ((bytes(4500), 0), (b"abandoned", -1), (b"kept", 0))
+        for value, acks in ((bytes(4500), 0), (bytes(size), -1), (b"kept", 0))
     ]
     connection = connect(env, user)
     connection.socket.sendall(b"".join(request_frame(apis.PRODUCE, version, one, 1) for one in requests))

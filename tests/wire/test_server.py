@@ -466,6 +466,44 @@ async def test_large_request_keeps_the_room_that_has_become_free_for_it(run):
     assert large.may_use(1 << 20)
 
 
+def charges_of(user: str, account: memory.MemoryAccount) -> memory.Charges:
+    charges = memory.Charges(account, Mock())
+    charges.set_user(user)
+    return charges
+
+
+@on_both_loops
+async def test_handlers_of_a_user_delay_only_the_large_requests_of_that_user(run):
+    contenders = Contenders()
+    busy, same, other = (charges_of(user, contenders.account) for user in ("ana", "ana", "ben"))
+    busy.hold(1 << 20)
+
+    contenders.wait(same, 1 << 20)
+    contenders.wait(other, 1 << 20)
+    assert contenders.resumed == [other]
+
+    busy.set_user("eve")
+    assert contenders.resumed == [other, same]
+    busy.release(1 << 20)
+    assert not contenders.account.excess_held_bytes
+
+
+@on_both_loops
+async def test_a_few_users_finish_one_request_each_and_then_take_turns(run):
+    contenders = Contenders()
+    users = [f"user-{number}" for number in range(memory.MAX_FINISHING_USERS + 1)]
+    first, second = ([charges_of(user, contenders.account) for user in users] for _ in range(2))
+    for charges in first + second:
+        contenders.wait(charges, 1 << 20)
+    assert contenders.resumed == first[:-1]
+
+    first[0].request_dispatched()
+    assert contenders.resumed == first
+    second[0].close()
+    first[1].request_dispatched()
+    assert contenders.resumed == [*first, second[1]]
+
+
 @on_both_loops
 async def test_response_is_charged_until_it_is_sent(run):
     async with serving() as server, raw_client(server) as client:

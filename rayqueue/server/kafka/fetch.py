@@ -33,7 +33,7 @@ from rayqueue.server.replication.partition import FetchIsolation
 
 # A connection is not read while its fetch waits, so a client that has disconnected is noticed after this time.
 MAX_WAIT_S = 30.0
-# A fetch that keeps much memory in use while it waits checks at this interval whether other clients need that memory.
+# A waiting fetch that has records or a large request checks at this interval whether other clients need its memory.
 MEMORY_CHECK_INTERVAL_S = 0.5
 # A job is prepared with no further partition once it has this many records, because it would rarely reach that one.
 JOB_RECORDS = 10_000
@@ -128,11 +128,15 @@ class FetchApi:
                 return
             if request.connection.closed:  # A connection that closed during the read can no longer wake the session.
                 return
-            if request.memory_bytes + fetch.used_bytes <= ALLOWANCE_BYTES:
+            # The records count for every fetch, because many small responses could otherwise block all consumers.
+            if fetch.used_bytes and account.responses_are_full:
+                return
+            is_large = request.memory_bytes + fetch.used_bytes > ALLOWANCE_BYTES
+            if not is_large and not fetch.used_bytes:
                 await session.wait(deadline_s)
                 continue
             await session.wait(min(deadline_s, loop.time() + MEMORY_CHECK_INTERVAL_S))
-            fetch.is_complete = account.requests_are_full or account.responses_are_full
+            fetch.is_complete = is_large and (account.requests_are_full or account.responses_are_full)
 
     async def _read_changed(self, fetch: _Fetch) -> None:
         """Examines the partitions that have changed, and adds their new records to the response in that order."""

@@ -226,6 +226,8 @@ class Charges:
 
     def set_user(self, user: User) -> None:
         """Moves the charges to the user that has logged in. The connection must not be waiting to read."""
+        if user == self._user:
+            return
         held = self._held
         self.request_dispatched()
         self.hold(-held)
