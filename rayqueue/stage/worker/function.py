@@ -128,15 +128,24 @@ class UserFunction:
 
 async def _await_result(result: Any, add_result: AddResult) -> None:
     if isinstance(result, AsyncIterator):
-        async for part in result:
-            add_result(part)
+        try:
+            async for part in result:
+                add_result(part)
+        finally:
+            if inspect.isasyncgen(result):
+                await result.aclose()
     else:
         _add_parts(await result, add_result)
 
 
 def _add_parts(result: Any, add_result: AddResult) -> None:
-    for part in result if isinstance(result, Iterator) else [result]:
-        add_result(part)
+    try:
+        for part in result if isinstance(result, Iterator) else [result]:
+            add_result(part)
+    finally:
+        # The traceback of a rejected part would keep a generator suspended, with everything that it has opened.
+        if inspect.isgenerator(result):
+            result.close()
 
 
 def _from_user_code(error: BaseException) -> BaseException:
