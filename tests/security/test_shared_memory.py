@@ -159,6 +159,7 @@ def test_join_that_waits_for_a_rebalance_does_not_block_other_users(env, server)
         return {"group_id": group, "member_id": "", "protocol_type": "other", "protocols": protocols, **timeouts}
 
     first, second = connect(env, user), connect(env, user)
+    first.call(apis.FIND_COORDINATOR, {"key": group}, 1)  # This creates the topic of the groups.
     wait_until(lambda: not first.call(apis.JOIN_GROUP, join(b""), 2)["error_code"], TIMEOUT)
     second.send(apis.JOIN_GROUP, join(LARGE), 2)  # It waits for the first member, which never joins again.
     wait_until(lambda: server.memory.held_bytes > len(LARGE), TIMEOUT)
