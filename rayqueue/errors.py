@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rayqueue._internal.error_text import without_passwords
+from rayqueue._passwords import without_passwords
 
 
 class RayQueueError(Exception):

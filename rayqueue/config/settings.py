@@ -20,7 +20,7 @@ from datetime import timedelta
 from fractions import Fraction
 from typing import Any, ClassVar
 
-from rayqueue._internal.error_text import without_secrets
+from rayqueue._passwords import without_secrets
 from rayqueue.errors import ConfigError
 
 INT32_MAX = 2**31 - 1

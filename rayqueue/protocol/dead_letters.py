@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from rayqueue._internal.error_text import without_passwords
+from rayqueue._passwords import without_passwords
 from rayqueue.protocol import share
 from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
 

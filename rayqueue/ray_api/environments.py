@@ -26,7 +26,7 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayqueue._internal.error_text import without_passwords
+from rayqueue._passwords import without_passwords
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
 from rayqueue.ray_api import private
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 import ray
 
-from rayqueue._internal.error_text import without_passwords
+from rayqueue._passwords import without_passwords
 
 log = logging.getLogger("rayqueue.cluster")
 

@@ -26,7 +26,8 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from rayqueue._internal.backoff import doubled
-from rayqueue._internal.error_text import first_line, without_secrets
+from rayqueue._internal.error_text import first_line
+from rayqueue._passwords import without_secrets
 
 log = logging.getLogger(__name__)
 

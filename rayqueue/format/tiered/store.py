@@ -18,8 +18,8 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar
 
-from rayqueue._internal.error_text import without_secrets
 from rayqueue._internal.files import OsFiles
+from rayqueue._passwords import without_secrets
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.ipc import Bytes
 from rayqueue.format.tiered.retries import is_rejected, is_unavailable, reason_of, repeat

@@ -17,8 +17,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import iso_text, utc_text
-from rayqueue._internal.error_text import without_secrets
 from rayqueue._internal.files import storage_errors
+from rayqueue._passwords import without_secrets
 from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
 from rayqueue.config.names import is_topic_name
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced

@@ -21,7 +21,8 @@ from pyiceberg.table import Table
 from pyiceberg.utils.config import Config
 from sqlalchemy.exc import DatabaseError
 
-from rayqueue._internal.error_text import first_line, without_secrets
+from rayqueue._internal.error_text import first_line
+from rayqueue._passwords import without_secrets
 from rayqueue.config.iceberg import CatalogLocation, default_catalog_uri
 from rayqueue.config.names import split_topic_uri
 from rayqueue.errors import CorruptRemoteObject, RayQueueError, RemoteStorageError

@@ -1,0 +1,29 @@
+"""Hides passwords in the text of errors and logs. Even `rayqueue.errors` uses it, so it imports nothing of rayqueue."""
+
+from __future__ import annotations
+
+import re
+
+# Azure's URIs have the name of the container in the place of a user. A password can contain slashes.
+_USER_INFO = re.compile(r"(?<!abfs)(?<!abfss)://[^\s/]*@|://[^\s/:]*:\S{0,512}@")
+_QUERY = re.compile(r"(://[^\s?#]{0,512}[?#])[^\s'\"]+")
+# A password in a command line, in an environment variable, in a connection string or in the query of a URI.
+_NAMED_PASSWORD = re.compile(
+    r"""((?i:password|passwd|secret\w{0,16}|signature)=|(?:--|[?&])token=|_TOKEN=|--[a-z-]{0,32}password\ )
+        ("[^"\n]{0,512}"|'[^'\n]{0,512}'|(?!\.\.\.)[^\s&;'"]+)""",
+    re.VERBOSE,
+)
+
+
+def without_passwords(text: str) -> str:
+    """Hides the user and the password of each URI in a text, and each value whose name shows that it is a password.
+
+    Every `RayQueueError` applies this to its message. Call it before you shorten a text, because the rest of a
+    password is not recognized.
+    """
+    return _NAMED_PASSWORD.sub(r"\1***", _USER_INFO.sub("://***@", text))
+
+
+def without_secrets(text: str) -> str:
+    """Hides the user, the password and the query of each URI in a text."""
+    return _QUERY.sub(r"\1***", _USER_INFO.sub("://***@", text))
