@@ -23,9 +23,9 @@ class RayQueueError(Exception):
     code: ClassVar[int] = -1
     retriable: ClassVar[bool] = False
 
-    def __init__(self, *args: object) -> None:
+    def __init__(self, *args: object, **details: object) -> None:
         # A message often quotes another program, and it reaches logs and the stored status of a stage.
-        super().__init__(*(without_passwords(one) if isinstance(one, str) else one for one in args))
+        super().__init__(*(without_passwords(one) if isinstance(one, str) else one for one in args), **details)
 
 
 class ConfigError(RayQueueError, ValueError):

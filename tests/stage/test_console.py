@@ -368,7 +368,9 @@ def test_any_compacted_target_rejects_resending_and_gets_other_advice(env: Env, 
     assert stage.update().letters == []
     status = cli("status").stdout
     (*_, note) = sampled(env.cluster.console_url, stage.source).get("/api/stage", id=stage.group_id).json()["notes"]
-    assert advised(status) == advised(note) == advised(cli.follow(refusal.value, "describe").stdout)
+    assert advised(status) == advised(cli.follow(refusal.value, "describe").stdout)
+    # The reader of the console has not selected the cluster in a shell.
+    assert advised(note) == {name: [*words, "--name", "inprocess"] for name, words in advised(status).items()}
     assert "resend" not in advised(status)
     cli.follow(status, remedy)
     assert not advised(cli("status").stdout)

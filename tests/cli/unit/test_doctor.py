@@ -15,6 +15,6 @@ from rayqueue.cli import doctor
     [("0.4.0", True, True), ("0.4.0", False, False), (rayqueue.__version__, True, False)],
 )
 def test_release_that_is_installed_but_not_running_is_reported(release, through_ray, warns):
-    status = SimpleNamespace(releases=[release], release_summary=release, upgrade_advice="")
+    status = SimpleNamespace(releases=[release], release_summary=release, upgrade_advice="", for_cluster=str)
     check = doctor._check_release(status, through_ray)
     assert check.result == (doctor.WARN if warns else doctor.OK)

@@ -72,8 +72,7 @@ def test_stored_topic_must_be_restored_before_its_name_is_used(start_tiered):
         new.admin.alter_topic_config(topic, TIERED)
     new.admin.delete_topic(topic)
 
-    advised_command = str(refused.value).split("`")[1]
-    Cli(new.servers)(*advised_command.split()[1:])
+    Cli(new.servers).follow(refused.value, "restore")
     new.admin.create_topic(topic, config=TIERED, exist_ok=True)
     assert new.read_numbers(topic) == list(range(5))
     new.admin.delete_topic(topic)
@@ -312,7 +311,7 @@ def test_restore_reports_the_groups_of_release_0_4_and_a_pipeline_needs_offsets(
 
     with pytest.raises(errors.ConfigError, match=r"backup\.uri") as refused:
         rayqueue.stream_topic(topic, group, bootstrap_servers=new.servers, auto_offset_reset="latest")
-    Cli(new.servers)(*str(refused.value).split("`")[1].split()[1:])
+    Cli(new.servers).follow(refused.value, "seek")
     rayqueue.stream_topic(topic, group, bootstrap_servers=new.servers)
 
 
