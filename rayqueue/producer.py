@@ -19,7 +19,7 @@ from rayqueue.client.conversion.exports import open_stream
 from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.client.producer.accumulator import OnDelivery, ProducerTopic, TopicBatch
+from rayqueue.client.producer.accumulator import CollectedBatch, OnDelivery, ProducerTopic, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
@@ -168,7 +168,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         records = RecordBuffer(size, state.typed)
         row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
         assert row == 0
-        batch = TopicBatch(state, records, size, self._core.context, None, version)
+        batch = CollectedBatch(state, self._core.context, records, size, 1, records, schema_version=version)
         return self._call(partial(self._core.append, batch, future_type(batch, row)))
 
     # The operations behind the transaction methods of both producers
@@ -391,7 +391,7 @@ class Producer(BaseProducer[BlockingDriver]):
             raise stream.fail(error) from error.__cause__
         return stream.future(BatchFuture)
 
-    def _append_table(self, topic: str, batches: list[TopicBatch], has_accepted_rows: bool = False) -> BatchFuture:
+    def _append_table(self, topic: str, batches: list[TableBatch], has_accepted_rows: bool = False) -> BatchFuture:
         """Queues the parts of a table that the core has prepared. The call may have accepted other rows before."""
         for batch in batches:
             if batch is batches[0] and not has_accepted_rows:
@@ -647,7 +647,7 @@ class InternalProducer(Producer):
         """Fetches the metadata of a known topic, within `request.timeout.ms`."""
         self._driver.run(self._core.refresh_topic(name))
 
-    def append_table(self, topic: str, batches: list[TopicBatch]) -> BatchFuture:
+    def append_table(self, topic: str, batches: list[TableBatch]) -> BatchFuture:
         """Queues the parts of a table that the caller has converted and routed.
 
         If a schema change gives a name another meaning before the rows are appended, they fail with `SchemaMismatch`.

@@ -17,6 +17,7 @@ from benchmarks.workloads import (
     kafka_java,
     kafka_services,
     latency,
+    outage_memory,
     overload,
     queues,
     ray_data,
@@ -37,6 +38,7 @@ from benchmarks.workloads.base import Workload
 
 WORKLOADS: list[Workload] = [
     calls.WORKLOAD,
+    outage_memory.WORKLOAD,
     # One broker
     start.WORKLOAD,
     idle.WORKLOAD,

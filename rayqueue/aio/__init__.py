@@ -93,7 +93,7 @@ from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.kafka_names import methods_reject_kafka_names, rejects_kafka_names
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.client.producer.accumulator import Calls, OnDelivery, TopicBatch
+from rayqueue.client.producer.accumulator import Calls, OnDelivery, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
 from rayqueue.client.producer.table_stream import TableStream
@@ -1157,8 +1157,8 @@ class Producer(BaseProducer[AsyncioDriver]):
         return stream.future(AsyncBatchFuture)
 
     async def _append_table(
-        self, prepare: Callable[[Any], list[TopicBatch]], data: Any, deadline: float, has_accepted_rows: bool = False
-    ) -> list[TopicBatch]:
+        self, prepare: Callable[[Any], list[TableBatch]], data: Any, deadline: float, has_accepted_rows: bool = False
+    ) -> list[TableBatch]:
         """Converts a table with `prepare`, and queues its parts. The call may have accepted other rows before."""
         core = self._core
         inline = _is_small(data)

@@ -284,7 +284,8 @@ class CommonConfig(Config, kind="client"):
     request_timeout_ms: int = setting(
         10_000,
         milliseconds(1, INT32_MAX),
-        "Maximum time to wait for the response to a request, in milliseconds.",
+        "Maximum time that a request may make no progress, in milliseconds. The time restarts while the request is "
+        "being sent or its response is arriving.",
         aliases=["socket.timeout.ms"],
     )
     retry_backoff_ms: int = setting(

@@ -95,6 +95,7 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         state.is_read_only(topic.topic_id),
         state.queue_format(topic.name),
         remote is not None and _has_lost_groups(state, remote),
+        state.config.socket_request_max_bytes,
     )
 
 

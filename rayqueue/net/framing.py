@@ -16,8 +16,11 @@ aligns them to 8 bytes from the start of the frame, so that Arrow can read them 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import socket
 import struct
+import sys
+import termios
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
@@ -141,6 +144,13 @@ def request_frame(
     """Returns the pieces of any request except the handshake. Raises the errors of `Api.encode` and `build_frame`."""
     header = REQUEST_HEADER.pack(api.key, version, correlation_id, NO_CLIENT_ID)
     return build_frame(header, api.encode(request, version), buffers)
+
+
+def unacknowledged_bytes(sock: Any) -> int:
+    """Returns the bytes that a TCP socket has accepted and its peer has not. It is always 0 outside of Linux."""
+    if sys.platform != "linux":
+        return 0
+    return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
 
 
 def set_stall_timeout(sock: Any, timeout_s: int) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -129,6 +129,7 @@ class TopicInfo(ApiMessage):
         queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
             setting.
         is_restored: Whether the topic has come from the files of another cluster, without its groups.
+        max_request_bytes: The cluster's `socket.request.max.bytes`. For a broker of release 0.6, it is the default.
     """
 
     name: str
@@ -143,6 +144,7 @@ class TopicInfo(ApiMessage):
     is_read_only: bool = False
     queue_format: str = ""
     is_restored: bool = False
+    max_request_bytes: Annotated[int, Since(6, ignorable=True)] = 100 << 20
 
     @property
     def is_queue(self) -> bool:

@@ -24,7 +24,7 @@ from rayqueue.format import ipc
 from rayqueue.format.batch_header import BatchHeader, pack_entry
 from rayqueue.format.codec import plain, wire_crc
 from rayqueue.format.codec.layouts import describe_message
-from rayqueue.format.codec.types import RECORD_OVERHEAD, JsonConverter, KafkaRun
+from rayqueue.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD, JsonConverter, KafkaRun
 from rayqueue.format.json.json_layout import json_layout
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.log.runs import Run, RunDecoder
@@ -267,6 +267,7 @@ def check_record_buffer(records: Sequence[tuple[Any, ...]], room: int) -> list[t
     Each record is the arguments of `RecordBuffer.append`, with a timestamp.
     """
     buffers = {codec: codec.RecordBuffer(room) for codec in (plain, compiled) if codec is not None}
+    initial_room = room
     accepted = []
     for record in records:
         rows = {buffer.append(*record) for buffer in buffers.values()}
@@ -281,7 +282,7 @@ def check_record_buffer(records: Sequence[tuple[Any, ...]], room: int) -> list[t
         values.append(_encoded(value))
         headers.append([(name, _encoded(content)) for name, content in pairs])
         fields = [keys[-1], values[-1], *(_encoded(field) for pair in pairs for field in pair)]
-        room -= RECORD_OVERHEAD + sum(len(field or b"") for field in fields)
+        room -= RECORD_OVERHEAD + HEADER_OVERHEAD * len(pairs) + sum(len(field or b"") for field in fields)
     partitions, times, callbacks = ([record[position] for record in accepted] for position in (2, 4, 5))
     assert room >= 0
 
@@ -300,6 +301,7 @@ def check_record_buffer(records: Sequence[tuple[Any, ...]], room: int) -> list[t
         assert table.equals(pa.ipc.read_record_batch(message, DEFAULT_SCHEMA))
         halves = [buffer.select(range(start, buffer.count, 2)) for start in (1, 0)]
         columns = [column[1::2] + column[::2] for column in (keys, values, headers, times)]
+        assert sum(half.size() for half in halves) == buffer.size() == initial_room - room
         assert codec.write_buffers(halves)[:2] == plain.write_message(*columns)
     return accepted
 

@@ -51,6 +51,7 @@ class StreamTransport:
 
     def __init__(self, streams: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> None:
         self.reader, self.writer = streams
+        self.written_bytes = 0
         self.write, self.close = self.writer.writelines, self.writer.transport.abort
 
 

@@ -31,10 +31,12 @@ from rayqueue.format.schema.column_types import (
     ColumnType,
 )
 from rayqueue.format.schema.log_schema import LogSchema, parse_key
-from rayqueue.format.schema.row_sizes import null_size
+from rayqueue.format.schema.row_sizes import null_size, row_sizes
 
 # The extension copies text and bytes, whereas a `TypedValue` refers to them. That is faster for a larger row.
 _MAX_ENCODED_BYTES = 64 << 10
+# The estimated size of a row is at most this multiple of its stored size, because it rounds bits up to bytes.
+_MAX_ESTIMATE_FACTOR = 16
 _SCALAR_TYPES = frozenset({int, float, str, bytes, bool, type(None)})
 _IMMUTABLE_TYPES = (date, time, timedelta, str, bytes, pa.Scalar, pa.Array, pa.ChunkedArray, Number)
 
@@ -145,6 +147,20 @@ class RowValidator:
                 f"The key {key!r:.60} differs from the key column {name!r} of topic {self._topic!r}. Omit the key."
             )
         return TypedValue(self.schema, copy), size
+
+    def stored_size(self, row: Any, value: TypedValue | EncodedRow, estimate: int, limit: int) -> int:
+        """Returns the size with which the leader counts a row, or the estimate if the row cannot be within a limit.
+
+        Args:
+            row: The argument of `validate_record`.
+            value: The value that it has returned.
+            estimate: The size that it has returned, which is never too low.
+            limit: The size of the largest record, in bytes.
+        """
+        if estimate > _MAX_ESTIMATE_FACTOR * limit:
+            return estimate  # The nulls of a row can take much more memory in a column.
+        copy = value.row if isinstance(value, TypedValue) else self.validate(row)[0]
+        return math.ceil(row_sizes(to_columns(self.schema, [copy]))[0])
 
     def _key_value(self, key: Any) -> Any:
         """Returns the value of the key column for a key, which can also be the bytes that Kafka clients use."""

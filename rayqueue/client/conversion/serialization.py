@@ -201,56 +201,57 @@ def header_pairs(headers: Headers) -> HeaderPairs:
 # Sizes
 
 
-def record_too_large(record: str, size: int, limit: str, topic: str) -> RecordTooLarge:
-    """Returns the error for a large record. It names all limits, so that the user can raise them in one step.
+def record_too_large(record: str, size: int, topic: str, limits: Mapping[str, int]) -> RecordTooLarge:
+    """Returns the error for a large record. It names each limit that is too low, so that one attempt raises them all.
 
     Args:
         record: Describes the record for the message.
         size: The record's size, in bytes.
-        limit: The name and the value of a limit that the record exceeds.
         topic: The topic's name.
+        limits: The value of each limit that applies, by its name.
     """
-    problem = f"The size of {record} for topic {topic!r} is {size} bytes, which exceeds {limit}."
+    problem = f"The size of {record} for topic {topic!r} is {size} bytes"
     if size > MAX_RECORD_BYTES:
         return RecordTooLarge(
-            f"{problem} No value of max.message.bytes, buffer.memory or socket.request.max.bytes allows more than "
-            f"{MAX_RECORD_BYTES >> 20} MiB. Store the data elsewhere, and send a reference to it."
+            f"{problem}, but no value of max.message.bytes allows more than {MAX_RECORD_BYTES >> 20} MiB. Store the "
+            "data elsewhere, and send a reference to it."
         )
     needed_mib = math.ceil(min(size + _RECORD_MARGIN_BYTES, MAX_RECORD_BYTES) / 2**20)
+    # The cluster rejects a `max.message.bytes` above its own limit, so that one comes first.
+    remedies = {
+        "socket.request.max.bytes": f"run {advised('config set', f'socket.request.max.bytes={needed_mib}MiB')}",
+        "max.message.bytes": f"run {advised('topic alter-config', topic, f'max.message.bytes={needed_mib}MiB')}",
+        "buffer.memory": f"create the producer with a buffer.memory of at least {needed_mib}MiB",
+    }
+    too_low = [name for name in remedies if size > limits.get(name, size)]
     return RecordTooLarge(
-        f"{problem} Send smaller records, or raise each of three limits that is below {needed_mib}MiB, in this order. "
-        "For the cluster, run `rayqueue config set socket.request.max.bytes=SIZE` (the default is 100MiB). For the "
-        f"topic, run {advised('topic alter-config', topic, 'max.message.bytes=SIZE')}. For the producer, set "
-        "buffer.memory (the default is 64MiB)."
+        f"{problem}, which exceeds {' and '.join(f'{name}={limits[name]}' for name in too_low)}. Send smaller "
+        f"records, or {', and then '.join(remedies[name] for name in too_low)}."
     )
 
 
-def check_row_sizes(batch: pa.RecordBatch, limit: int, topic: str) -> None:
-    """Raises `RecordTooLarge` if a row of the batch has more than `limit` bytes, as the leader counts them."""
+def check_row_sizes(batch: pa.RecordBatch, topic: str, limits: Mapping[str, int]) -> None:
+    """Raises `RecordTooLarge` if a row of the batch exceeds one of the limits, as the leader counts its size."""
+    limit = min(limits.values())
     if batch.num_rows == 0 or _fits(batch, limit):
         return
     if oversized := find_oversized_row(batch.columns, limit):
         row, size = oversized
-        raise record_too_large(f"row {row} of the table", size, f"max.message.bytes={limit}", topic)
+        raise record_too_large(f"row {row} of the table", size, topic, limits)
 
 
 def split_by_size(batch: pa.RecordBatch, limit: int) -> Iterator[pa.RecordBatch]:
-    """Yields consecutive, non-empty slices of about `limit` bytes, without copying the data.
-
-    A slice with more than one row has at most twice the limit.
-    """
+    """Yields consecutive, non-empty slices without copying the data. Only a single row can exceed `limit` bytes."""
     rows = batch.num_rows
     if rows <= 1 or _fits(batch, limit):
         if rows:
             yield batch
         return
-    step = math.ceil(rows / math.ceil(batch.nbytes / limit))
+    size = batch.nbytes
+    rows_of_equal_parts = math.ceil(rows / math.ceil(size / limit))
+    step = max(1, min(rows_of_equal_parts, rows * limit // size))
     for start in range(0, rows, step):
-        piece = batch.slice(start, step)
-        if piece.nbytes > 2 * limit:  # The rows differ in size.
-            yield from split_by_size(piece, limit)
-        else:
-            yield piece
+        yield from split_by_size(batch.slice(start, step), limit)  # The rows can differ in size.
 
 
 def _fits(batch: pa.RecordBatch, limit: int) -> bool:

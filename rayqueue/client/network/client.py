@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import enum
 import logging
+import math
 import random
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -67,6 +69,8 @@ MAX_HANDSHAKE_BYTES = 64 * 1024
 SETUP_CORRELATION_ID = 1
 # An operation can retry for a minute, for example with a wrong address. It logs the reason after this time.
 RETRY_WARNING_S = 3.0
+# A connection checks for progress this many times within a request's timeout.
+PROGRESS_CHECKS = 10
 
 
 class Channel(enum.Enum):
@@ -99,19 +103,39 @@ class _QueuedRequest(NamedTuple):
     buffers: list[Buffer]
 
 
+class _PendingRequest(msgspec.Struct):
+    """A request that awaits its response. The times are in seconds on the scheduler's clock.
+
+    Attributes:
+        timeout: The longest silence. It is 0 for the handshake, whose deadline is fixed.
+        end: The value of `Transport.written_bytes` after the request.
+    """
+
+    api: Api[Any, Any]
+    on_response: ResponseHandler
+    deadline: float
+    timeout: float = 0.0
+    end: int = 0
+
+
 class Transport(Protocol):
     """The byte stream of a connection.
 
     Attributes:
-        unsent_bytes: The number of bytes that `write` has accepted but not sent yet.
+        written_bytes: The number of bytes that `write` has accepted.
+        unsent_bytes: The part of `written_bytes` that the socket has not accepted yet.
         in_foreground: Whether the caller's thread reads the stream.
     """
 
+    written_bytes: int
     unsent_bytes: int
     in_foreground: bool
 
     def write(self, pieces: list[Buffer]) -> None:
         """Sends bytes without blocking. A failure closes the connection in a later callback."""
+
+    def delivered_bytes(self) -> int:
+        """Returns the part of `written_bytes` that the peer's kernel has acknowledged. It never decreases."""
 
     def read(self) -> None:
         """Passes the bytes that have arrived to the connection, without blocking."""
@@ -129,7 +153,14 @@ class Transport(Protocol):
 class NodeConnection:
     """A connection to one server. Requests may overlap, and are queued until the handshake has completed.
 
-    A request that exceeds its deadline closes the connection. Closing fails all pending requests.
+    A request that exceeds its timeout closes the connection. Closing fails all pending requests.
+
+    A timeout measures silence, not work, so a slow link only delays a request. Its timer restarts in these cases:
+
+    * Bytes of the request or of an earlier one reach the peer. Later requests extend nothing, because the kernel of a
+      frozen peer still accepts them.
+    * The response to an earlier request arrives.
+    * One response has been arriving since the previous check. Every missing response is that one, or is behind it.
 
     Attributes:
         endpoint: The server. If it has an incarnation, the handshake verifies that.
@@ -152,15 +183,20 @@ class NodeConnection:
         self.error: RayQueueError = BrokerNotAvailable(f"The connection to {self.address} was closed.")
         self.opened: Future[None] = Future()
         self.handshake: HandshakeResponse
-        self.pending: dict[int, tuple[Api[Any, Any], ResponseHandler, float]] = {}
+        self.pending: dict[int, _PendingRequest] = {}
         self._network = network
         self._scheduler = network.scheduler
-        self._streams: dict[int, tuple[Api[Any, Any], ResponseHandler]] = {}
+        self._streams: dict[int, _PendingRequest] = {}
         self._queued: list[_QueuedRequest] = []
         self._close_callbacks: list[Callable[[], None]] = []
         self._correlation_id = SETUP_CORRELATION_ID
         self._timer: Timer | None = None
         self._throttled_until = 0.0
+        # These describe the progress since the previous check of the deadlines.
+        self._checked_at = -math.inf
+        self._delivered_at_check = 0
+        self._has_received = False
+        self._answered_end = math.inf  # The smallest `end` of the requests that have had a response.
 
         self._max_frame_bytes = MAX_HANDSHAKE_BYTES
         self._buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
@@ -200,7 +236,7 @@ class NodeConnection:
             api: The RPC.
             request: The request message.
             on_response: Called exactly once, and never during this call. None sends a request that has no response.
-            timeout: The time that the server has to respond, in seconds.
+            timeout: The longest time without progress, in seconds.
             buffers: The Arrow IPC messages of the request.
             correlation_id: The id of a stream, for its further requests.
         """
@@ -223,10 +259,13 @@ class NodeConnection:
         else:
             self._queued.append(_QueuedRequest(api, correlation_id, encode(request), list(buffers)))
         if on_response is not None:
-            deadline = max(self._scheduler.now(), self._throttled_until) + timeout
-            self.pending[correlation_id] = api, on_response, deadline
-            if self._timer is None or deadline < self._timer.deadline:
-                self._check_deadlines_at(deadline)
+            now = self._scheduler.now()
+            deadline = max(now, self._throttled_until) + timeout
+            end = self.transport.written_bytes + sum(map(len, frame or ()))
+            self.pending[correlation_id] = _PendingRequest(api, on_response, deadline, timeout, end)
+            next_check = now + timeout / PROGRESS_CHECKS
+            if self._timer is None or next_check < self._timer.deadline:
+                self._check_deadlines_at(next_check)
         if frame is not None:
             self.transport.write(frame)
 
@@ -234,7 +273,7 @@ class NodeConnection:
         """Sends a request and returns its response.
 
         Raises:
-            RequestTimeout: No response arrived within `timeout` seconds. The request may have taken effect.
+            RequestTimeout: The request made no progress for `timeout` seconds. It may have taken effect.
             BrokerNotAvailable: The connection closed. The request may have taken effect.
             RayQueueError: The server responded with this error.
         """
@@ -246,9 +285,8 @@ class NodeConnection:
     def throttle(self, seconds: float) -> None:
         """Gives the pending requests more time, because a quota makes the server wait before it reads them."""
         self._throttled_until = self._scheduler.now() + seconds
-        self.pending = {
-            key: (api, handler, deadline + seconds) for key, (api, handler, deadline) in self.pending.items()
-        }
+        for request in self.pending.values():
+            request.deadline += seconds
 
     def open_stream(self, api: Api[Any, Any], on_response: ResponseHandler) -> int:
         """Returns the correlation id for the requests of a streaming RPC.
@@ -256,16 +294,16 @@ class NodeConnection:
         `on_response` receives every response with that id, but no errors. An error response closes the connection.
         """
         self._correlation_id += 1
-        self._streams[self._correlation_id] = api, on_response
+        self.listen(api, self._correlation_id, on_response)
         return self._correlation_id
 
     def listen(self, api: Api[Any, Any], correlation_id: int, on_response: ResponseHandler) -> None:
         """Works like `open_stream` for the responses that a server sends without a request, under a fixed id."""
-        self._streams[correlation_id] = api, on_response
+        self._streams[correlation_id] = _PendingRequest(api, on_response, math.inf, end=self.transport.written_bytes)
 
     def _send_setup(self, api: Api[Any, Any], request: Any, on_response: ResponseHandler) -> None:
         """Sends a request that opens the connection. Each one waits for the previous one, so they share their id."""
-        self.pending[SETUP_CORRELATION_ID] = api, on_response, self._setup_deadline
+        self.pending[SETUP_CORRELATION_ID] = _PendingRequest(api, on_response, self._setup_deadline)
         header = framing.handshake_header(SETUP_CORRELATION_ID, self._network.config.client_id, api)
         self.transport.write(framing.build_frame(header, encode(request)))
 
@@ -309,11 +347,12 @@ class NodeConnection:
         except UnsupportedVersion as error:
             if correlation_id not in self.pending:
                 raise
-            _, on_response, _ = self.pending.pop(correlation_id)
-            self._scheduler.call_soon(partial(on_response, error, ()))
+            self._scheduler.call_soon(partial(self.pending.pop(correlation_id).on_response, error, ()))
         else:
             header = REQUEST_HEADER.pack(api.key, version, correlation_id, NO_CLIENT_ID)
             self.transport.write(framing.build_frame(header, message, buffers))
+            if (request := self.pending.get(correlation_id)) is not None:
+                request.end = self.transport.written_bytes
 
     def _check_deadlines_at(self, deadline: float) -> None:
         """Sets the connection's only timer. It is not reset for each response, so most requests need no timer."""
@@ -326,14 +365,35 @@ class NodeConnection:
         self._timer = None
         if not self.pending:
             return
-        api, _, deadline = min(self.pending.values(), key=lambda request: request[2])
-        if deadline > self._scheduler.now():
-            self._check_deadlines_at(deadline)
+        now = self._scheduler.now()
+        if self.ready:
+            self._restart_timers(now)
+        first = min(self.pending.values(), key=attrgetter("deadline"))
+        if first.deadline > now:
+            interval = min(request.timeout or math.inf for request in self.pending.values()) / PROGRESS_CHECKS
+            self._check_deadlines_at(min(first.deadline, now + interval))
         elif self.ready:
-            self.close(RequestTimeout(f"{self.address} did not respond to the {api.name} request in time."))
+            self.close(RequestTimeout(f"{self.address} did not respond to the {first.api.name} request in time."))
         else:
             waited_s = self._network.config.socket_connection_setup_timeout_ms / 1000
             self.close(self._network.reachability.failed(self.endpoint, "the connection timed out", waited_s))
+
+    def _restart_timers(self, now: float) -> None:
+        """Extends the deadlines of the requests that have made progress since the previous check.
+
+        A timer restarts at that check, and not now. A request to a frozen peer thus fails after exactly its timeout.
+        """
+        delivered = self.transport.delivered_bytes()
+        has_delivered = delivered > self._delivered_at_check
+        is_within_response = self._has_received and self._answered_end == math.inf
+        for request in self.pending.values():
+            was_sending = has_delivered and self._delivered_at_check < request.end
+            if was_sending or is_within_response or self._answered_end < request.end:
+                request.deadline = max(request.deadline, self._checked_at + request.timeout)
+        self._checked_at = now
+        self._delivered_at_check = delivered
+        self._has_received = False
+        self._answered_end = math.inf
 
     # Receiving
 
@@ -346,6 +406,7 @@ class NodeConnection:
         Raises:
             RayQueueError: The server violated the protocol or failed a stream. The transport closes the connection.
         """
+        self._has_received = True
         if self._large_frame is not None:
             self.receive_buffer = self.receive_buffer[count:]
             if not self.receive_buffer:
@@ -393,12 +454,15 @@ class NodeConnection:
             raise ProtocolError(f"{self.address} responded to the unknown request {correlation_id}.")
         else:
             try:
-                response = receiver[0].decode_response(message)
+                response = receiver.api.decode_response(message)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
-                raise malformed(receiver[0].response, error) from error
+                raise malformed(receiver.api.response, error) from error
+        assert receiver is not None
         if request is not None:
             del self.pending[correlation_id]
-        receiver[1](response, buffers)  # type: ignore[index]
+        if receiver.end < self._answered_end:
+            self._answered_end = receiver.end
+        receiver.on_response(response, buffers)
 
     # Closing
 
@@ -426,8 +490,8 @@ class NodeConnection:
         self.receive_buffer = self._buffer
         self.opened.set_exception(self.error)
         pending, self.pending = self.pending, {}
-        for _, on_response, _ in pending.values():
-            on_response(self.error, ())
+        for request in pending.values():
+            request.on_response(self.error, ())
         callbacks, self._close_callbacks = self._close_callbacks, []
         for callback in callbacks:
             callback()

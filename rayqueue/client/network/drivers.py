@@ -80,8 +80,10 @@ class SocketTransport:
 
     def __init__(self, driver: Driver, connection: NodeConnection) -> None:
         self.sock: socket.socket | None = None
+        self.written_bytes = 0
         self.unsent_bytes = 0
         self.in_foreground = False
+        self._delivered_bytes = 0
         self._driver = driver
         self._connection = connection
         self._tls = False
@@ -204,11 +206,20 @@ class SocketTransport:
     def write(self, pieces: list[Buffer]) -> None:
         was_idle = not self._unsent
         self._unsent.extend(pieces)
-        self.unsent_bytes += sum(map(len, pieces))
+        size = sum(map(len, pieces))
+        self.written_bytes += size
+        self.unsent_bytes += size
         if was_idle and self._open:
             self._send()
             if self._unsent:
                 self._driver.scheduler.call_soon(self._flush)
+
+    def delivered_bytes(self) -> int:
+        if self._open:
+            # With TLS, the kernel counts a few bytes more than were written, so the difference can decrease.
+            undelivered = self.unsent_bytes + framing.unacknowledged_bytes(self.sock)
+            self._delivered_bytes = max(self._delivered_bytes, self.written_bytes - undelivered)
+        return self._delivered_bytes
 
     def _send(self) -> None:
         sock = self.sock

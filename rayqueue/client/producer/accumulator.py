@@ -2,7 +2,7 @@
 
 Records pass through three forms::
 
-    TopicBatch       The records of consecutive `produce` calls for one topic, or the rows of one table.
+    TopicBatch       A `CollectedBatch` with the records of consecutive `produce` calls, or a `TableBatch`.
       -> BatchSlice  The part of a topic batch for one partition. It waits in that partition's queue.
       -> ProducerBatch  One or more consecutive slices, encoded when the partition can send.
 
@@ -41,6 +41,7 @@ from __future__ import annotations
 import math
 import time
 import weakref
+from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, islice, repeat
@@ -82,12 +83,16 @@ from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
 from rayqueue.format.schema.schema_changes import SchemaCheck
+from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
 
 OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]
 # Functions, each with its arguments.
 Calls = Iterator[tuple[Callable[..., object], tuple[Any, ...]]]
+
+# The schema version and the `server_limits` of a topic, which decide whether it accepts a record.
+Rules = tuple[int, dict[str, int]]
 
 # The row number with which a waiter waits for all records of a topic batch.
 ALL_ROWS = -1
@@ -100,8 +105,10 @@ MIN_RESERVATION_BYTES = 16 * 1024
 MAX_JOINED_TABLE_BYTES = 32 << 20 if CODEC_NAME == "compiled" else 8 << 20
 # Below this average size of a column, copying a whole table costs less than choosing the columns to copy.
 MIN_SHARED_COLUMN_BYTES = 32 * 1024
-# The objects around the values of a small table take more memory than the values. These sizes count in `buffer.memory`.
+# The objects around the values of a small batch take more memory than the values. These sizes count in `buffer.memory`.
+TOPIC_BATCH_OVERHEAD = 768
 SLICE_OVERHEAD = 384
+BUFFER_OVERHEAD = 512
 TABLE_OVERHEAD = 1024
 FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested field.
 # The metadata of an Arrow message has a header, and an entry for each field and each buffer.
@@ -109,7 +116,9 @@ IPC_HEADER_BYTES = 96
 IPC_ENTRY_BYTES = 16
 
 _assignment_of = attrgetter("partition", "rows")
+_count_of = attrgetter("count")
 _overhead_of = attrgetter("overhead")
+_rows_of = attrgetter("rows")
 _records_of = attrgetter("records")
 _size_of = attrgetter("size")
 _is_tombstone = attrgetter("is_tombstone")
@@ -156,7 +165,12 @@ class ProducerTopic:
         row_writer: The `writer` of `row_validator`.
         accepts_arguments: Whether the usual arguments of `produce` need no Python code, such as a serializer.
         table_overhead: The memory of an Arrow batch of the topic without its values, in bytes.
-        max_record_size: The size of the largest record that the topic and the buffer accept, in bytes.
+        metadata_size: The size of the metadata in an Arrow message of the topic, in bytes.
+        server_limits: The limits of the topic and of the cluster for the size of a record, by their names.
+        max_record_size: The size of the largest record that these limits and the buffer allow, in bytes.
+        max_request_size: The size up to which the producer fills a request, in bytes.
+        max_slice_size: The size up to which the records of `produce` form one batch for a partition, in bytes.
+        max_message_size: The size of the largest encoded batch that a server reads, in bytes.
         max_batch_size: The size at which a topic batch is full, in bytes.
         age_limit_ms: The age at which a record's timestamp makes it expire, or -1.
         queues: The queue of each partition.
@@ -180,7 +194,7 @@ class ProducerTopic:
         self.partition_function = config.partitioner if callable(config.partitioner) else None
         self.queues: list[PartitionQueue] = []
         self.pending: deque[TopicBatch] = deque()
-        self.open_batch: TopicBatch | None = None
+        self.open_batch: CollectedBatch | None = None
         self.accepted_bytes = 0
         self.last_seen = -1.0
         self.error: RayQueueError | None = None
@@ -203,7 +217,7 @@ class ProducerTopic:
         self.accepts_arguments = not (converts_values or self.partition_function or config.key_serializer)
         nodes, buffers = schema.count_nodes_and_buffers(0)
         self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * nodes
-        self._metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
+        self.metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
         self._converter = self._create_converter(schema)
 
     def _create_converter(self, schema: LogSchema) -> TableConverter:
@@ -221,6 +235,11 @@ class ProducerTopic:
         """The version against which new records are validated."""
         return self._converter.schema
 
+    @property
+    def rules(self) -> Rules:
+        """The current rules. An update replaces the limits, so it does not change an earlier result."""
+        return self.schema.version, self.server_limits
+
     def update(self, info: TopicInfo) -> None:
         """Applies new metadata of the topic. Records that were already accepted keep their schema version."""
         config = self.config
@@ -229,8 +248,15 @@ class ProducerTopic:
         if self.schema.version != self.schemas.latest:
             self._adopt_schema()
         self.partition_count = len(info.partitions)
-        self.max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
-        self.max_record_size = min(self.max_message_bytes, config.buffer_memory)
+        self.server_limits = {
+            "socket.request.max.bytes": info.max_request_bytes,
+            "max.message.bytes": int(settings.get("max.message.bytes", 1 << 20)),
+        }
+        self.max_record_size = min(*self.server_limits.values(), config.buffer_memory)
+        # The other half is for what the sizes of the records omit, such as padding and the headers of the batches.
+        self.max_request_size = min(config.max_request_size, info.max_request_bytes // 2)
+        self.max_slice_size = min(config.batch_size, self.max_request_size)  # A request has at least one whole batch.
+        self.max_message_size = info.max_request_bytes + SMALL_FRAME_BYTES // 2
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.max_batch_size = min(batches, config.buffer_memory // 4)
         self.age_limit_ms = age_limit_ms(settings)
@@ -290,7 +316,7 @@ class ProducerTopic:
         old = self.schemas.version_of(rows)
         self.check_routing(old.version)
         lost_names = self._translated_names[old.version] | self._ignored_names
-        return convert_by_name(rows, old, self.schema, self.name, lost_names, self.config.max_request_size)
+        return convert_by_name(rows, old, self.schema, self.name, lost_names, self.max_request_size)
 
     def check_routing(self, version: int) -> None:
         """Raises `SchemaMismatch` if a row may have another key or partition now than in an earlier version."""
@@ -304,9 +330,9 @@ class ProducerTopic:
     # Tables
 
     def check_sizes(self, table: pa.RecordBatch) -> None:
-        """Raises `RecordTooLarge` if a row of a converted table exceeds `max.message.bytes`."""
+        """Raises `RecordTooLarge` if a row of a converted table exceeds one of the `server_limits`."""
         for columns in self.schemas.version_of(table).limited_columns(table):
-            check_row_sizes(columns, self.max_message_bytes, self.name)
+            check_row_sizes(columns, self.name, self.server_limits)
 
     def _is_key_column(self, name: Any) -> bool:
         schema = self.schema
@@ -336,7 +362,12 @@ class ProducerTopic:
 
     def size_of(self, table: pa.RecordBatch) -> int:
         """Returns the approximate size of a table's values in bytes. It is several times as fast as `nbytes`."""
-        return max(1, int(pa.ipc.get_record_batch_size(table)) - self._metadata_size)
+        return max(1, int(pa.ipc.get_record_batch_size(table)) - self.metadata_size)
+
+    def max_joined_size(self, limit: int) -> int:
+        """Returns `BatchSlice.max_joined_size` for slices that have at most `limit` bytes."""
+        # Compressing takes too long to do it under the lock, so a large slice is encoded at once and is not joined.
+        return limit if self.codec == "none" else min(limit, self.config.batch_size)
 
     def layout_of(self, table: pa.RecordBatch) -> BatchLayout:
         """Returns the layout of a batch that `convert_table` or `build_table` has returned."""
@@ -394,15 +425,14 @@ class BatchSlice(msgspec.Struct, eq=False):
     Attributes:
         owner: Refers to the topic batch. A strong reference would form a cycle with `TopicBatch.slices`.
         rows: The row numbers in the topic batch.
-        size: The share of `buffer.memory`, in bytes.
+        size: The size of the records in a batch, in bytes. It is at least their share of the topic batch.
         max_joined_size: The size up to which later slices may join this one, in bytes.
         layout: Only slices with the same layout are joined. The codec adds the optional columns of `records` later.
         records: A few records of `produce`, which the codec encodes.
         table: An Arrow batch with the records, which the slices of several tables can share.
         first_row: The position of the records in `table`.
         encoded: The finished batch of a large slice, which no other slice joins.
-        overhead: The part of the batch's `overhead` that this slice returns, so that a stalled partition does not keep
-            the share of the others.
+        overhead: The memory of the objects that hold the records, in bytes.
         is_done: Whether the records have their outcome.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
@@ -434,28 +464,19 @@ class BatchSlice(msgspec.Struct, eq=False):
         return batch
 
 
-class TopicBatch:
+class TopicBatch(msgspec.Struct, eq=False, weakref=True):
     """Records of one topic that were produced consecutively, and their outcomes.
 
     A future refers to a topic batch and a row number. An acknowledgement therefore causes no work for each record.
 
-    Args:
-        topic: The topic.
-        source: A buffer with the first record, which makes this an open batch, or a result of `convert_table`.
-        size: The size of the source, in bytes.
-        context: The `futures.FutureContext` of the producer.
-        destination: For a table, the partition of all rows, the partition of each row, or None to use the keys.
-        schema_version: For a buffer, the version of all of its rows.
-
     Attributes:
-        is_table: Whether the records are the rows of a table, and not those of `produce`.
-        records: The buffer to which `produce` appends, or None once the batch has been sealed.
-        source: The records of a sealed batch. They are kept until the first outcome, to be partitioned again if needed.
+        topic: The topic.
+        context: The `futures.FutureContext` of the producer.
+        source: The records. It is None once the slices have them, so that the producer holds each record only once.
+        size: The size of the records, in bytes. It includes the room in the buffer of an open batch.
         count: The number of records. It is final once the batch has been sealed.
-        size: The share of `buffer.memory`, in bytes. It includes the room in the buffer of an open batch.
-        overhead: The further share for the objects that hold the records. It includes that of the waiting slices.
-        any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
-        shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
+        records: The buffer to which `produce` appends, or None if the batch cannot grow.
+        memory: The part of `buffer.memory` that the batch uses, in bytes.
         is_convertible: Whether the producer may convert the records again by name after a schema change.
         created: The time at which the accumulator accepted the batch.
         completed: The number of records that have an outcome.
@@ -463,49 +484,34 @@ class TopicBatch:
         uncopied: The slices whose rows are still only in `source`.
         topic_id: The topic id for which `slices` was computed.
         queued: Whether the slices have been passed to the partition queues.
-        timestamps: The timestamp of each record in milliseconds, once the buffer has been sealed.
         callbacks: The `on_delivery` of each record, or None if no record has one.
+        timestamps: The timestamp of each record of `produce` in milliseconds, once the batch has been sealed.
         waiters: Functions to call once, each with the row number that it waits for, or `ALL_ROWS`.
         noticed_rows: The row numbers whose failure the application notices, or None. See `UnnoticedFailures`.
     """
 
-    __slots__ = (
-        "__weakref__", "_locations", "any_partition", "callbacks", "completed", "context", "count", "created",
-        "destination", "is_convertible", "is_table", "noticed_rows", "overhead", "queued", "records", "schema_version",
-        "shares_memory", "size", "slices", "source", "timestamps", "topic", "topic_id", "uncopied", "waiters",
-    )  # fmt: skip
+    topic: ProducerTopic
+    context: Any
+    source: Any
+    size: int
+    count: int
+    records: RecordBuffer | None = None
+    memory: int = 0
+    is_convertible: bool = True
+    created: float = 0.0
+    completed: int = 0
+    slices: list[BatchSlice] | None = None
+    uncopied: Sequence[BatchSlice] = ()
+    topic_id: bytes = b""
+    queued: bool = False
+    callbacks: list[OnDelivery | None] | None = None
+    timestamps: Sequence[int] = ()
+    waiters: dict[Callable[[], object], int] = {}
+    noticed_rows: set[int] | None = None
+    _locations: tuple[Int64Array, Int64Array] | None = None
 
-    def __init__(
-        self,
-        topic: ProducerTopic,
-        source: Any,
-        size: int,
-        context: Any,
-        destination: int | Int64Array | None = None,
-        schema_version: int = 0,
-    ) -> None:
-        self.topic = topic
-        self.schema_version = schema_version
-        self.is_convertible = True
-        self.is_table = type(source) is not RecordBuffer
-        self.records = None if self.is_table else source
-        self.source = source
-        self.count: int = source.num_rows if self.is_table else 1
-        self.size = size
-        self.overhead = 0
-        self.context = context
-        self.destination = destination
-        self.any_partition = self.shares_memory = self.queued = False
-        self.created = 0.0
-        self.completed = 0
-        self.slices: list[BatchSlice] | None = None
-        self.uncopied: Sequence[BatchSlice] = ()
-        self.topic_id = b""
-        self.timestamps: Sequence[int] = ()
-        self.callbacks: list[OnDelivery | None] | None = None
-        self.waiters: dict[Callable[[], object], int] = {}
-        self.noticed_rows: set[int] | None = None
-        self._locations: tuple[Int64Array, Int64Array] | None = None
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self.count} records for {self.topic.name}>"
 
     @property
     def undelivered(self) -> int:
@@ -522,98 +528,69 @@ class TopicBatch:
             UnknownTopicOrPartition: The topic was created again, and lacks a partition that the caller chose.
             SchemaMismatch: The keys have a type that cannot be hashed.
         """
-        # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
-        if self.shares_memory:
-            self.source = _snapshot(self.source, self.size)
-            self.shares_memory = False
         topic = self.topic
-        source = self.source
-        config = self.topic.config
         topic_id = topic.info.topic_id
         partition_count = topic.partition_count
-        batch_size = min(config.batch_size, config.max_request_size)  # A request has at least one whole batch.
-        # The codec encodes a few records much faster than Arrow does.
-        small_size = min(batch_size, SMALL_BATCH_BYTES)
-        is_small = self.size <= small_size and self.count <= SMALL_BATCH_RECORDS
-        if self.is_table:
-            slices = self._slice_table(source, self.destination, config.max_request_size)
-        elif is_small and topic.codec_can_write(source):
-            slices = self._slice_records(small_size)
-        else:
-            slices = self._slice_table(*self._records_to_table(), batch_size)
+        slices = self._slice_source() if self.source is not None else self._slice_table(self._joined_slices())
         for piece in slices:
             if piece.partition >= partition_count:
                 raise topic.unknown_partition(piece.partition)
-        slices[-1].size += self.size - sum(map(_size_of, slices))  # The shares were rounded down.
         self.slices = slices
         self.topic_id = topic_id
 
-    def _slice_records(self, max_joined_size: int) -> list[BatchSlice]:
-        topic = self.topic
-        records = self.source
-        owner = weakref.ref(self)
-        layout = BatchLayout(topic.schemas.latest)
-        chosen = records.partitions()
-        if topic.partition_count == 1 and chosen is None:
-            return [BatchSlice(owner, 0, range(self.count), self.size, max_joined_size, layout, records)]
-        slices = []
-        keys = records.keys(topic.partition_position)
-        for partition, rows in topic.partitioner.assign_few(keys, chosen or [None] * self.count):
-            # A copy lets the other records free their memory while this partition is stalled.
-            selected = records if len(rows) == self.count else records.select(rows)
-            size = self.size * len(rows) // self.count
-            slices.append(BatchSlice(owner, partition, rows, size, max_joined_size, layout, selected))
-        return slices
+    @abstractmethod
+    def _slice_source(self) -> list[BatchSlice]:
+        """Returns the slices of `source`."""
 
-    def _records_to_table(self) -> tuple[pa.RecordBatch, Int64Array | None]:
-        """Returns the records as a table, and the partitions that the caller chose."""
-        table = self.topic.build_table(self.source)
-        chosen = self.source.partitions()
-        if chosen is None:
-            return table, None
-        return table, np.array([UNASSIGNED if number is None else number for number in chosen], np.int64)
+    @abstractmethod
+    def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
+        """Returns the slices of a table with the records of the batch."""
 
-    def _slice_table(self, table: pa.RecordBatch, destination: int | Int64Array | None, limit: int) -> list[BatchSlice]:
+    def _joined_slices(self) -> pa.RecordBatch:
+        """Returns the records in their original order, for a topic that was created again. None has an outcome."""
+        slices = self.slices
+        assert slices is not None
+        # Only the codec can give several buffers the same optional columns.
+        groups = [slices] if slices[0].records else [[piece] for piece in slices]
+        table = pa.concat_batches([_decode(self.topic, _encode(self.topic, group)) for group in groups])
+        return table.take(np.argsort(np.concatenate([row_array(piece.rows) for piece in slices])))
+
+    def _assign(self, table: pa.RecordBatch, partitions: Int64Array | None) -> list[tuple[int, Rows]]:
+        """Returns the rows of each partition. `partitions` has the choice of the caller for each row."""
         topic = self.topic
-        count = self.count
-        assigned: list[tuple[int, Rows]]
-        if isinstance(destination, int):
-            assigned = [(destination % topic.partition_count if self.any_partition else destination, range(count))]
-        elif destination is None and topic.partition_count == 1:
-            assigned = [(0, range(count))]
+        if partitions is None and topic.partition_count == 1:
+            return [(0, range(self.count))]
+        return topic.partitioner.assign(self.count, topic.keys_of(table), partitions)
+
+    def _copy_slices(
+        self, table: pa.RecordBatch, assigned: list[tuple[int, Rows]], limit: int, layout: BatchLayout
+    ) -> list[BatchSlice]:
+        """Returns slices of at most `limit` bytes. Each partition gets its own copy, unless it has all rows."""
+        topic = self.topic
+        max_joined_size = topic.max_joined_size(limit)
+        if len(assigned[0][1]) == self.count:
+            copies = {assigned[0][0]: table}
         else:
-            assigned = topic.partitioner.assign(count, topic.keys_of(table), destination)
-        # Compressing takes too long to do it under the lock, so a large slice is encoded here and is not joined.
-        max_joined_size = limit if topic.codec == "none" else min(limit, topic.config.batch_size)
-        layout = topic.layout_of(table)
-        owner = weakref.ref(self)
-        # Small slices get their rows later, together with those of other tables.
-        max_small_rows = 0
-        if self.is_table and self.size <= limit and len(assigned) > 1:  # No slice has to be split.
-            max_small_rows = count * (min(limit, topic.config.batch_size) // 2) // self.size
-        self.uncopied = [
-            BatchSlice(owner, partition, rows, self.size * len(rows) // count, max_joined_size, layout)
-            for partition, rows in assigned
-            if len(rows) <= max_small_rows
-        ]
-        slices = self.uncopied.copy()
-        large = {partition: rows for partition, rows in assigned if len(rows) > max_small_rows}
-        copies = dict.fromkeys(large, table)
-        if large and len(assigned) > 1:
-            copies = topic.copier(layout).distribute([table], [large.items()])
-        for partition, rows in large.items():
+            copies = topic.copier(layout).distribute([table], [assigned])
+        slices = []
+        for partition, rows in assigned:
             start = 0
             for part in split_by_size(copies[partition], limit):
                 end = start + part.num_rows
-                size = self.size * (end - start) // count
-                piece = BatchSlice(owner, partition, rows[start:end], size, max_joined_size, layout)
+                size = self.size if end - start == self.count else max(self._share(end - start), topic.size_of(part))
+                piece = BatchSlice(weakref.ref(self), partition, rows[start:end], size, max_joined_size, layout)
                 if topic.codec != "none" and 2 * size > max_joined_size:
                     piece.encoded = _encode_tables(topic, [], [part], layout)
                 else:
                     piece.table = part
+                    piece.overhead = topic.table_overhead
                 slices.append(piece)
                 start = end
         return slices
+
+    def _share(self, row_count: int) -> int:
+        """Returns the size of some rows if all rows have the same size."""
+        return self.size * row_count // self.count
 
     # Outcomes. These methods do not need the lock.
 
@@ -649,9 +626,10 @@ class TopicBatch:
 
     def wake_waiters(self) -> None:
         """Calls and removes the waiters whose records have an outcome."""
+        is_complete = self.completed == self.count
         for wake, row in self.waiters.copy().items():
             # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
-            if self.is_done(row) and self.waiters.pop(wake, None) is not None:
+            if (is_complete or self.is_done(row)) and self.waiters.pop(wake, None) is not None:
                 wake()
 
     def metadata(self, row: int, piece: BatchSlice, position: int) -> RecordMetadata:
@@ -675,6 +653,98 @@ class TopicBatch:
         arguments = zip(repeat(piece.error), map(tuple.__new__, repeat(RecordMetadata), fields))
         functions: list[Any] = list(map(callbacks.__getitem__, rows))
         return compress(zip(functions, arguments, strict=False), map(is_not, functions, repeat(None)))
+
+
+class CollectedBatch(TopicBatch):
+    """The records of consecutive `produce` calls. `source` is their buffer, which is also `records` until it is sealed.
+
+    Attributes:
+        schema_version: The version of all rows.
+        partitions: The partition that the caller chose for each record, or None if it chose none.
+    """
+
+    schema_version: int = 0
+    partitions: list[int | None] | None = None
+
+    def _slice_source(self) -> list[BatchSlice]:
+        topic = self.topic
+        records = self.source
+        self.partitions = chosen = records.partitions()
+        # The codec encodes a few records much faster than Arrow does.
+        small_size = min(topic.max_slice_size, SMALL_BATCH_BYTES)
+        is_small = self.size <= small_size and self.count <= SMALL_BATCH_RECORDS
+        if not is_small or (topic.typed and not topic.codec_can_write(records)):
+            return self._slice_table(topic.build_table(records))
+        assigned: list[tuple[int, Rows]] = [(0, range(self.count))]
+        if topic.partition_count > 1 or chosen is not None:
+            keys = records.keys(topic.partition_position)
+            assigned = topic.partitioner.assign_few(keys, chosen or [None] * self.count)
+        owner = weakref.ref(self)
+        layout = BatchLayout(topic.schemas.latest)
+        slices = []
+        for partition, rows in assigned:
+            # A copy lets the other records free their memory while this partition is stalled.
+            selected = records if len(rows) == self.count else records.select(rows)
+            size = self.size if selected is records else selected.size()
+            slices.append(
+                BatchSlice(owner, partition, rows, size, small_size, layout, selected, overhead=BUFFER_OVERHEAD)
+            )
+        return slices
+
+    def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
+        partitions = None
+        if self.partitions is not None:
+            partitions = np.array([UNASSIGNED if number is None else number for number in self.partitions], np.int64)
+        topic = self.topic
+        return self._copy_slices(table, self._assign(table, partitions), topic.max_slice_size, topic.layout_of(table))
+
+
+class TableBatch(TopicBatch):
+    """The rows of a table, or of a part of it. `source` is a result of `ProducerTopic.convert_table`.
+
+    Attributes:
+        destination: The partition of all rows, the partition of each row, or None to use the keys.
+        any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
+        shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
+    """
+
+    destination: int | Int64Array | None = None
+    any_partition: bool = False
+    shares_memory: bool = False
+
+    def _slice_source(self) -> list[BatchSlice]:
+        # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
+        if self.shares_memory:
+            self.source = _snapshot(self.source, self.size)
+            self.shares_memory = False
+        return self._slice_table(self.source)
+
+    def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
+        topic = self.topic
+        count = self.count
+        destination = self.destination
+        limit = topic.max_request_size
+        layout = topic.layout_of(table)
+        self.source = table
+        self.uncopied = ()
+        if isinstance(destination, int):
+            partition = destination % topic.partition_count if self.any_partition else destination
+            return self._copy_slices(table, [(partition, range(count))], limit, layout)
+        assigned = self._assign(table, destination)
+        if self.size > limit or len(assigned) == 1:
+            return self._copy_slices(table, assigned, limit, layout)
+        # Small slices get their rows later, together with those of other tables. Until then they share this one.
+        max_small_rows = count * (topic.max_slice_size // 2) // self.size
+        max_joined_size = topic.max_joined_size(limit)
+        owner = weakref.ref(self)
+        overhead = topic.table_overhead // len(assigned)
+        self.uncopied = small = [
+            BatchSlice(owner, number, rows, self.size * len(rows) // count, max_joined_size, layout, overhead=overhead)
+            for number, rows in assigned
+            if len(rows) <= max_small_rows
+        ]
+        large = [(partition, rows) for partition, rows in assigned if len(rows) > max_small_rows]
+        return small + (self._copy_slices(table, large, limit, layout) if large else [])
 
 
 def _read_encoded(records: RecordBuffer, schema: LogSchema) -> pa.RecordBatch:
@@ -704,10 +774,11 @@ def _can_be_shared(column: pa.Array) -> bool:
     return is_immutable and all(buffer is None or buffer.parent is None for buffer in column.buffers())
 
 
-def _copy_small_slices(pending: deque[TopicBatch]) -> list[BatchSlice]:
+def _copy_small_slices(pending: deque[TopicBatch]) -> None:
     """Copies the small slices of the first pending tables into one Arrow batch for each partition.
 
-    It returns the last slice of each of these batches. It can be repeated after an interrupt.
+    The memory of such a batch is freed with its last slice. That slice therefore gets its overhead, and the bytes by
+    which its rows exceed the average. The function can be repeated after an interrupt.
     """
     batches = _joinable_tables(pending)
     copier = batches[0].topic.copier(batches[0].uncopied[0].layout)
@@ -720,9 +791,13 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> list[BatchSlice]:
             piece.table = copies[piece.partition]
             piece.first_row = 0 if previous is None else previous.first_row + len(previous.rows)
             last_slices[piece.partition] = piece
+    size, count = sum(map(_size_of, batches)), sum(map(_count_of, batches))
+    for partition, piece in last_slices.items():
+        copy = copies[partition]
+        excess = max(0, copy.get_total_buffer_size() - size * copy.num_rows // count)
+        piece.overhead = batches[0].topic.table_overhead + excess
     for batch in batches:
         batch.uncopied = ()
-    return list(last_slices.values())
 
 
 def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
@@ -781,6 +856,26 @@ def _encode_tables(
     return batch
 
 
+def _encode(topic: ProducerTopic, slices: list[BatchSlice]) -> ProducerBatch:
+    """Encodes slices that can be joined as one batch."""
+    first = slices[0]
+    if first.encoded is not None:
+        return msgspec.structs.replace(first.encoded, slices=slices)
+    if first.table is not None:
+        return _encode_tables(topic, slices, _tables_of(slices), first.layout)
+    record_count = sum(map(len, map(_rows_of, slices)))
+    batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
+    batch.schema_version = first.layout.schema_version
+    if topic.codec == "none" or sum(map(_size_of, slices)) <= MIN_COMPRESSED_BYTES:
+        return batch
+    return _encode_tables(topic, slices, [_decode(topic, batch)], BatchLayout(batch.schema_version, batch.attributes))
+
+
+def _decode(topic: ProducerTopic, batch: ProducerBatch) -> pa.RecordBatch:
+    layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS)
+    return pa.ipc.read_record_batch(batch.message, topic.schemas.stored(layout))
+
+
 class PartitionQueue:
     """The records of one partition that have no outcome yet.
 
@@ -825,7 +920,13 @@ class PartitionQueue:
             if not can_join or piece.layout != first.layout or size > first.max_joined_size:
                 break
             slices.append(piece)
-        batch = self._encode(slices)
+        topic = self.topic
+        batch = _encode(topic, slices)
+        # The size of a slice can be an average, and it omits the validity bitmaps.
+        max_size = topic.max_request_size * 9 // 8 + topic.metadata_size
+        while len(slices) > 1 and (size := max(len(batch.message), batch.decompressed_size)) > max_size:
+            slices = slices[: max(1, len(slices) * topic.max_request_size // size)]
+            batch = _encode(topic, slices)
         for _ in slices:
             queue.popleft()
         return batch
@@ -833,7 +934,8 @@ class PartitionQueue:
     def split_batch(self, batch: ProducerBatch) -> None:
         """Replaces a batch of several slices with its two halves. The batch must not be in the log."""
         middle = len(batch.slices) // 2
-        self.sequence.split(batch, [self._encode(batch.slices[:middle]), self._encode(batch.slices[middle:])])
+        halves = batch.slices[:middle], batch.slices[middle:]
+        self.sequence.split(batch, [_encode(self.topic, half) for half in halves])
 
     def convert_batch(self, batch: ProducerBatch) -> None:
         """Encodes an outdated batch in the current version. It keeps its sequence number.
@@ -844,9 +946,8 @@ class PartitionQueue:
         topic = self.topic
         if not all(piece.batch.is_convertible for piece in batch.slices):
             raise outdated_names(topic.name)
-        original = self._encode(batch.slices)  # The batch itself may be the result of an earlier conversion.
-        layout = BatchLayout(original.schema_version, original.attributes & OPTIONAL_COLUMNS)
-        rows = topic.convert_by_name(pa.ipc.read_record_batch(original.message, topic.schemas.stored(layout)))
+        original = _encode(topic, batch.slices)  # The batch itself may be the result of an earlier conversion.
+        rows = topic.convert_by_name(_decode(topic, original))
         new = _encode_tables(topic, batch.slices, [rows], topic.layout_of(rows))
         # These statements contain no call, so a signal handler cannot run between them.
         batch.message = new.message
@@ -855,25 +956,12 @@ class PartitionQueue:
         batch.schema_version = new.schema_version
         batch.decompressed_size = new.decompressed_size
 
-    def _encode(self, slices: list[BatchSlice]) -> ProducerBatch:
-        topic = self.topic
-        first = slices[0]
-        if first.encoded is not None:
-            return msgspec.structs.replace(first.encoded, slices=slices)
-        if first.table is not None:
-            return _encode_tables(topic, slices, _tables_of(slices), first.layout)
-        record_count = sum(len(piece.rows) for piece in slices)
-        batch = ProducerBatch(slices, record_count, *write_buffers(list(map(_records_of, slices))))
-        batch.schema_version = first.layout.schema_version
-        if topic.codec == "none" or sum(map(_size_of, slices)) <= MIN_COMPRESSED_BYTES:
-            return batch
-        layout = BatchLayout(batch.schema_version, batch.attributes)
-        table = pa.ipc.read_record_batch(batch.message, topic.schemas.stored(layout))
-        return _encode_tables(topic, slices, [table], layout)
-
 
 class RecordAccumulator:
     """Holds all records of a producer that have no outcome, within the limit of `buffer.memory`.
+
+    Callers get memory in the order in which they began to wait, as in Kafka's `BufferPool`. While one of them waits, no
+    other record gets any. Small records would otherwise take each freed byte from a large table.
 
     Args:
         config: The producer's settings.
@@ -884,8 +972,8 @@ class RecordAccumulator:
         incomplete: The topic batches with records that have no outcome, from oldest to newest.
         active_topics: The topics that have pending batches.
         ready: The partitions that may have something to send, in the order in which the sender serves them.
-        available_memory: The unused part of `buffer.memory`, in bytes. The overhead of tables can make it negative.
-        memory_waiters: The futures of callers that wait for memory, each with the bytes that it needs.
+        available_memory: The unused part of `buffer.memory`, in bytes. The overhead of batches can make it negative.
+        memory_waiters: The futures of the callers that wait for memory, each with its batch, from oldest to newest.
         failed_records: The number of records that have failed.
     """
 
@@ -896,51 +984,58 @@ class RecordAccumulator:
         self.active_topics: dict[ProducerTopic, None] = {}
         self.ready: dict[PartitionQueue, None] = {}
         self.available_memory = config.buffer_memory
-        self.memory_waiters: dict[Future[None], int] = {}
+        self.memory_waiters: dict[Future[None], TopicBatch] = {}
         self.failed_records = 0
         self._callbacks = callbacks
         self._on_failure = on_failure
 
-    def append(self, batch: TopicBatch, now: float) -> None:
-        """Adds a batch after all other records of its topic. The caller has checked that it fits into the memory."""
+    def append(self, batch: TopicBatch, now: float) -> bool:
+        """Adds a batch after all other records of its topic. Returns False if it must wait for memory instead."""
         topic = batch.topic
-        records = batch.records
+        # A batch already has memory if its caller has waited for it.
+        available = batch.memory + (0 if self.memory_waiters else max(0, self.available_memory))
+        if batch.size > available:
+            return False
+        open_batch = None
+        room = 0
+        can_grow = batch.size < topic.max_batch_size
         # The schema can change while the caller validates the first record. Later records then have the new version.
-        can_grow = batch.size < topic.max_batch_size and batch.schema_version == topic.schemas.latest
-        open_batch = batch if records is not None and can_grow else None
-        reservation = min(MIN_RESERVATION_BYTES, topic.max_batch_size, self.available_memory)
-        room = 0 if open_batch is None else max(0, reservation - batch.size)
-        if slices := batch.slices:
-            # A slice either has its own copy, or shares the table.
-            share = topic.table_overhead // len(slices)
-            for piece in slices:
-                piece.overhead = share if piece.table is None else topic.table_overhead
-            batch.overhead = len(slices) * SLICE_OVERHEAD + sum(map(_overhead_of, slices))
+        if type(batch) is CollectedBatch and can_grow and batch.schema_version == topic.schemas.latest:
+            open_batch = batch
+            room = max(0, min(MIN_RESERVATION_BYTES, topic.max_batch_size, available) - batch.size)
         # These statements contain no call, so a signal handler cannot run between them.
         batch.created = now
-        if records is not None:
-            records.room = room
+        if batch.records is not None:
+            batch.records.room = room
         batch.size += room
-        self.available_memory -= batch.size + batch.overhead
+        self.available_memory -= batch.size - batch.memory
+        batch.memory = batch.size
         self.incomplete[batch] = None
         self.active_topics[topic] = None
         topic.open_batch = open_batch
         topic.pending += (batch,)
         topic.accepted_bytes += batch.size
+        if batch.slices:
+            self._charge_slices(batch)
+        return True
 
-    def _charge(self, piece: BatchSlice, overhead: int) -> None:
-        """Counts memory that a slice already uses. If that overdraws the buffer, the next batch waits."""
-        piece.batch.overhead += overhead
-        piece.overhead += overhead
-        self.available_memory -= overhead
+    def _charge_slices(self, batch: TopicBatch) -> None:
+        """Counts the memory that the slices already use. If that overdraws the buffer, the next batch waits."""
+        slices = batch.slices or ()
+        objects = TOPIC_BATCH_OVERHEAD + len(slices) * SLICE_OVERHEAD
+        memory = objects + sum(map(_size_of, slices)) + sum(map(_overhead_of, slices))
+        self.available_memory -= memory - batch.memory
+        batch.memory = memory
 
-    def reserve(self, batch: TopicBatch, size: int) -> bool:
+    def reserve(self, batch: CollectedBatch, size: int) -> bool:
         """Tries to make room for a record in an open batch by doubling its memory, and returns whether it fits."""
-        extra = min(max(batch.size, size), batch.topic.max_batch_size - batch.size, self.available_memory)
+        available = 0 if self.memory_waiters else max(0, self.available_memory)
+        extra = min(max(batch.size, size), batch.topic.max_batch_size - batch.size, available)
         records = batch.records
         if batch.topic.open_batch is not batch or records is None or records.room + extra < size:
             return False
         batch.size += extra
+        batch.memory += extra
         records.room += extra
         self.available_memory -= extra
         batch.topic.accepted_bytes += extra
@@ -957,6 +1052,7 @@ class RecordAccumulator:
         batch.count = count
         batch.records = None
         batch.size -= unused
+        batch.memory -= unused
         self.available_memory += unused
 
     def enqueue(self, topic: ProducerTopic) -> None:
@@ -971,8 +1067,9 @@ class RecordAccumulator:
         if batch.topic_id != topic.info.topic_id:
             batch.partition()
         if batch.uncopied:
-            for piece in _copy_small_slices(topic.pending):
-                self._charge(piece, topic.table_overhead)
+            _copy_small_slices(topic.pending)
+        self._charge_slices(batch)
+        batch.source = None
         batch.queued = True
         del topic.pending[0]
         for piece in batch.slices or ():
@@ -993,14 +1090,15 @@ class RecordAccumulator:
         for piece in slices:
             count = len(piece.rows)
             if not piece.is_done:
-                batch = piece.batch
+                batch = piece.owner()
+                assert batch is not None
                 piece.base_offset = base_offset
                 piece.append_time = append_time
                 piece.error = error
                 piece.is_done = True
-                piece.records = piece.table = piece.encoded = batch.source = None
+                piece.records = piece.table = piece.encoded = None
                 batch.completed += count
-                batch.overhead -= piece.overhead
+                batch.memory -= piece.size + piece.overhead
                 self.available_memory += piece.size + piece.overhead
                 if error is not None:
                     self.failed_records += count
@@ -1009,22 +1107,33 @@ class RecordAccumulator:
                     self._callbacks.submit_calls(batch.delivery_calls(piece, batch.callbacks))
                 if batch.completed == batch.count:
                     del self.incomplete[batch]
-                    self.available_memory += batch.overhead
+                    self.available_memory += batch.memory
+                    batch.memory = 0
                     batch.callbacks = None
                 if batch.waiters:
                     batch.wake_waiters()
             if base_offset >= 0:
                 base_offset += count
         if self.memory_waiters:
-            self.wake_memory_waiters()
+            self.grant_memory()
 
-    def wake_memory_waiters(self) -> None:
-        """Wakes as many callers as the available memory can serve, in the order in which they arrived."""
-        available = self.available_memory
-        for waiter, size in list(self.memory_waiters.items()):
-            if size <= available:
-                available -= size
-                waiter.set_result(None)
+    def grant_memory(self) -> None:
+        """Gives memory to the batches of the callers that wait, until the next one does not fit, and wakes them."""
+        while self.memory_waiters:
+            waiter, batch = next(iter(self.memory_waiters.items()))
+            if batch.size > self.available_memory:
+                return
+            self.available_memory -= batch.size
+            batch.memory = batch.size
+            del self.memory_waiters[waiter]
+            waiter.set_result(None)
+
+    def revoke_memory(self, batch: TopicBatch) -> None:
+        """Takes the memory from `grant_memory` back, unless the batch has been appended."""
+        if batch not in self.incomplete:
+            self.available_memory += batch.memory
+            batch.memory = 0
+        self.grant_memory()
 
     def fail(self, batch: TopicBatch, error: RayQueueError) -> None:
         """Fails all records of a topic batch that have no outcome, and the records that were joined with them."""
@@ -1035,8 +1144,9 @@ class RecordAccumulator:
             if batch.records is not None:
                 self._seal(batch, batch.records)
             topic.pending.remove(batch)
+            batch.source = None
             batch.uncopied = ()
-            batch.slices = [BatchSlice(weakref.ref(batch), -1, range(batch.count), batch.size)]
+            batch.slices = [BatchSlice(weakref.ref(batch), -1, range(batch.count), 0)]
             self.complete(batch.slices, -1, -1, error)
             return
         for piece in batch.slices or ():
@@ -1079,7 +1189,8 @@ class RecordAccumulator:
         for batch in list(self.incomplete):
             if batch.completed == batch.count:
                 del self.incomplete[batch]
-                self.available_memory += batch.overhead
+                self.available_memory += batch.memory
+                batch.memory = 0
             elif batch.queued:
                 for piece in batch.slices or ():
                     if not piece.is_done and piece not in encoded:

@@ -37,6 +37,8 @@ from rayqueue.client.producer.accumulator import (
     OnDelivery,
     ProducerTopic,
     RecordAccumulator,
+    Rules,
+    TableBatch,
     TopicBatch,
 )
 from rayqueue.client.producer.expiry import ExpiryWarnings
@@ -58,7 +60,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER
-from rayqueue.format.codec.types import RECORD_OVERHEAD
+from rayqueue.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD
 
 log = logging.getLogger("rayqueue.producer")
 
@@ -67,7 +69,10 @@ CALLBACK_GRACE_S = 0.5
 # `close` waits this long for the end of a transaction. After that, the transaction's timeout aborts it.
 MAX_ABORT_WAIT_S = 3.0
 
-# The longest time that a call waits to learn whether the schema that has rejected its data is outdated.
+# A caller has this long to append a batch whose memory it has waited for. It may have been interrupted or cancelled.
+MEMORY_GRANT_S = 1.0
+
+# The longest time that a call waits to learn whether the schema or the limit that has rejected its data is outdated.
 SCHEMA_CHECK_S = 2.0
 # A call waits at most this long for a schema that may have changed. The leader then still rejects outdated names.
 SCHEMA_REFRESH_S = 0.5
@@ -183,11 +188,12 @@ class ProducerCore:
             The value, the key, the partition, the headers, the timestamp and the size for `RecordBuffer.append`.
 
         Raises:
-            WouldBlock: The schema may be outdated.
+            WouldBlock: The schema or a limit may be outdated.
         """
         if topic.typed:
             self._check_schema_is_current(topic)
-        given = value
+        given_value, given_headers = value, headers
+        limits = topic.server_limits
         validator = topic.row_validator
         try:
             size = RECORD_OVERHEAD
@@ -209,11 +215,15 @@ class ProducerCore:
             if headers is not None:
                 headers = header_pairs(headers)
                 for name, content in headers:
-                    size += len(name.encode()) + len(content or b"")
+                    size += HEADER_OVERHEAD + len(name.encode()) + len(content or b"")
+            if size > topic.max_record_size and topic.typed:
+                size += validator.stored_size(given_value, value, value_size, topic.max_record_size) - value_size
             if size > topic.max_record_size:
-                raise self._too_large(topic, size)
+                memory_limit = {"buffer.memory": self._config.buffer_memory}
+                raise record_too_large("the record", size, topic.name, limits | memory_limit)
         except _REJECTIONS as error:
-            self._check_for_newer_metadata(topic, validator.schema.version, given, error)
+            rules = validator.schema.version, limits
+            self._check_for_newer_metadata(topic, rules, [given_value, given_headers], error)
             raise
         if topic.partition_function is not None and partition is None:
             if topic.partition_column is None:
@@ -232,23 +242,24 @@ class ProducerCore:
         if not self.context.callbacks.started and self.sender.error is None:
             self.context.callbacks.start()
 
-    def _check_for_newer_metadata(self, topic: ProducerTopic, version: int, data: Any, error: RayQueueError) -> None:
+    def _check_for_newer_metadata(self, topic: ProducerTopic, rules: Rules, data: Any, error: RayQueueError) -> None:
         """Refreshes the metadata after data was rejected, because the topic's schema or limits may have changed.
 
         Raises:
-            WouldBlock: The caller should wait for the schema, and convert the data again if there is a newer version.
+            WouldBlock: The caller should wait for the metadata, and convert the data again if `rules` are outdated.
         """
-        if topic.typed and isinstance(error, SchemaMismatch) and _can_be_read_again(data):
-            raise WouldBlock(partial(self._wait_for_newer_schema, topic, version, error))
+        depends_on_rules = isinstance(error, RecordTooLarge) or (topic.typed and isinstance(error, SchemaMismatch))
+        if depends_on_rules and _can_be_read_again(data):
+            raise WouldBlock(partial(self._wait_for_newer_rules, topic, rules, error))
         self._scheduler.call_soon(self._metadata.request_update)
 
-    async def _wait_for_newer_schema(
-        self, topic: ProducerTopic, version: int, error: RayQueueError, timeout: float | None
+    async def _wait_for_newer_rules(
+        self, topic: ProducerTopic, rules: Rules, error: RayQueueError, timeout: float | None
     ) -> None:
-        """Returns if the topic has a version after `version`, and raises `error` otherwise."""
-        if topic.schema.version == version:
+        """Returns if the topic has other rules now, and raises `error` otherwise."""
+        if topic.rules == rules:
             await self._wait_for_schema(topic, SCHEMA_CHECK_S, timeout)
-        if topic.schema.version == version:
+        if topic.rules == rules:
             raise error
 
     def _check_schema_is_current(self, topic: ProducerTopic) -> None:
@@ -276,13 +287,6 @@ class ProducerCore:
             if lookup.last_error is None:  # During an outage, the call continues without waiting.
                 await self._scheduler.wait(lookup, min(limit, math.inf if timeout is None else timeout))
 
-    def _too_large(self, topic: ProducerTopic, size: int) -> RecordTooLarge:
-        if size > topic.max_message_bytes:
-            limit = f"max.message.bytes={topic.max_message_bytes}"
-        else:
-            limit = f"buffer.memory={self._config.buffer_memory}"
-        return record_too_large("the record", size, limit, topic.name)
-
     def append(self, batch: TopicBatch, result: Any = None) -> Any:
         """Adds a new topic batch to the accumulator, and returns `result`.
 
@@ -295,9 +299,8 @@ class ProducerCore:
         try:
             with self._lock:
                 error = sender.error or sender.pause_error or batch.topic.error
-                accepted = error is None and batch.size <= accumulator.available_memory
+                accepted = error is None and accumulator.append(batch, self._scheduler.now())
                 if accepted:
-                    accumulator.append(batch, self._scheduler.now())
                     sender.on_append(batch)
         except BaseException:
             # If the interrupt has left `TaskScheduler.busy` set, the scheduler recovers before it runs the sender.
@@ -306,7 +309,7 @@ class ProducerCore:
         if error is not None:
             raise copy_error(error)
         if not accepted:
-            raise WouldBlock(partial(self._wait_for_memory, batch.size), partial(self.append, batch, result))
+            raise WouldBlock(partial(self._wait_for_memory, batch), partial(self.append, batch, result))
         return result
 
     @contextmanager
@@ -326,12 +329,12 @@ class ProducerCore:
         if self._transactions is not None:
             self._scheduler.call_soon(partial(self._transactions.fail, error))
 
-    async def _wait_for_memory(self, size: int, timeout: float | None) -> None:
+    async def _wait_for_memory(self, batch: TopicBatch, timeout: float | None) -> None:
+        """Returns when the batch has its memory, so that the caller's next `append` does not wait."""
         accumulator = self.accumulator
         waiter: Future[None] = Future()
-        accumulator.memory_waiters[waiter] = size
+        accumulator.memory_waiters[waiter] = batch
         self.sender.run()  # Open batches stop lingering and return their unused memory while a caller waits.
-        accumulator.wake_memory_waiters()
         try:
             if not await self._scheduler.wait(waiter, timeout):
                 raise BufferFull(
@@ -339,9 +342,11 @@ class ProducerCore:
                     f"{self._config.max_block_ms}. The brokers are unavailable or slower than the producer. Run "
                     "`rayqueue status`, produce more slowly, or raise these settings."
                 )
-        finally:
-            del accumulator.memory_waiters[waiter]
-            accumulator.wake_memory_waiters()
+        except BaseException:
+            accumulator.memory_waiters.pop(waiter, None)
+            accumulator.revoke_memory(batch)
+            raise
+        self._scheduler.call_later(MEMORY_GRANT_S, partial(accumulator.revoke_memory, batch))
 
     # Tables. These methods do not take the lock, so they can run on any thread.
 
@@ -352,7 +357,7 @@ class ProducerCore:
         key_column: str | None,
         partition: int | None,
         default_partition: int | None = None,
-    ) -> list[TopicBatch]:
+    ) -> list[TableBatch]:
         """Converts data in memory to topic batches, which the caller partitions and appends.
 
         Large data is converted in parts. The parts without keys go to one partition, so that they keep their order.
@@ -360,13 +365,13 @@ class ProducerCore:
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
         """
-        version = topic.schema.version
+        rules = topic.rules
         try:
             tables = _convert_parts(topic, data, key_column)
         except _REJECTIONS as error:
-            self._check_for_newer_metadata(topic, version, data, error)
+            self._check_for_newer_metadata(topic, rules, data, error)
             raise
-        batches: list[TopicBatch] = []
+        batches: list[TableBatch] = []
         for table in tables:
             if default_partition is None:
                 default_partition = partition_without_keys(batches)
@@ -379,16 +384,16 @@ class ProducerCore:
         self, topic: ProducerTopic, data: Any, key_column: str | None, inherited: pa.Table | None = None
     ) -> pa.RecordBatch:
         """Converts data to one record batch for `route_table`. See `TableConverter.convert`."""
-        version = topic.schema.version
+        rules = topic.rules
         try:
             return topic.convert_table(data, key_column, inherited)
         except _REJECTIONS as error:
-            self._check_for_newer_metadata(topic, version, data, error)
+            self._check_for_newer_metadata(topic, rules, data, error)
             raise
 
     def route_table(
         self, topic: ProducerTopic, table: pa.RecordBatch, partition: int | None, default_partition: int | None = None
-    ) -> list[TopicBatch]:
+    ) -> list[TableBatch]:
         """Returns the topic batches of a table. If no row has a key, a `default_partition` replaces the partitioner."""
         if partition is not None or not table.num_rows:
             return self.split_table(topic, table, partition)
@@ -410,7 +415,7 @@ class ProducerCore:
 
     def split_table(
         self, topic: ProducerTopic, table: pa.RecordBatch, destination: int | Int64Array | None
-    ) -> list[TopicBatch]:
+    ) -> list[TableBatch]:
         """Returns one topic batch if the table fits into `buffer.memory`, and several otherwise.
 
         Args:
@@ -421,14 +426,15 @@ class ProducerCore:
         memory = self._config.buffer_memory
         size = topic.size_of(table)
         if size <= memory:
-            return [TopicBatch(topic, table, size, self.context, destination)] if table.num_rows else []
+            whole = TableBatch(topic, self.context, table, size, table.num_rows, destination=destination)
+            return [whole] if table.num_rows else []
         batches = []
         start = 0
         for piece in split_by_size(table, memory // 4):
             end = start + piece.num_rows
             partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
             size = min(topic.size_of(piece), memory)
-            batches.append(TopicBatch(topic, piece, size, self.context, partitions))
+            batches.append(TableBatch(topic, self.context, piece, size, piece.num_rows, destination=partitions))
             start = end
         return batches
 
@@ -602,7 +608,7 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
     return tables
 
 
-def partition_without_keys(batches: list[TopicBatch]) -> int | None:
+def partition_without_keys(batches: list[TableBatch]) -> int | None:
     """Returns the partition that the partitioner has chosen for a table without keys, or None if there is none."""
     for batch in batches:
         if batch.any_partition:

@@ -16,7 +16,7 @@ import math
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -268,7 +268,7 @@ class BatchFuture(_DeliveryFuture, frozen=True):
     """The result of `Producer.produce_batch`. It is thread-safe, and cannot be pickled."""
 
     _topic: str
-    _batches: list[TopicBatch]
+    _batches: Sequence[TopicBatch]
     _acknowledged: tuple[Run, ...] = ()  # The earlier rows of a stream, whose batches have been released.
 
     def result(self, timeout: Duration | None = None) -> list[tuple[int, int, int]]:

@@ -15,8 +15,18 @@ from typing import Protocol
 
 import msgspec
 
-from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, RecordAccumulator, TopicBatch
+from rayqueue.client.producer.accumulator import (
+    ALL_ROWS,
+    CollectedBatch,
+    ProducerTopic,
+    RecordAccumulator,
+    TableBatch,
+    TopicBatch,
+)
 from rayqueue.config.clients import ProducerConfig
+
+# The deadline of a rule that does not hold a batch.
+NO_WAIT = -math.inf
 
 # The longest wait for a busy sender, for a tight loop, or for the next table of a burst.
 MAX_GATHER_S = 0.025
@@ -26,6 +36,8 @@ BUSY_REQUESTS = 2
 IMMINENT_RESPONSE_S = 0.0005
 # It is also busy above this number of topic batches, which limits the overhead while a partition is stalled.
 BUSY_BATCHES = 1000
+# A small buffer allows only one batch for each of these bytes, so that most of it remains for the records.
+BUFFER_BYTES_PER_BATCH = 16 * 1024
 
 # A tight loop gets this multiple of the time of a send, so sending takes at most a quarter of its time.
 TIGHT_LOOP_FACTOR = 3
@@ -116,6 +128,7 @@ class SendPolicy:
         self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.delivery_timeout_ms / 1000 / 4)
         # The buffer must have room for one round in flight and for the next one.
         self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
+        self._busy_batches = min(BUSY_BATCHES, config.buffer_memory // BUFFER_BYTES_PER_BATCH + BUSY_REQUESTS)
         self._rounds: dict[ProducerTopic, Round] = {}
         self._send_ended_at = -math.inf
         self._futile_waits: dict[ProducerTopic, float] = {}  # The end of the last wait that has gathered nothing.
@@ -130,8 +143,13 @@ class SendPolicy:
 
     def send_time(self, topic: ProducerTopic, now: float) -> float:
         """Returns the time until which the first pending batch of a topic waits. It may have passed."""
+        # No rule applies to a light load, whose latency is that of this method.
+        is_idle = not self._in_flight and not self._accumulator.ready
+        has_recent_load = topic in self._rounds or topic in self._tight_loop_ends
+        if is_idle and not has_recent_load and not self._linger:
+            return NO_WAIT
         first = topic.pending[0]
-        until = self._topic_deadline(topic, first.created)
+        until = self._topic_deadline(first)
         return max(until, self._open_batch_deadline(first, now)) if first is topic.open_batch else until
 
     def release_due(self, topic: ProducerTopic, now: float) -> list[TopicBatch]:
@@ -154,49 +172,76 @@ class SendPolicy:
         ages = [now - request.sent_at for request in islice(reversed(self._in_flight), BUSY_REQUESTS)]
         is_response_imminent = bool(ages) and ages[0] < IMMINENT_RESPONSE_S
         has_recent_requests = len(ages) == BUSY_REQUESTS and ages[-1] <= MAX_GATHER_S
-        return is_response_imminent or has_recent_requests or len(accumulator.incomplete) > BUSY_BATCHES
+        return is_response_imminent or has_recent_requests or len(accumulator.incomplete) > self._busy_batches
 
     def _open_batch_deadline(self, batch: TopicBatch, now: float) -> float:
         if self._accumulator.memory_waiters:
-            return batch.created  # A caller that waits for memory cannot fill the batch.
-        until = batch.created + self._linger
-        if now >= until and self.is_busy(now):
-            return until + MAX_GATHER_S
-        return until if batch.topic in self._urgent else max(until, self._tight_loop_ends.get(batch.topic, until))
+            return NO_WAIT  # A caller that waits for memory cannot fill the batch.
+        return max(self.open_batch_linger_end(batch), self.busy_sender_end(batch, now), self.tight_loop_end(batch))
 
-    def _topic_deadline(self, topic: ProducerTopic, created: float) -> float:
-        """Applies the rules for all pending batches, the oldest of which was created at `created`."""
-        until = created
+    def _topic_deadline(self, first: TopicBatch) -> float:
+        """Applies the rules for all pending batches of a topic, the oldest of which is `first`."""
+        topic = first.topic
         if topic in self._flushed:
-            return until
-        accumulator = self._accumulator
-        wants_more = topic not in self._urgent
+            return NO_WAIT
+        until = self.table_linger_end(first)
         last_round = self._rounds.get(topic)
-        if last_round is not None and topic.accepted_bytes < last_round.full_at_bytes:
-            if wants_more:
-                until = min(last_round.burst_end, created + MAX_BURST_WAIT_S)
-            # Without a request in flight, no acknowledgement is coming.
-            if self._in_flight and not last_round.last_batch.is_done(ALL_ROWS):
-                # A caller that is faster than the brokers pauses for memory. Smaller batches would slow them further.
-                has_backlog = wants_more and accumulator.available_memory < self._config.buffer_memory // 2
-                until = math.inf if has_backlog else max(until, last_round.deadline)
-            until = min(until, created + self._max_round_wait_s)
-        can_fill_batches = wants_more and not accumulator.memory_waiters
-        if can_fill_batches and topic in self._lingering_bytes:
-            until = max(until, created + self._linger)
-        return until
+        if last_round is None or topic.accepted_bytes >= last_round.full_at_bytes:
+            return until
+        round_wait_end = max(
+            self.round_end(last_round), self.backlog_end(last_round), self.burst_end(first, last_round)
+        )
+        return max(until, min(round_wait_end, first.created + self._max_round_wait_s))
+
+    # The rows of the table. Each method returns the time until which its rule holds the batches, or `NO_WAIT`.
+
+    def open_batch_linger_end(self, batch: TopicBatch) -> float:
+        """Applies `linger.ms` to the open batch."""
+        return batch.created + self._linger
+
+    def table_linger_end(self, first: TopicBatch) -> float:
+        """Applies `linger.ms` to the pending batches of a topic if they include a table."""
+        can_fill_batches = first.topic not in self._urgent and not self._accumulator.memory_waiters
+        return first.created + self._linger if can_fill_batches and first.topic in self._lingering_bytes else NO_WAIT
+
+    def busy_sender_end(self, batch: TopicBatch, now: float) -> float:
+        """Holds the open batch after its linger, because a response will soon give it another chance."""
+        linger_end = self.open_batch_linger_end(batch)
+        return linger_end + MAX_GATHER_S if now >= linger_end and self.is_busy(now) else NO_WAIT
+
+    def tight_loop_end(self, batch: TopicBatch) -> float:
+        """Holds an open batch that has followed a send immediately."""
+        return NO_WAIT if batch.topic in self._urgent else self._tight_loop_ends.get(batch.topic, NO_WAIT)
+
+    def round_end(self, last_round: Round) -> float:
+        """Holds the batches that follow an unacknowledged round."""
+        return last_round.deadline if self._is_awaited(last_round) else NO_WAIT
+
+    def backlog_end(self, last_round: Round) -> float:
+        """Holds them longer if the caller is faster than the brokers. Smaller batches would slow those further."""
+        is_half_full = self._accumulator.available_memory < self._config.buffer_memory // 2
+        wants_more = last_round.last_batch.topic not in self._urgent
+        return math.inf if is_half_full and wants_more and self._is_awaited(last_round) else NO_WAIT
+
+    def burst_end(self, first: TopicBatch, last_round: Round) -> float:
+        """Holds the tables that follow a round in quick succession."""
+        return NO_WAIT if first.topic in self._urgent else min(last_round.burst_end, first.created + MAX_BURST_WAIT_S)
+
+    def _is_awaited(self, last_round: Round) -> bool:
+        # Without a request in flight, no acknowledgement is coming.
+        return bool(self._in_flight) and not last_round.last_batch.is_done(ALL_ROWS)
 
     # Events
 
     def on_append(self, batch: TopicBatch) -> None:
         """Notes a new pending batch. A signal handler can call this method while its thread is in another one."""
         topic = batch.topic
-        if batch.is_table:
+        if type(batch) is TableBatch:
             self._on_table(batch)
             return
         if len(topic.pending) > 1:
             is_full = batch is not topic.open_batch
-            follows_full_batch = not topic.pending[-2].is_table  # Otherwise `produce` would have appended to it.
+            follows_full_batch = type(topic.pending[-2]) is CollectedBatch  # `produce` would have appended to it.
             if is_full or follows_full_batch:
                 self._urgent.add(topic)  # A full batch must not wait behind a table that lingers.
         # The shorter of two durations ignores a send during which the process was paused.
@@ -217,7 +262,7 @@ class SendPolicy:
         if last_round is None or not topic.pending:
             return
         follows_pause = len(topic.pending) == 1 and last_round.last_batch.is_done(ALL_ROWS)
-        if not follows_pause and batch.created < self._topic_deadline(topic, topic.pending[0].created):
+        if not follows_pause and batch.created < self._topic_deadline(topic.pending[0]):
             # Only the small slices of a table gain from waiting longer.
             duration_s = min(len(batch.uncopied) / BURST_SLICES_PER_S, batch.size / BURST_BYTES_PER_S)
             burst_end = max(last_round.burst_end, batch.created) + duration_s
@@ -233,7 +278,7 @@ class SendPolicy:
                 continue
             partitions = len(set[int]().union(*(map(_partition_of, one.slices or ()) for one in batches)))
             if partitions >= MIN_ROUND_PARTITIONS:
-                batch_count = max(partitions, MIN_TABLE_ROUND_BATCHES if batches[-1].is_table else 0)
+                batch_count = max(partitions, MIN_TABLE_ROUND_BATCHES if type(batches[-1]) is TableBatch else 0)
                 full_size = min(batch_count * self._config.batch_size, self._max_round_bytes)
                 # The caller could add no records while the sender held the lock, so the wait starts only now.
                 deadline = now + partitions * ROUND_WAIT_PER_PARTITION_S

@@ -21,6 +21,7 @@ from operator import attrgetter
 
 import msgspec
 
+from rayqueue.client.conversion.serialization import record_too_large
 from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -86,13 +87,25 @@ _size_of = attrgetter("size")
 
 
 class InFlightRequest(msgspec.Struct, eq=False):
-    """A produce request with at most one batch for each partition. The sizes are in bytes."""
+    """A produce request with at most one batch for each partition. The sizes are in bytes.
+
+    Attributes:
+        is_full: Whether the request accepts no further batch.
+    """
 
     connection: NodeConnection
     sent_at: float
     batches: list[tuple[PartitionQueue, ProducerBatch]] = []
     size: int = 0
     decompressed_size: int = 0
+    is_full: bool = False
+
+    def has_room_for(self, batch: ProducerBatch, max_size: int) -> bool:
+        return (
+            self.size + len(batch.message) <= max_size
+            and self.decompressed_size + batch.decompressed_size <= MAX_DECOMPRESSED_REQUEST_BYTES
+            and len(self.batches) < MAX_SHORT_LIST
+        )
 
 
 class Sender:
@@ -331,6 +344,8 @@ class Sender:
             self._timer = None
         self._expire(now)
         self._send_ready(now)
+        if accumulator.memory_waiters:
+            accumulator.grant_memory()  # Sealed batches have returned their unused room.
         deadline = math.inf
         for queue in list(accumulator.ready):
             if queue.retry_at <= now:
@@ -456,7 +471,6 @@ class Sender:
     def _send_requests(self, now: float, in_caller: bool) -> None:
         windows = self._windows
         ready = self._accumulator.ready
-        max_size = self._config.max_request_size
         while ready:
             requests: dict[NodeConnection, InFlightRequest] = {}
             for queue in list(ready):
@@ -471,7 +485,7 @@ class Sender:
                     self.request_run()
                     continue
                 request = requests.get(connection)
-                if not windows.get(connection) or (request is not None and request.size >= max_size):
+                if not windows.get(connection) or (request is not None and request.is_full):
                     continue
                 try:
                     encoded = state.next_batch(queue.build_batch)
@@ -493,19 +507,21 @@ class Sender:
                     self.request_run()
                     continue
                 size = len(encoded.message)
+                if size > topic.max_message_size:
+                    if not in_caller:
+                        self._on_error(queue, encoded, _request_too_large(topic, size), False)
+                    self.request_run()
+                    continue
                 if request is None:
                     request = requests[connection] = InFlightRequest(connection, now)
-                elif (
-                    request.size + size > max_size
-                    or request.decompressed_size + encoded.decompressed_size > MAX_DECOMPRESSED_REQUEST_BYTES
-                    or len(request.batches) == MAX_SHORT_LIST
-                ):
-                    request.size = max_size  # The request is full, and this partition is the first in the next one.
+                elif not request.has_room_for(encoded, topic.max_request_size):
+                    request.is_full = True  # This partition is the first in the next request.
                     continue
                 encoded.request = request
                 request.batches.append((queue, encoded))
                 request.size += size
                 request.decompressed_size += encoded.decompressed_size
+                request.is_full = request.size >= topic.max_request_size
                 del ready[queue]
                 if queue.slices or len(state.batches) > 1:
                     ready[queue] = None
@@ -564,22 +580,28 @@ class Sender:
         message = ProduceRequest(config.acks, config.request_timeout_ms, headers)
         if config.acks == 0:
             connection.send(PRODUCE, message, None, 0.0, messages)
-            self._scheduler.call_soon(partial(self._check_written, request))
+            self._scheduler.call_soon(partial(self._check_written, request, 0, request.sent_at))
         else:
             on_response = partial(self._on_response, request)
             connection.send(PRODUCE, message, on_response, self._network.request_timeout, messages)
 
-    def _check_written(self, request: InFlightRequest) -> None:
-        """Completes a request with `acks=0` once the socket has accepted it, so that `close` cannot discard it."""
+    def _check_written(self, request: InFlightRequest, delivered_bytes: int, progress_at: float) -> None:
+        """Completes a request with `acks=0` once the socket has accepted it, so that `close` cannot discard it.
+
+        The transport's `delivered_bytes` have had their value since `progress_at`.
+        """
         connection = request.connection
         if connection.closed:
             self._on_response(request, connection.error, ())
         elif not connection.transport.unsent_bytes:
             self._on_response(request, ProduceResponse([ProduceResult(-1, -1)] * len(request.batches)), ())
         else:
-            if self._scheduler.now() - request.sent_at > self._network.request_timeout:
+            now = self._scheduler.now()
+            if (delivered := connection.transport.delivered_bytes()) > delivered_bytes:
+                progress_at = now
+            elif now - progress_at > self._network.request_timeout:
                 connection.close(RequestTimeout(f"{connection.address} did not accept a Produce request in time."))
-            self._scheduler.call_later(WRITE_CHECK_S, partial(self._check_written, request))
+            self._scheduler.call_later(WRITE_CHECK_S, partial(self._check_written, request, delivered, progress_at))
 
     # Responses
 
@@ -748,6 +770,12 @@ def explain_delay(batch: TopicBatch) -> str:
         if not piece.is_done and piece.partition < len(queues) and (error := queues[piece.partition].last_error):
             return f" The last error for partition {piece.partition} was {type(error).__name__}: {error}"
     return ""
+
+
+def _request_too_large(topic: ProducerTopic, size: int) -> RecordTooLarge:
+    """Returns the error for a batch that a server would not read, usually because its limit has been lowered."""
+    limits = {"socket.request.max.bytes": topic.info.max_request_bytes}
+    return record_too_large("a batch", size, topic.name, limits)
 
 
 def _encoding_error(topic: ProducerTopic, error: Exception) -> RayQueueError:

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.exports import InputStream
 from rayqueue.client.network.client import copy_error
-from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, TopicBatch
+from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, TableBatch, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, partition_without_keys
 from rayqueue.client.producer.futures import BatchFuture, Run, add_run
 from rayqueue.errors import RayQueueError
@@ -69,11 +69,11 @@ class TableStream:
                 f"Failed to read the stream for topic {self._topic.name!r}: {type(error).__name__}: {error}"
             ) from error
 
-    def prepare(self, table: pa.RecordBatch | pa.Table) -> list[TopicBatch]:
+    def prepare(self, table: pa.RecordBatch | pa.Table) -> list[TableBatch]:
         """Converts a result of `read`. See `ProducerCore.prepare_table`."""
         return self._core.prepare_table(self._topic, table, self._key_column, self._partition, self._default_partition)
 
-    def add(self, batches: list[TopicBatch]) -> None:
+    def add(self, batches: list[TableBatch]) -> None:
         """Records that the caller has appended a result of `prepare`."""
         if self._default_partition is None:
             self._default_partition = partition_without_keys(batches)

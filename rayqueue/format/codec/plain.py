@@ -53,6 +53,7 @@ from rayqueue.format.batch_header import (
     parse_entries,
 )
 from rayqueue.format.codec.types import (
+    HEADER_OVERHEAD,
     MAX_ITEMS_PER_BATCH,
     MAX_OFFSET_DELTA,
     RECORD_OVERHEAD,
@@ -248,7 +249,8 @@ class RecordBuffer:
             max_size: The size of the largest record that the buffer may accept, in bytes.
             size: The size of a record that the caller has converted, in bytes. Its key and its value are not `str`, its
                 headers are `HeaderPairs`, and its timestamp may be any valid one. A row needs this argument unless it
-                is an `EncodedRow`. The default is `RECORD_OVERHEAD` plus the bytes of all fields.
+                is an `EncodedRow`. The default is `RECORD_OVERHEAD`, `HEADER_OVERHEAD` for each header, and the bytes
+                of all fields.
         """
         if size < 0:
             if type(value) is bytes and key is None:
@@ -337,8 +339,15 @@ class RecordBuffer:
         selected = RecordBuffer(0, self._stores_rows)
         for row in rows:
             selected._fields += fields[row * _FIELD_COUNT : (row + 1) * _FIELD_COUNT]
+        selected._has_options = self._has_options
         selected.seal()
         return selected
+
+    def size(self) -> int:
+        """Returns the sum of the default sizes of `append`. Rows count only if they are of the class `EncodedRow`."""
+        fields = self.keys() if self._stores_rows else self.keys() + self._column(_VALUE)
+        headers_size = sum(_copy_headers(pairs)[1] for pairs in self._option("headers") or () if pairs)
+        return RECORD_OVERHEAD * self.count + sum(map(len, filter(None, fields))) + headers_size
 
     def to_table(self) -> pa.RecordBatch:
         """Returns the records with the default schema. If the buffer stores rows, the values are null."""
@@ -379,7 +388,7 @@ def _copy_headers(headers: Any) -> tuple[HeaderPairs, int]:
         name = pair[0]
         content = _field_bytes(pair[1])
         pairs.append((name, content))
-        size += len(name.encode()) + len(content or b"")
+        size += HEADER_OVERHEAD + len(name.encode()) + len(content or b"")
     return pairs, size
 
 

@@ -19,6 +19,7 @@ from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 
 cdef int64_t RECORD_OVERHEAD = types.RECORD_OVERHEAD
+cdef int64_t HEADER_OVERHEAD = types.HEADER_OVERHEAD
 cdef int64_t USUAL_TIMESTAMPS_START = types.USUAL_TIMESTAMPS.start
 cdef int64_t USUAL_TIMESTAMPS_STOP = types.USUAL_TIMESTAMPS.stop
 
@@ -188,15 +189,17 @@ cdef class RecordBuffer:
             timestamp, -INT64_MAX if is_prepared else USUAL_TIMESTAMPS_START, USUAL_TIMESTAMPS_STOP, &prefix.timestamp
         ):
             return -1
+        cdef int64_t header_count = writer.part_count // 2 - 1
         if not is_prepared:
-            size = RECORD_OVERHEAD + writer.data_size + ((<EncodedRow>value).size if self.stores_rows else 0)
+            size = RECORD_OVERHEAD + HEADER_OVERHEAD * header_count + writer.data_size
+            size += (<EncodedRow>value).size if self.stores_rows else 0
         if size > max_size or size > self.room or self.is_sealed:
             return -1
         prefix.size = sizeof(RecordPrefix) + 4 * writer.part_count + writer.data_size
         if prefix.size > INT32_MAX:
             fail_too_large("The record has 2 GiB or more. Send smaller records.")
         prefix.partition = <int32_t>chosen
-        prefix.header_count = <int32_t>(writer.part_count // 2 - 1)
+        prefix.header_count = <int32_t>header_count
 
         cdef object row = self.count
         if self.records.capacity - self.records.size <= prefix.size:
@@ -295,6 +298,21 @@ cdef class RecordBuffer:
         selected.row_writer = self.row_writer
         selected.is_sealed = True
         return selected
+
+    def size(self):
+        self._check_sealed()
+        cdef Cursor rest = cursor_of(span_of(&self.records))
+        cdef RecordPrefix prefix
+        cdef int64_t data_size, total = 0
+        while rest.at < rest.end:
+            read_prefix(&prefix, rest.at)
+            data_size = prefix.size - <int64_t>sizeof(RecordPrefix) - 8 * (1 + <int64_t>prefix.header_count)
+            total += RECORD_OVERHEAD + HEADER_OVERHEAD * prefix.header_count + data_size
+            rest.at += prefix.size
+        for row in self.row_objects[: self.count]:
+            if type(row) is EncodedRow:
+                total += (<EncodedRow>row).size
+        return total
 
     def to_table(self):
         return pyarrow.ipc.read_record_batch(write_records([self], None)[0], DEFAULT_SCHEMA)

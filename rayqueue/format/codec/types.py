@@ -26,6 +26,8 @@ KAFKA_CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 
 # The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
 RECORD_OVERHEAD = 32
+# Each header adds the offsets of its name and its content.
+HEADER_OVERHEAD = 8
 # The timestamps that are valid, and that are too large to be seconds which a caller has mistaken for milliseconds.
 USUAL_TIMESTAMPS = range(10**10, MAX_TIMESTAMP_MS + 1)
 

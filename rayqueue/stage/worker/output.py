@@ -14,7 +14,7 @@ import pyarrow as pa
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.producer.accumulator import ProducerTopic, TopicBatch
+from rayqueue.client.producer.accumulator import ProducerTopic, TableBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import TopicConfig
@@ -149,7 +149,7 @@ class OutputProducer(InternalProducer):
             self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
         self.flush(0)  # The results stop lingering, so the brokers store them while the caller adds the offsets.
 
-    def _route(self, result: Result) -> list[TopicBatch]:
+    def _route(self, result: Result) -> list[TableBatch]:
         """Rows without keys follow their input partition, which keeps their order, or else go to the next one."""
         target = self.find_target(result.topic)
         rows = result.rows

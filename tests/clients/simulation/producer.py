@@ -148,6 +148,7 @@ class Transport:
     """A connection in memory. Its requests can still arrive after the client has closed it."""
 
     in_foreground = False
+    written_bytes = 0
     unsent_bytes = 0
 
     def __init__(self, cluster: Cluster, connection: NodeConnection) -> None:
@@ -157,7 +158,11 @@ class Transport:
         self.requests: deque[tuple[int, int, Any, list[Any]]] = deque()
         cluster.transports.append(self)
 
+    def delivered_bytes(self) -> int:
+        return self.written_bytes
+
     def write(self, pieces: list[Any]) -> None:
+        self.written_bytes += sum(map(len, pieces))
         frame = memoryview(b"".join(pieces))
         key, _, correlation_id, _ = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
         request, messages = None, []

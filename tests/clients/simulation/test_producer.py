@@ -703,7 +703,7 @@ def test_max_request_size_limits_a_larger_batch_size(record_count: int) -> None:
         producer.produce(b"x" * 900)
     producer.flush()
     assert sum(record_counts(cluster)) == record_count
-    assert max(record_counts(cluster)) in (4, 5)  # A table is split into slices of about the limit.
+    assert max(record_counts(cluster)) == 4
 
 
 @pytest.mark.parametrize("limit", [1, 3])
@@ -760,20 +760,20 @@ def test_delivery_timeout_ms(fault: str) -> None:
 
 
 def test_buffer_memory_and_max_block_ms() -> None:
-    cluster, producer = connected(buffer_memory=2000, max_block_ms=500, linger_ms=60_000)
+    cluster, producer = connected(buffer_memory=200_000, max_block_ms=500, linger_ms=60_000)
     cluster.frozen.add("a")
-    for _ in range(2000 // 132):
-        producer.produce(b"x" * 100)
+    for _ in range(19):
+        producer.produce(b"x" * 10_000)
     started = cluster.now
     with pytest.raises(BufferFull):
-        producer.produce(b"x" * 100)
+        producer.produce(b"x" * 10_000)
     assert cluster.now - started == pytest.approx(0.5)
     with pytest.raises(RecordTooLarge):
-        producer.produce(b"x" * 2000)
+        producer.produce(b"x" * 200_000)
     cluster.frozen.clear()
-    table = producer.produce_table([b"x" * 100] * 100)
+    table = producer.produce_table([b"x" * 10_000] * 100)
     producer.flush()
-    assert table.result(0) == [(0, 16, 100)]
+    assert table.result(0) == [(0, 20, 100)]
 
 
 @pytest.mark.parametrize(("topic_codec", "expected"), [("producer", "lz4"), ("zstd", "zstd")])

@@ -29,6 +29,7 @@ class FakeTransport:
     """Passes each request to the server on the connection's port. Responses arrive in pieces of `chunk_bytes`."""
 
     in_foreground = False
+    written_bytes = 0
     unsent_bytes = 0
 
     def __init__(self, network: FakeNetwork, connection: NodeConnection) -> None:
@@ -40,7 +41,11 @@ class FakeTransport:
         if self.port not in network.servers:
             self.disconnect()
 
+    def delivered_bytes(self) -> int:
+        return self.written_bytes
+
     def write(self, pieces: list[Any]) -> None:
+        self.written_bytes += sum(map(len, pieces))
         self._network.scheduler.call_soon(partial(self._serve, memoryview(b"".join(pieces))))
 
     def _serve(self, frame: memoryview) -> None:

@@ -91,15 +91,15 @@ def test_unknown_serializer_is_rejected() -> None:
 
 
 def test_size_limit_includes_the_offsets_of_nested_values_like_the_leader() -> None:
-    check_row_sizes(pa.record_batch({"words": [[""] * 200] * 2}), 1000, "t")
+    check_row_sizes(pa.record_batch({"words": [[""] * 200] * 2}), "t", {"max.message.bytes": 1000})
     with pytest.raises(RecordTooLarge):
-        check_row_sizes(pa.record_batch({"words": [[""] * 300] * 2}), 1000, "t")
+        check_row_sizes(pa.record_batch({"words": [[""] * 300] * 2}), "t", {"max.message.bytes": 1000})
 
 
 def test_size_limit_applies_to_each_row() -> None:
-    check_row_sizes(pa.record_batch({"value": [b"x" * 100] * 100}), 1000, "t")
+    check_row_sizes(pa.record_batch({"value": [b"x" * 100] * 100}), "t", {"max.message.bytes": 1000})
     with pytest.raises(RecordTooLarge):
-        check_row_sizes(pa.record_batch({"value": [b"x", b"x" * 2000]}), 1000, "t")
+        check_row_sizes(pa.record_batch({"value": [b"x", b"x" * 2000]}), "t", {"max.message.bytes": 1000})
 
 
 def test_split_keeps_all_rows_and_bounds_the_size() -> None:

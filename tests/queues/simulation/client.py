@@ -26,6 +26,7 @@ class Stream:
     """The client's `Transport` on top of a simulated TCP connection, for which it is the protocol."""
 
     in_foreground = False
+    written_bytes = 0
     unsent_bytes = 0
 
     def __init__(self, client: ShareClient, connection: NodeConnection) -> None:
@@ -42,7 +43,11 @@ class Stream:
 
     # The calls of the client
 
+    def delivered_bytes(self) -> int:
+        return self.written_bytes
+
     def write(self, pieces: list[Any]) -> None:
+        self.written_bytes += sum(map(len, pieces))
         self._unsent += map(bytes, pieces)
         if self.tcp is not None:
             self.tcp.write(b"".join(self._unsent))

@@ -243,6 +243,7 @@ class Link:
     """
 
     in_foreground = False
+    written_bytes = 0
     unsent_bytes = 0
 
     def __init__(self, cluster: Cluster, driver: Driver, connection: NodeConnection) -> None:
@@ -255,7 +256,11 @@ class Link:
         self._driver = driver
         cluster.links.append(self)
 
+    def delivered_bytes(self) -> int:
+        return self.written_bytes
+
     def write(self, pieces: list[Any]) -> None:
+        self.written_bytes += sum(map(len, pieces))
         self.requests.append(b"".join(pieces))
 
     def close(self) -> None:
