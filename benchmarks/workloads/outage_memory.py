@@ -76,7 +76,7 @@ SHAPES = {
     "skewed": Shape("tables with one large row", None, _skewed_table, is_table=True),
 }
 METRICS = {
-    name: Metric(f"outage_memory_{name}", f"Producer's memory in an outage: {shape.title}", "× buffer.memory")
+    name: Metric(f"outage_memory_{name}", f"Producer's memory in an outage: {shape.title}", "buffers")
     for name, shape in SHAPES.items()
 }
 

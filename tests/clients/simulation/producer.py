@@ -5,12 +5,13 @@ The logs use the leader's real checks of sequence numbers. Time advances only wh
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import google_crc32c
 import pyarrow as pa
@@ -18,7 +19,7 @@ import pyarrow as pa
 from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
-from rayqueue.client.producer.accumulator import Calls
+from rayqueue.client.producer.accumulator import Calls, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
@@ -81,6 +82,8 @@ class Cluster:
         before_append: Can raise an error for the values of a batch.
         after_append: Can raise an error for a batch that the log contains.
         requests: All produce requests that were sent, each with its messages.
+        link_bytes_per_s: The rate at which each connection carries its requests.
+        max_request_bytes: The value of `socket.request.max.bytes`. A host disconnects a client that exceeds it.
     """
 
     def __init__(self, partitions: int = 1) -> None:
@@ -93,6 +96,8 @@ class Cluster:
         self.transports: list[Transport] = []
         self.topic_config: dict[str, str] = {}
         self.first_epoch = 0
+        self.link_bytes_per_s = math.inf
+        self.max_request_bytes = 100 << 20
         self._last_id = 0
         self.create_topic(partitions)
 
@@ -113,7 +118,9 @@ class Cluster:
                 PartitionInfo(number, 0 if p.leader else -1, p.leader_epoch, [0], [0], p.leader or "", 1, "")
                 for number, p in enumerate(self.partitions)
             ]
-            topic = TopicInfo(TOPIC, self.topic_id, UNTYPED, self.topic_config, partitions)
+            topic = TopicInfo(
+                TOPIC, self.topic_id, UNTYPED, self.topic_config, partitions, max_request_bytes=self.max_request_bytes
+            )
             return MetadataResponse("cluster", 0, [], "", 0, 0, [topic] if partitions else [])
         results = [self._append(host, *batch) for batch in zip(request.batches, messages, strict=True)]
         return ProduceResponse(results) if request.acks else None
@@ -144,8 +151,20 @@ class Cluster:
         return ProduceResult(offset, -1)
 
 
+class SentRequest(NamedTuple):
+    key: int
+    correlation_id: int
+    message: Any
+    buffers: list[Any]
+    size: int
+    arrives_at: float
+
+
 class Transport:
-    """A connection in memory. Its requests can still arrive after the client has closed it."""
+    """A connection in memory. Its requests can still arrive after the client has closed it.
+
+    The kernel of a frozen host still accepts all bytes.
+    """
 
     in_foreground = False
     written_bytes = 0
@@ -155,30 +174,39 @@ class Transport:
         self.cluster = cluster
         self.connection = connection
         self.host = connection.endpoint.host
-        self.requests: deque[tuple[int, int, Any, list[Any]]] = deque()
+        self.requests: deque[SentRequest] = deque()
+        self._idle_at = 0.0  # The time at which the link has carried all bytes.
         cluster.transports.append(self)
 
+    @property
+    def has_arrived_request(self) -> bool:
+        return bool(self.requests) and self.requests[0].arrives_at <= self.cluster.now
+
     def delivered_bytes(self) -> int:
-        return self.written_bytes
+        remaining_s = self._idle_at - self.cluster.now
+        return self.written_bytes - (int(remaining_s * self.cluster.link_bytes_per_s) if remaining_s > 0 else 0)
 
     def write(self, pieces: list[Any]) -> None:
-        self.written_bytes += sum(map(len, pieces))
+        cluster = self.cluster
         frame = memoryview(b"".join(pieces))
+        self.written_bytes += len(frame)
+        self._idle_at = max(self._idle_at, cluster.now) + len(frame) / cluster.link_bytes_per_s
         key, _, correlation_id, _ = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
         request, messages = None, []
         if key == PRODUCE.key:
             body, messages = framing.split_body(frame, framing.REQUEST_HEADER_END, True)
             request = PRODUCE.decode_request(body)
-            self.cluster.requests.append((request, messages))
-        self.requests.append((key, correlation_id, request, messages))
+            cluster.requests.append((request, messages))
+        self.requests.append(SentRequest(key, correlation_id, request, messages, len(frame), self._idle_at))
 
     def close(self) -> None:
-        pass
+        while self.requests and self.requests[-1].arrives_at > self.cluster.now:
+            self.requests.pop()
 
     def serve(self, lose_response: bool = False) -> None:
         """Executes the oldest request."""
-        key, correlation_id, request, messages = self.requests.popleft()
-        if self.host in self.cluster.dead:
+        key, correlation_id, request, messages, size, _ = self.requests.popleft()
+        if self.host in self.cluster.dead or size > self.cluster.max_request_bytes + framing.SMALL_FRAME_BYTES:
             self.disconnect()
             return
         response = self.cluster.respond(self.host, key, request, messages)
@@ -245,12 +273,16 @@ class SimulatedProducer(BaseProducer[Any]):
         end = self.cluster.now + seconds
         while True:
             self.process()
-            while waiting := [t for t in self.transports if t.requests and t.host not in self.cluster.frozen]:
+            while waiting := [
+                t for t in self.transports if t.has_arrived_request and t.host not in self.cluster.frozen
+            ]:
                 self.process(waiting[0].serve)
             if until() or self.cluster.now >= end:
                 return
             delay = self.scheduler.delay()
-            self.cluster.now = min(end, self.cluster.now + (seconds if delay is None else delay + 1e-9))
+            next_timer = self.cluster.now + (seconds if delay is None else delay + 1e-9)
+            arrivals = [t.requests[0].arrives_at for t in self.transports if t.requests and not t.has_arrived_request]
+            self.cluster.now = min(end, next_timer, *arrivals)
 
     def run(self, operation: Operation[Any]) -> Any:
         task = self.scheduler.start(operation)
@@ -270,16 +302,24 @@ class SimulatedProducer(BaseProducer[Any]):
     ) -> RecordFuture:
         return super().produce(TOPIC, value, key, partition, on_delivery=on_delivery)
 
-    def produce_table(self, values: list[bytes], key: bytes | None = None, partition: int | None = None) -> BatchFuture:
+    def produce_table(self, values: list[bytes], key: Any = None, partition: int | None = None) -> BatchFuture:
         """Produces a table. With `VALUE_AS_KEY`, each row has its own key."""
+        batches = self.prepare_table(values, key, partition)
+        for batch in batches:
+            self._call(partial(self.core.append, batch))
+        return BatchFuture(TOPIC, batches)
+
+    def prepare_table(
+        self, values: list[bytes], key: bytes | list[bytes] | None = None, partition: int | None = None
+    ) -> list[TableBatch]:
+        """Returns the partitioned batches of a table. `key` can also have the key of each row."""
         topic, _ = self._call(lambda: self.core.find_topic(TOPIC, partition))
-        keys = values if key is VALUE_AS_KEY else [key] * len(values)
+        keys = key if isinstance(key, list) else values if key is VALUE_AS_KEY else [key] * len(values)
         table = pa.table({"value": values, "key": pa.array(keys, pa.binary())})
-        batches = self.core.prepare_table(topic, table, None, partition)
+        batches = self._call(partial(self.core.prepare_table, topic, table, None, partition))
         for batch in batches:
             batch.partition()
-            self._call(lambda batch=batch: self.core.append(batch))
-        return BatchFuture(TOPIC, batches)
+        return batches
 
     def flush(self) -> None:
         """Waits for all outcomes, and checks that the producer then holds nothing."""
@@ -291,7 +331,7 @@ class SimulatedProducer(BaseProducer[Any]):
         """Serves a request, lets time pass, or causes a fault."""
         cluster = self.cluster
         event = random.choices(["serve", "time", "disconnect", "elect", "kill", "revive"], [70, 20, 2, 2, 1, 3])[0]
-        waiting = [transport for transport in self.transports if transport.requests]
+        waiting = [transport for transport in self.transports if transport.has_arrived_request]
         if event == "serve" and waiting:
             # A request on a closed connection is usually lost. Otherwise it arrives late.
             transport = random.choice(waiting)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -147,7 +148,10 @@ def run_random_schedule(seed: int) -> Counter[str]:
         retry_backoff_ms=2,
         request_timeout_ms=80,
         delivery_timeout_ms=random.choice([150, 1000]),
+        buffer_memory=random.choice([20_000, 1 << 20, 1 << 20]),
     )
+    # On the slow link, a request with a few batches takes longer than `request.timeout.ms`.
+    cluster.link_bytes_per_s = random.choice([math.inf, math.inf, 20_000])
     history = History(producer)
     add_random_errors(cluster, random)
     unavailable, too_large = cluster.before_append, raising(RecordTooLarge, lambda values: int(values[0]) % 23 == 22)
@@ -171,7 +175,7 @@ def run_random_schedule(seed: int) -> Counter[str]:
     cluster.before_append = too_large
     producer.flush()
     heal(cluster)
-    producer.advance(1)
+    producer.advance(5)
     for number in range(3):
         history.produce(partition=number)
     producer.flush()

@@ -22,7 +22,8 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.schema.schema_changes import UNTYPED
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.net import framing
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty, encode
 from rayqueue.protocol.controller import METADATA, Endpoint, MetadataResponse, PartitionInfo, TopicInfo
 from rayqueue.protocol.replica import FETCH, LOCATE_DATA, DataDirectory, ListOffsetsResponse, OffsetResult
 from tests.clients.unit.fake_network import FakeNetwork, FakeTransport
@@ -109,6 +110,41 @@ def test_request_that_exceeds_its_deadline_closes_the_connection(network: FakeNe
         network.run(network.client.call(SERVER, LOCATE_DATA, Empty(), timeout=7))
     network.advance()
     assert network.now == pytest.approx(7) and slow.error is not None and not network.open_transports(1)
+
+
+@pytest.mark.parametrize("answered", [0, 1], ids=["earlier request", "later request"])
+def test_response_that_arrives_slowly_is_not_a_silence(network: FakeNetwork, answered: int):
+    requests = []
+    network.servers[1] = lambda *request: requests.append(request)
+    calls = [network.scheduler.start(network.client.call(SERVER, LOCATE_DATA, Empty(), timeout=2)) for _ in range(2)]
+    network.advance()
+    transport, correlation_id, _ = requests[answered]
+    header = framing.RESPONSE_HEADER.pack(correlation_id, 0)
+    frame = b"".join(framing.build_frame(header, encode(DataDirectory("x" * 100_000, ""))))
+
+    for start in range(0, len(frame), 1000):
+        transport.send_bytes(frame[start : start + 1000])
+        network.advance(0.1)
+
+    assert calls[answered].result().path == "x" * 100_000
+    assert not calls[1 - answered].done
+    network.advance(2)
+    assert isinstance(calls[1 - answered].error, RequestTimeout)
+
+
+@pytest.mark.parametrize(("step", "times_out"), [(1, False), (-1, True)], ids=["earlier requests", "later requests"])
+def test_only_responses_to_earlier_requests_restart_a_timer(network: FakeNetwork, step: int, times_out: bool):
+    requests = []
+    network.servers[1] = lambda *request: requests.append(request)
+    calls = [network.scheduler.start(network.client.call(SERVER, LOCATE_DATA, Empty(), timeout=2)) for _ in range(10)]
+    network.advance()
+
+    for transport, correlation_id, _ in requests[::step]:
+        network.advance(0.5)
+        transport.respond(correlation_id, DataDirectory("", ""))
+    network.advance()
+
+    assert isinstance(calls[::step][-1].error, RequestTimeout) == times_out
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,175 @@
+"""Each row of the table of `SendPolicy`: what the rule holds, for how long, and which events end the wait."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from rayqueue.client.producer import policy
+from rayqueue.client.producer.accumulator import (
+    CollectedBatch,
+    PartitionQueue,
+    ProducerTopic,
+    RecordAccumulator,
+    TableBatch,
+    TopicBatch,
+)
+from rayqueue.client.producer.policy import MAX_GATHER_S, NO_WAIT, Round, SendPolicy
+from rayqueue.config.clients import ProducerConfig
+from rayqueue.format.codec import RecordBuffer
+from rayqueue.format.schema.schema_changes import UNTYPED, UNTYPED_VERSION
+from rayqueue.protocol.controller import PartitionInfo, TopicInfo
+
+PARTITIONS = 32
+NOW = 100.0
+
+
+class Producer:
+    """The state that the policy reads, without a sender."""
+
+    def __init__(self, **settings: Any) -> None:
+        config = ProducerConfig.parse(settings)
+        partitions = [PartitionInfo(number, 0, 0, [0], [0], "host", 1, "") for number in range(PARTITIONS)]
+        self.topic = ProducerTopic(TopicInfo("t", b"id", UNTYPED, {}, partitions), config)
+        self.topic.queues = [PartitionQueue(self.topic, number) for number in range(PARTITIONS)]
+        self.accumulator = RecordAccumulator(config, None, None)
+        self.in_flight: list[Any] = []
+        self.policy = SendPolicy(config, self.accumulator, self.in_flight)
+
+    def add(self, batch: TopicBatch, now: float) -> Any:
+        assert self.accumulator.append(batch, now)
+        self.policy.on_append(batch)
+        return batch
+
+    def add_record(self, now: float = NOW) -> CollectedBatch:
+        records = RecordBuffer(100)
+        records.append(b"v", None, None, None, None, None, 100)
+        return self.add(CollectedBatch(self.topic, None, records, 33, 1, records, schema_version=UNTYPED_VERSION), now)
+
+    def add_table(self, now: float = NOW) -> TableBatch:
+        values = [b"%100d" % number for number in range(500)]
+        table = self.topic.convert_table(pa.table({"key": values, "value": values}))
+        batch = TableBatch(self.topic, None, table, self.topic.size_of(table), table.num_rows)
+        batch.partition()
+        return self.add(batch, now)
+
+    def send(self, started_at: float = NOW, ended_at: float = NOW) -> None:
+        due = self.policy.release_due(self.topic, math.inf)
+        for _ in due:
+            self.accumulator.enqueue(self.topic)
+        self.in_flight.append(SimpleNamespace(sent_at=started_at))
+        self.policy.on_sent({self.topic: due}, started_at, ended_at)
+
+    def send_round(self) -> Round:
+        self.add_table()
+        self.send()
+        return self.policy._rounds[self.topic]
+
+    def send_time(self, now: float = NOW) -> float:
+        return self.policy.send_time(self.topic, now)
+
+    def cause(self, event: str) -> None:
+        if event == "memory":
+            self.accumulator.memory_waiters[object()] = None
+        elif event == "result":
+            self.policy.on_wait(self.topic)
+        elif event == "next round":
+            self.topic.accepted_bytes += policy.MAX_ROUND_BYTES
+        else:
+            self.policy.flush()
+
+
+@pytest.fixture(params=["memory", "result", "next round", "flush"])
+def event(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+def ends_wait(producer: Producer, event: str, until: float, now: float = NOW) -> bool:
+    """Checks that the first pending batch waits until a time, and returns whether an event shortens that wait."""
+    assert producer.send_time(now) == pytest.approx(until)
+    producer.cause(event)
+    return producer.send_time(now) < until - 1e-9
+
+
+@pytest.mark.parametrize("add", [Producer.add_record, Producer.add_table])
+def test_no_rule_holds_a_light_load(add: Any) -> None:
+    producer = Producer()
+    add(producer)
+    assert producer.send_time() <= NOW
+
+
+def test_linger_of_the_open_batch(event: str) -> None:
+    producer = Producer(linger_ms=500)
+    batch = producer.add_record()
+    assert producer.policy.open_batch_linger_end(batch) == NOW + 0.5
+    assert ends_wait(producer, event, NOW + 0.5) == (event in ("memory", "flush"))
+
+
+def test_linger_of_tables(event: str) -> None:
+    producer = Producer(linger_ms=500)
+    batch = producer.add_table()
+    assert producer.policy.table_linger_end(batch) == NOW + 0.5
+    assert ends_wait(producer, event, NOW + 0.5) == (event != "next round")
+
+
+def test_busy_sender(event: str) -> None:
+    producer = Producer()
+    batch = producer.add_record()
+    producer.in_flight.append(SimpleNamespace(sent_at=NOW - 0.01))
+    assert producer.policy.busy_sender_end(batch, NOW) == NO_WAIT
+    producer.in_flight.append(SimpleNamespace(sent_at=NOW - 0.005))
+    assert producer.policy.busy_sender_end(batch, NOW) == NOW + MAX_GATHER_S
+    assert producer.policy.busy_sender_end(batch, NOW + 0.02) == NO_WAIT, "The requests are no longer recent."
+    assert ends_wait(producer, event, NOW + MAX_GATHER_S) == (event in ("memory", "flush"))
+
+
+@pytest.mark.parametrize(("send_s", "wait_s"), [(0.002, 0.006), (0.1, MAX_GATHER_S)])
+def test_tight_loop(event: str, send_s: float, wait_s: float) -> None:
+    producer = Producer()
+    for _ in range(2):
+        producer.add_record(NOW - 1)
+        producer.send(NOW - 0.001 - send_s, NOW - 0.001)
+    producer.in_flight.clear()
+    producer.policy._futile_waits.clear()
+    batch = producer.add_record()
+    assert producer.policy.tight_loop_end(batch) == pytest.approx(NOW + wait_s)
+    assert ends_wait(producer, event, NOW + wait_s) == (event != "next round")
+
+
+def test_round(event: str) -> None:
+    producer = Producer()
+    last_round = producer.send_round()
+    producer.add_record(NOW)
+    producer.topic.open_batch = None
+    until = NOW + PARTITIONS * policy.ROUND_WAIT_PER_PARTITION_S
+    assert producer.policy.round_end(last_round) == until
+    assert ends_wait(producer, event, until) == (event in ("next round", "flush"))
+    last_round.last_batch.completed = last_round.last_batch.count
+    assert producer.policy.round_end(last_round) == NO_WAIT
+
+
+def test_backlog(event: str) -> None:
+    producer = Producer()
+    last_round = producer.send_round()
+    producer.add_table()
+    assert producer.policy.backlog_end(last_round) == NO_WAIT
+    producer.accumulator.available_memory //= 2
+    assert producer.policy.backlog_end(last_round) == math.inf
+    assert ends_wait(producer, event, NOW + policy.MAX_ROUND_WAIT_S) == (event != "memory")
+
+
+def test_burst(event: str) -> None:
+    producer = Producer()
+    last_round = producer.send_round()
+    first = producer.add_table()
+    last_round.last_batch.completed = last_round.last_batch.count
+    assert producer.policy.burst_end(first, last_round) > NOW
+    for number in range(1, 25):
+        producer.add_table(NOW + number * 0.01)
+    until = NOW + policy.MAX_BURST_WAIT_S
+    assert producer.policy.burst_end(first, last_round) == until
+    assert ends_wait(producer, event, until) == (event != "memory")
