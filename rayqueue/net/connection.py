@@ -281,6 +281,7 @@ class ClientConnection(FramedConnection):
         self.error: RayQueueError = BrokerNotAvailable(f"The connection to {address} was closed.")
         self._client_id = client_id
         self._next_correlation_id = 0
+        self._versions: dict[Api[Any, Any], int] = {}
         self._calls: dict[int, tuple[Api[Any, Any], asyncio.Future[Any]]] = {}
         self._streams: dict[int, tuple[Api[Any, Any], Callable[[Any, list[Buffer]], None]]] = {}
 
@@ -340,7 +341,8 @@ class ClientConnection(FramedConnection):
         if api is HANDSHAKE:
             self.write(framing.build_frame(framing.handshake_header(correlation_id, self._client_id), encode(request)))
         else:
-            version = framing.negotiate_version(api, self.handshake)
+            if (version := self._versions.get(api)) is None:
+                version = self._versions[api] = framing.negotiate_version(api, self.handshake)
             self.write(framing.request_frame(api, version, correlation_id, request, buffers))
 
     def _new_correlation_id(self) -> int:

@@ -187,6 +187,7 @@ class NodeConnection:
         self._network = network
         self._scheduler = network.scheduler
         self._streams: dict[int, _PendingRequest] = {}
+        self._versions: dict[Api[Any, Any], int] = {}
         self._queued: list[_QueuedRequest] = []
         self._close_callbacks: list[Callable[[], None]] = []
         self._correlation_id = SETUP_CORRELATION_ID
@@ -249,7 +250,8 @@ class NodeConnection:
         frame = None
         if self.ready:
             try:
-                version = framing.negotiate_version(api, self.handshake)
+                if (version := self._versions.get(api)) is None:
+                    version = self._versions[api] = framing.negotiate_version(api, self.handshake)
                 frame = framing.request_frame(api, version, correlation_id, request, buffers)
             except UnsupportedVersion as error:
                 self._scheduler.call_soon(

@@ -145,7 +145,8 @@ class IsrTracker:
         The result is `UNKNOWN_OFFSET` while the ISR is smaller than `min.insync.replicas`. The high watermark then
         stays where it is, which keeps the replicas that have left eligible to lead (KIP-966).
         """
-        if not self._can_commit(min_insync_replicas):
+        is_small = len(self.isr) < min_insync_replicas  # This saves a call for each write.
+        if is_small and not self._can_commit(min_insync_replicas):
             return UNKNOWN_OFFSET
         for broker_id, follower in self.followers.items():
             if follower.end_offset < leader_offset and broker_id in self.maximal_isr:

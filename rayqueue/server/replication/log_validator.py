@@ -56,7 +56,8 @@ from rayqueue.format.batch_header import (
     SUBSTITUTE_CODEC,
     BatchHeader,
     BatchLayout,
-    parse_valid_entries,
+    check_entries,
+    parse_entries,
 )
 from rayqueue.format.codec.layouts import describe_message
 from rayqueue.format.codec.types import BatchChecker
@@ -389,7 +390,8 @@ def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
     view = memoryview(data).cast("B")
     batches = []
     start = 0
-    for entry in parse_valid_entries(entries):
+    check_entries(entries)
+    for entry in parse_entries(entries):
         header = entry.header()
         length = entry.length
         header_length = entry.header_length

@@ -7,7 +7,6 @@ import logging
 import time
 from bisect import bisect_right
 from collections.abc import Callable
-from itertools import takewhile
 from operator import attrgetter
 from typing import Any
 
@@ -189,9 +188,13 @@ class UnifiedLog:
     def after_sends(self) -> None:
         """Does the work after an append that no peer waits for."""
         # While a follower stalls, producers with acks=1 can add tens of thousands of uncommitted writes.
-        committed = takewhile(lambda recent: recent.next_offset <= self.high_watermark, self.recent_batches.values())
-        for recent in list(committed):
-            self._context.cached_bytes -= len(self.recent_batches.pop(recent.base_offset).data)
+        committed = []
+        for recent in self.recent_batches.values():
+            if recent.next_offset > self.high_watermark:
+                break
+            committed.append(recent.base_offset)
+        for base_offset in committed:
+            self._context.cached_bytes -= len(self.recent_batches.pop(base_offset).data)
         log = self.log
         if log is not None and log.has_buffered_index:
             self.write_index()
