@@ -13,6 +13,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
+from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env
 from tests.transactions.acceptance.test_transactions import transactional
 
@@ -165,7 +166,7 @@ def test_stream_continues_with_a_schema_that_has_changed(env: Env) -> None:
     assert read_ids(env, topic) == list(range(2 * ROWS))
 
 
-def test_first_error_about_a_large_record_names_all_limits(env: Env) -> None:
+def test_error_about_a_large_record_names_the_limits_that_are_too_low(env: Env) -> None:
     value = bytes(2 << 20)
     producer = env.producer(buffer_memory="1MiB")
     topic = env.topic()
@@ -175,9 +176,37 @@ def test_first_error_about_a_large_record_names_all_limits(env: Env) -> None:
         producer.produce_batch(topic, [{"value": value}])
     with pytest.raises(errors.RecordTooLarge) as for_the_buffer:
         producer.produce(env.topic(config={"max.message.bytes": "3MiB"}), value)
-    for raised in (for_the_topic, for_a_row, for_the_buffer):
-        for limit in ("socket.request.max.bytes", "max.message.bytes", "buffer.memory"):
-            assert limit in str(raised.value)
+    limits = ("socket.request.max.bytes", "max.message.bytes", "buffer.memory")
+    named = [
+        {limit for limit in limits if limit in str(one.value)} for one in (for_the_topic, for_a_row, for_the_buffer)
+    ]
+    assert named == [{"max.message.bytes", "buffer.memory"}, {"max.message.bytes"}, {"buffer.memory"}]
+
+
+@pytest.mark.parametrize("form", ["record", "row", "table"])
+def test_open_producer_accepts_a_record_after_the_advice_was_followed(env: Env, form: str) -> None:
+    value = bytes(2 << 20)
+    producer = env.producer()
+    topic = env.topic(schema={"value": bytes} if form == "row" else None)
+    write, data = {
+        "record": (producer.produce, value),
+        "row": (producer.produce, {"value": value}),
+        "table": (producer.produce_batch, [{"value": value}]),
+    }[form]
+    with pytest.raises(errors.RecordTooLarge) as rejected:
+        write(topic, data)
+
+    Cli(env.servers).follow(rejected.value, "alter-config")
+
+    write(topic, data).result(TIMEOUT)
+
+
+def test_rows_that_omit_an_image_are_sent_in_batches_within_the_limit(env: Env) -> None:
+    topic = env.topic(schema={"id": int, "image": pa.fixed_shape_tensor(pa.uint8(), [224, 224, 3])})
+    producer = env.producer(max_request_size=1 << 20, batch_size=1 << 20, linger_ms=100)
+    futures = [producer.produce(topic, {"id": number}) for number in range(100)]
+    assert [future.result(TIMEOUT).offset for future in futures] == list(range(100))
+    assert producer.metrics()["batch-size-avg"] <= 1.125 * 2**20
 
 
 # These inputs have 2.2 GB after their conversion. Most of them share one value, so they take little memory before it.
