@@ -51,6 +51,8 @@ UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
 # The correlation id of a response that has a `SchemaNotice`. The ids of requests are not negative.
 NOTICE_CORRELATION_ID = -1
+# The first version of Produce in which a leader sends such responses.
+NOTICE_VERSION = 6
 
 
 class ProduceBatch(ApiMessage, gc=False):

@@ -60,6 +60,7 @@ from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
     NOTICE_CORRELATION_ID,
+    NOTICE_VERSION,
     PRODUCE,
     ProduceBatch,
     ProduceRequest,
@@ -549,7 +550,8 @@ class Sender:
             topic = queue.topic
             if topic.typed:
                 header.schema_check = topic.schema_check
-                topic.notifier = connection
+                if topic.notifier is not connection and _sends_notices(connection):
+                    topic.notifier = connection
             headers.append(header)
             self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
             batch.open_attempts += 1
@@ -734,6 +736,11 @@ class Sender:
         self._accumulator.recover(list(self.topics.values()))
         self._run_requested = False
         self.request_run()
+
+
+def _sends_notices(connection: NodeConnection) -> bool:
+    """Returns whether the leader of an open connection announces schema changes. One of release 0.6 does not."""
+    return negotiate_version(PRODUCE, connection.handshake) >= NOTICE_VERSION
 
 
 def _apply_identity(queue: PartitionQueue, identity: FixedIdentity) -> None:
