@@ -24,6 +24,11 @@ def without_passwords(text: str) -> str:
     return _NAMED_PASSWORD.sub(r"\1***", _USER_INFO.sub("://***@", text))
 
 
+def looks_like_password(word: str) -> bool:
+    """Returns whether `without_passwords` can hide a part of a word, or the text that follows it."""
+    return any(without_passwords(text) != text for text in (f"{word}more", f"{word} more"))
+
+
 def without_secrets(text: str) -> str:
     """Hides the user, the password and the query of each URI in a text."""
     return _QUERY.sub(r"\1***", _USER_INFO.sub("://***@", text))

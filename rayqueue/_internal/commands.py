@@ -15,6 +15,8 @@ import os
 import re
 from collections.abc import Iterable
 
+from rayqueue._passwords import looks_like_password
+
 DEFAULT_CLUSTER = "default"
 # These commands manage processes, so they find their cluster through Ray and take no address.
 FOUND_BY_NAME = (
@@ -33,6 +35,7 @@ WITHOUT_CLUSTER = ("demo", "log")
 
 # An equals sign is special only at the start of a word, in zsh.
 _SPECIAL_CHARACTER = re.compile(r"^=|[^A-Za-z0-9_@%+=:,./-]")
+_ANY_BUT_DASH = re.compile(r"[^-]")
 _WORD = re.compile(r"""(?:"\$\{IFS:2:1\}"|"\$\(printf [\\0-7]+\)"|""" + r"""\\.|""|[^\s'`"\\])+""")
 # Fixed commands in older messages stand between backticks. The lookahead keeps a client's text that opens a command
 # from being closed by the quote of the next real one.
@@ -55,7 +58,9 @@ def quote(text: str) -> str:
             return '"$(printf {})"'.format("".join(rf"\\{byte:03o}" for byte in _encode(character)))
         return f"\\{character}" if character.isascii() else character
 
-    return _SPECIAL_CHARACTER.sub(escape, text) or '""'
+    word = _SPECIAL_CHARACTER.sub(escape, text) or '""'
+    # An error hides what looks like a password. That would turn `password=x\;reboot` into `password=***;reboot`.
+    return _ANY_BUT_DASH.sub(escape, text) if looks_like_password(word) else word
 
 
 def _encode(character: str) -> bytes:

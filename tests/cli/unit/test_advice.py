@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 import rayqueue
 from rayqueue._internal.commands import ADVISED_COMMAND, FOUND_BY_NAME, WITHOUT_CLUSTER, advised, for_cluster
 from rayqueue.cli.main import cli
+from rayqueue.errors import ConfigError
 from rayqueue.health.status import ClusterStatus, Finding
 from tests.support import cli_support
 from tests.support.env import Env, unique_name
@@ -74,6 +75,13 @@ def test_shell_and_command_line_receive_exactly_the_intended_arguments(cases: li
         parser = cli.commands["group"].commands["seek"]
         options, _, _ = parser.make_parser(click.Context(parser)).parse_args(arguments[2:])
         assert (options["group"], options["topics"], options["cluster"]) == (group, [topic], "shop")
+
+
+@pytest.mark.parametrize("name", ["password=x;id", "password=", "a&token=b c", "x--password", "s3://a:b@c"])
+def test_name_that_looks_like_a_password_does_not_change_the_command_in_an_error(name: str) -> None:
+    error = ConfigError(f"Run {advised('stage replay', name, since='start')} or {advised('stage stop', name)} now.")
+    commands = str(error).split("'")[1::2]
+    assert arguments_in_bash(commands) == [["stage", "replay", name, "--since", "start"], ["stage", "stop", name]]
 
 
 @pytest.mark.parametrize(

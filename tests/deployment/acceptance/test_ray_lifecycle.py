@@ -276,7 +276,8 @@ def test_directory_in_use_is_rejected(tmp_path):
     rayqueue.shutdown("second")
 
 
-def test_advised_start_brings_back_an_empty_broker_of_the_cluster_that_was_asked(tmp_path):
+def test_advised_start_brings_back_an_empty_broker_of_the_cluster_that_was_asked(tmp_path, monkeypatch):
+    monkeypatch.delenv("RAYQUEUE_DATA_DIR")  # The command rejects a directory other than that of the running cluster.
     with rayqueue.start("shop", 2, tmp_path, SMALL) as cluster:
         cli = Cli(cluster.bootstrap_servers)
         broker = cluster.status().brokers[1]

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from click.testing import CliRunner
 
 from rayqueue._internal import error_text
+from rayqueue.cli.main import RootGroup
 from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.protocol.dead_letters import error_report
 
@@ -37,6 +39,16 @@ def test_password_is_hidden(template: str) -> None:
         texts = [function(error) for function in (*functions, error_report)]
     texts += [str(ConfigError(message)), repr(SchemaMismatch(message, field="x"))]
     assert [text for text in texts if PASSWORD in text or "***" not in text] == []
+
+
+def test_command_line_hides_the_password_in_an_unexpected_error() -> None:
+    root = RootGroup()
+
+    @root.command()
+    def install() -> None:
+        raise RuntimeError(f"Failed to reach https://deploy:{PASSWORD}@packages.example")
+
+    assert "https://***@packages.example" in CliRunner().invoke(root, ["install"]).stderr
 
 
 @pytest.mark.parametrize(
