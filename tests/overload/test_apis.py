@@ -292,7 +292,7 @@ def test_share_groups_that_wait_for_one_large_record(world: World, connections: 
     world.run(flood)
 
 
-@pytest.mark.parametrize("quota", [{"producer_byte_rate": 1_000}, {"request_percentage": 0.001}], ids=["bytes", "time"])
+@pytest.mark.parametrize("quota", [{"producer_byte_rate": 1_000}, {"request_percentage": 0.01}], ids=["bytes", "time"])
 def test_throttled_user(world: World, connections: int, quota: dict[str, float]) -> None:
     """A user who has exceeded a quota keeps sending large requests, while another one writes large records."""
     user, flood, target = f"guest-{'-'.join(quota)}", Flood(), world.target
