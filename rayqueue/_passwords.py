@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 import re
 
 # Azure's URIs have the name of the container in the place of a user. A password can contain slashes.
 _USER_INFO = re.compile(r"(?<!abfs)(?<!abfss)://[^\s/]*@|://[^\s/:]*:\S{0,512}@")
 _QUERY = re.compile(r"(://[^\s?#]{0,512}[?#])[^\s'\"]+")
-# A password in a command line, in an environment variable, in a connection string or in the query of a URI.
+# A password in a command line, in an environment variable, in a connection string or in the query of a URI. The quote
+# that opens an advised command does not end a password.
 _NAMED_PASSWORD = re.compile(
     r"""((?i:password|passwd|secret\w{0,16}|signature)=|(?:--|[?&])token=|_TOKEN=|--[a-z-]{0,32}password\ )
-        ("[^"\n]{0,512}"|'[^'\n]{0,512}'|(?!\.\.\.)[^\s&;'"]+)""",
+        ("[^"\n]{0,512}"|'[^'\n]{0,512}'(?!rayqueue\ )|(?!\.\.\.)[^\s&;'"]+)""",
     re.VERBOSE,
 )
 
@@ -32,3 +34,10 @@ def looks_like_password(word: str) -> bool:
 def without_secrets(text: str) -> str:
     """Hides the user, the password and the query of each URI in a text."""
     return _QUERY.sub(r"\1***", _USER_INFO.sub("://***@", text))
+
+
+class PasswordHidingFormatter(logging.Formatter):
+    """Applies `without_passwords` to each log record, including the traceback of an error from another library."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return without_passwords(super().format(record))

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 from click.testing import CliRunner
 
 from rayqueue._internal import error_text
+from rayqueue._internal.commands import advised
+from rayqueue._passwords import PasswordHidingFormatter
 from rayqueue.cli.main import RootGroup
 from rayqueue.errors import ConfigError, SchemaMismatch
 from rayqueue.protocol.dead_letters import error_report
@@ -39,6 +43,17 @@ def test_password_is_hidden(template: str) -> None:
         texts = [function(error) for function in (*functions, error_report)]
     texts += [str(ConfigError(message)), repr(SchemaMismatch(message, field="x"))]
     assert [text for text in texts if PASSWORD in text or "***" not in text] == []
+
+
+def test_log_hides_the_password_in_a_traceback() -> None:
+    error = OSError(f"Failed to reach https://deploy:{PASSWORD}@packages.example")
+    record = logging.makeLogRecord({"msg": "The upload failed", "exc_info": (OSError, error, None)})
+    assert "https://***@packages.example" in PasswordHidingFormatter().format(record)
+
+
+def test_name_that_looks_like_the_start_of_a_password_leaves_the_advice_intact() -> None:
+    command = advised("group delete", "password=")
+    assert command in str(ConfigError(f"Group 'password=' is empty. Run {command}."))
 
 
 def test_command_line_hides_the_password_in_an_unexpected_error() -> None:
