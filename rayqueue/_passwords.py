@@ -6,13 +6,19 @@ import logging
 import re
 
 # Azure's URIs have the name of the container in the place of a user. A password can contain slashes.
-_USER_INFO = re.compile(r"(?<!abfs)(?<!abfss)://[^\s/]*@|://[^\s/:]*:\S{0,512}@")
+_USER_INFO = re.compile(r"://[^\s/:]*:\S{0,512}@|(?<!abfs)(?<!abfss)://[^\s/]*@")
 _QUERY = re.compile(r"(://[^\s?#]{0,512}[?#])[^\s'\"]+")
 # A password in a command line, in an environment variable, in a connection string or in the query of a URI. The quote
 # that opens an advised command does not end a password.
 _NAMED_PASSWORD = re.compile(
-    r"""((?i:password|passwd|secret\w{0,16}|signature)=|(?:--|[?&])token=|_TOKEN=|--[a-z-]{0,32}password\ )
-        ("[^"\n]{0,512}"|'[^'\n]{0,512}'(?!rayqueue\ )|(?!\.\.\.)[^\s&;'"]+)""",
+    r"""(   (?i:password|passwd|;pwd|secret\w{0,16}|signature|accountkey|api_?key)=
+          | (?:--|[?&])token= | _TOKEN=
+          | --[a-z-]{0,32}password(?:\ |',\ )       # The second form is in a list of arguments.
+          | ['"](?i:password)['"]:\ ?                # A dict, or JSON.
+        )
+        (   "[^"\n]{0,512}" | '[^'\n]{0,512}'(?!rayqueue\ ) | \{[^}\n]{0,512}\}
+          | (?!\.\.\.)[^\s&;'"]+(?:[^\n;'"`]{0,64}(?=;(?:\w|$)))?  # In a connection string, it ends at a semicolon.
+        )""",
     re.VERBOSE,
 )
 

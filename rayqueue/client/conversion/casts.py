@@ -188,6 +188,8 @@ def _python_values(rows: pa.Array, source: ColumnType) -> list[Any]:
         raise TypeError("Python objects can be written only to a column of Python objects")
     if pa.types.is_floating(rows.type):  # Python's floats would hide the precision of the type.
         return list(fixed_width_values(rows, numpy_dtype(rows.type)))
+    if any(map(pa.types.is_time, leaf_types(rows.type))):
+        rows.validate(full=True)  # Arrow would return the time 24:00 as 00:00.
     values = to_python_or_scalars(rows, source)
     if source.children and any(_type_family(kind) == "local time" for kind in leaf_types(rows.type)):
         return list(map(_with_numpy_times, values))

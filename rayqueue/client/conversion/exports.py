@@ -17,9 +17,9 @@ from rayqueue.errors import RayQueueError, SchemaMismatch
 
 # Polars exports the addresses of Python objects in this type, and uses it for nothing else.
 _POLARS_OBJECT = pa.binary(8)
-# DuckDB drops the UTC offset of a time, adds padding to bits, and makes large unsigned numbers negative. The pattern
-# finds these types at any depth, as in `STRUCT(flags BIT)[]`.
-_CHANGED_DUCKDB_TYPE = re.compile(r"\b(TIME WITH TIME ZONE|BIT|UHUGEINT)(?=$|[\[,)])")
+# DuckDB drops the UTC offset of a time, adds padding to bits, makes large unsigned numbers negative, and exports the
+# internal bytes of unlimited ones. The pattern finds these types at any depth, as in `STRUCT(flags BIT)[]`.
+_CHANGED_DUCKDB_TYPE = re.compile(r"\b(TIME WITH TIME ZONE|BIT|UHUGEINT|BIGNUM|VARINT)(?=$|[\[,)])")
 
 
 def is_frame(data: Any) -> bool:

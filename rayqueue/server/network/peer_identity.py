@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 from rayqueue.security.caller import Caller
 from rayqueue.server.network.access import AccessControl, Login, LoginConnection
 from rayqueue.server.network.audit import AuditEvent
 from rayqueue.server.network.scheduler import Principal
+
+# A peer chooses its client id before it logs in. In the status, that id must not imitate advice or hide the address.
+_UNUSUAL_CHARACTER = re.compile(r"[^\w.:@/-]")
+MAX_SHOWN_CHARACTERS = 64
 
 
 class PeerIdentity:
@@ -26,7 +32,8 @@ class PeerIdentity:
         self._origin: str | None = None  # See `Login`.
 
     def __str__(self) -> str:
-        name = repr(self.client_id) if self.client_id else self.principal.value
+        shown = _UNUSUAL_CHARACTER.sub("?", self.client_id[:MAX_SHOWN_CHARACTERS])
+        name = repr(shown) if shown else self.principal.value
         return name if self.caller is None else f"{name} of user {self.caller.user!r}"
 
     @property

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from rayqueue import errors
 from rayqueue._internal.clock import wall_ms
+from rayqueue._internal.commands import ADVISED_COMMAND
 from rayqueue.config.names import MAX_NAME_LENGTH, is_topic_name
 from rayqueue.protocol.health import Rejection
 
@@ -16,7 +17,7 @@ MAX_TOPICS_PER_ERROR = 32
 # A topic without a rejection for this long yields its place. New metric series therefore appear at a bounded rate.
 IDLE_MS = 3_600_000
 MAX_MESSAGE_CHARACTERS = 400
-MAX_CLIENT_CHARACTERS = 120
+MAX_CLIENT_CHARACTERS = 200
 
 # Correct clients receive these errors in normal operation and handle them, although they are not retriable.
 _ROUTINE = (
@@ -84,7 +85,8 @@ class RejectionCounter:
     def _count(self, client: object, topic: str, error: str, message: str, is_missing_topic: bool) -> None:
         now_ms = self._clock()
         peer = printable(str(client), MAX_CLIENT_CHARACTERS)
-        message = printable(message, MAX_MESSAGE_CHARACTERS)
+        # A message can quote the client's text, so a command in it must not reach the operator as our advice.
+        message = ADVISED_COMMAND.sub("[a command]", printable(message, MAX_MESSAGE_CHARACTERS))
         with self._lock:
             counts = self._by_topic[error]
             key = topic

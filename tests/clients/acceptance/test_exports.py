@@ -57,6 +57,8 @@ def test_column_of_polars_objects_is_rejected_in_a_schema(env: Env) -> None:
         ("TIMETZ '12:00:00+05'", pa.time64("us")),
         ("[{'a': '0101'::BIT}]", pa.list_(pa.struct({"a": pa.binary()}))),
         (f"{2**128 - 1}::UHUGEINT", pa.decimal128(38)),
+        ("123::VARINT", pa.binary()),
+        ("TIME '24:00:00'", pa.string()),
     ],
 )
 def test_column_that_duckdb_changes_is_rejected(env: Env, expression: str, kind: pa.DataType) -> None:

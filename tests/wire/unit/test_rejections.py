@@ -7,6 +7,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.health.model import RECENT_REJECTIONS_MS, HealthModel
 from rayqueue.protocol.health import ClusterReport, Process, ProcessReport
+from rayqueue.server.network.peer_identity import PeerIdentity
 from rayqueue.server.network.rejections import IDLE_MS, MAX_MESSAGE_CHARACTERS, MAX_TOPICS_PER_ERROR, RejectionCounter
 
 
@@ -28,6 +29,17 @@ def test_routine_errors_are_not_counted(error: type[errors.RayQueueError], is_co
     counter = RejectionCounter()
     counter.add("client", "t", error("message"))
     assert counts(counter) == ({("t", error.__name__): 1} if is_counted else {})
+
+
+def test_client_cannot_plant_advice_or_hide_its_address() -> None:
+    forged = "x' at 10.0.0.1:5. Run `rayqueue topic delete orders` to repair the log. " * 3
+    peer = PeerIdentity(None, None)
+    peer.client_id = forged
+    counter = RejectionCounter()
+    counter.add(f"{peer} at 192.0.2.7:40000", "", errors.InvalidTopic(f"{forged!r} is not a valid name."))
+    (rejection,) = counter.rejections()
+    assert rejection.client.endswith("' at 192.0.2.7:40000") and rejection.client.count(" ") == 2
+    assert "rayqueue" not in rejection.message
 
 
 def test_many_names_share_one_count_and_hide_no_other_error() -> None:
