@@ -57,7 +57,7 @@ _REPLICATION_PROBLEMS = (
     (
         attrgetter("offline"),
         "Offline partitions",
-        "Bring back a broker that has replicas of the offline partitions. 'rayqueue topic describe TOPIC' lists the replicas.",
+        "Bring back a broker that has the offline partitions. 'rayqueue topic describe TOPIC' lists their replicas.",
     ),
     (
         attrgetter("unclean"),
