@@ -99,6 +99,8 @@ ALL_ROWS = -1
 
 # The limit for collecting records of a topic with many partitions. It bounds the time to partition one topic batch.
 MAX_TOPIC_BATCH_BYTES = 4 << 20
+# A row takes up to this multiple of its size while it is a dict.
+DICT_SIZE_FACTOR = 32
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024
 # Tables are copied together up to this total size. The plain codec joins them first, and must stay in the CPU's cache.
@@ -171,6 +173,7 @@ class ProducerTopic:
         max_request_size: The size up to which the producer fills a request, in bytes.
         max_slice_size: The size up to which the records of `produce` form one batch for a partition, in bytes.
         max_message_size: The size of the largest encoded batch that a server reads, in bytes.
+        keeps_dicts: Whether the rows of `produce` stay Python objects until their batch is partitioned.
         max_batch_size: The size at which a topic batch is full, in bytes.
         age_limit_ms: The age at which a record's timestamp makes it expire, or -1.
         queues: The queue of each partition.
@@ -258,7 +261,8 @@ class ProducerTopic:
         self.max_slice_size = min(config.batch_size, self.max_request_size)  # A request has at least one whole batch.
         self.max_message_size = info.max_request_bytes + SMALL_FRAME_BYTES // 2
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
-        self.max_batch_size = min(batches, config.buffer_memory // 4)
+        self.keeps_dicts = self.typed and self.row_writer is None
+        self.max_batch_size = min(batches, config.buffer_memory // (2 * DICT_SIZE_FACTOR if self.keeps_dicts else 4))
         self.age_limit_ms = age_limit_ms(settings)
         codec = settings.get("compression.type", "producer")
         self.codec: str = config.compression_type if codec == "producer" else codec

@@ -278,11 +278,18 @@ class SendPolicy:
                 continue
             partitions = len(set[int]().union(*(map(_partition_of, one.slices or ()) for one in batches)))
             if partitions >= MIN_ROUND_PARTITIONS:
-                batch_count = max(partitions, MIN_TABLE_ROUND_BATCHES if type(batches[-1]) is TableBatch else 0)
-                full_size = min(batch_count * self._config.batch_size, self._max_round_bytes)
+                full_size = self._full_round_bytes(batches[-1], partitions)
                 # The caller could add no records while the sender held the lock, so the wait starts only now.
                 deadline = now + partitions * ROUND_WAIT_PER_PARTITION_S
                 self._rounds[topic] = Round(batches[-1], deadline, topic.accepted_bytes + full_size)
+
+    def _full_round_bytes(self, last_batch: TopicBatch, partitions: int) -> int:
+        """Returns the size at which the pending batches fill the round after one with this last batch."""
+        if type(last_batch) is TableBatch:
+            partitions = max(partitions, MIN_TABLE_ROUND_BATCHES)
+        elif last_batch.topic.keeps_dicts:
+            return last_batch.topic.max_batch_size  # More dicts would take too much memory.
+        return min(partitions * self._config.batch_size, self._max_round_bytes)
 
     def on_wait(self, topic: ProducerTopic) -> bool:
         """Notes that a caller waits for a pending batch of a topic. Returns whether that can shorten the wait."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import pyarrow as pa
@@ -11,10 +12,11 @@ from hypothesis import strategies as st
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.config.clients import ProducerConfig
 from rayqueue.format.codec import RecordBuffer
 from rayqueue.format.codec.types import RECORD_OVERHEAD
 from rayqueue.format.schema.row_sizes import row_sizes
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.controller import PartitionInfo, TopicInfo
 from tests.clients.simulation.producer import Cluster, SimulatedProducer
 from tests.support.schemas import typed_definition
 
@@ -111,3 +113,14 @@ def test_null_that_exceeds_the_limit_is_rejected(length: int) -> None:
     core, topic = open_topic({"x": pa.list_(pa.uint8(), length)})
     with pytest.raises(WouldBlock):  # The producer checks whether the limit has been raised.
         core.prepare_record(topic, {}, None, None, None, None, None)
+
+
+def test_open_batch_of_dicts_takes_less_memory_than_the_buffer() -> None:
+    row = {f"column{number}": True for number in range(100)}
+    config = ProducerConfig.parse({"buffer.memory": "8MiB", "partitioner": lambda key, count: 0})
+    partitions = [PartitionInfo(number, 0, 0, [0], [0], "host", 1, "") for number in range(100)]
+    topic = ProducerTopic(
+        TopicInfo("t", b"id", typed_definition(dict.fromkeys(row, pa.bool_())), {}, partitions), config
+    )
+    value, size = topic.row_validator.validate_record(row, None)
+    assert topic.max_batch_size // (RECORD_OVERHEAD + size) * sys.getsizeof(value.row) < config.buffer_memory
