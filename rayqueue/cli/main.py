@@ -118,7 +118,7 @@ def _handle_errors() -> Iterator[None]:
             raise
         raise click.UsageError(f"No such option {error.option_name!r}. {hint}", error.ctx) from None
     except click.ClickException as error:
-        error.message = output.for_this_cluster(error.message)
+        error.message = output.for_this_cluster(error.message)  # type: ignore[misc]  # Click has no setter.
         raise
     except (click.exceptions.Exit, click.Abort):
         raise

@@ -683,7 +683,7 @@ class CollectedBatch(TopicBatch):
         if topic.partition_count > 1 or chosen is not None:
             keys = records.keys(topic.partition_position)
             assigned = topic.partitioner.assign_few(keys, chosen or [None] * self.count)
-        owner = weakref.ref(self)
+        owner: weakref.ref[TopicBatch] = weakref.ref(self)
         layout = BatchLayout(topic.schemas.latest)
         slices = []
         for partition, rows in assigned:
@@ -740,7 +740,7 @@ class TableBatch(TopicBatch):
         # Small slices get their rows later, together with those of other tables. Until then they share this one.
         max_small_rows = count * (topic.max_slice_size // 2) // self.size
         max_joined_size = topic.max_joined_size(limit)
-        owner = weakref.ref(self)
+        owner: weakref.ref[TopicBatch] = weakref.ref(self)
         overhead = topic.table_overhead // len(assigned)
         self.uncopied = small = [
             BatchSlice(owner, number, rows, self.size * len(rows) // count, max_joined_size, layout, overhead=overhead)
