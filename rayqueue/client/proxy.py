@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
@@ -36,6 +37,8 @@ log = logging.getLogger("rayqueue.client")
 HOST = "127.0.0.1"
 REFRESH_INTERVAL_S = 2.0
 DOWNSTREAM_WINDOW_BYTES = 4 << 20
+# A client takes the bytes in this buffer for delivered, so a large one would make its requests time out on a slow link.
+RECEIVE_BUFFER_BYTES = 64 << 10
 
 
 class Proxy:
@@ -180,6 +183,7 @@ class _Tunnel(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._client = cast(asyncio.Transport, transport)
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         self._open_tunnels.add(self)
         self._driver.submit(self._open())
 

@@ -51,6 +51,8 @@ Allocator = Callable[[int], Buffer]
 
 # The transport reports backpressure when it has buffered this many unsent bytes.
 WRITE_BUFFER_BYTES = 256 * 1024
+# A call checks this many times within its timeout whether its large request has reached the peer.
+SENDING_CHECKS = 10
 
 _CERTIFICATE_ALERT = re.compile(r"_ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA)")
 _per_thread = threading.local()
@@ -218,6 +220,13 @@ class FramedConnection(asyncio.BufferedProtocol, ABC):
             if not self.closed and not self.transport.is_closing():
                 self.transport.write(piece)
 
+    def undelivered_bytes(self) -> int:
+        """Returns about how many written bytes have not reached the peer's kernel. It is 0 for a closed connection."""
+        if self.closed or self.transport.is_closing():
+            return 0
+        sock = self.transport.get_extra_info("socket")
+        return self.transport.get_write_buffer_size() + (0 if sock is None else framing.unacknowledged_bytes(sock))
+
     def pause_writing(self) -> None:
         self.writable = False
 
@@ -272,6 +281,7 @@ class ClientConnection(FramedConnection):
         address: The peer as "host:port".
         handshake: The peer's response to the handshake.
         error: The reason why the connection closed.
+        on_partial_response: Called when bytes of a large response have arrived, but not yet all of them.
     """
 
     def __init__(self, address: str, client_id: str, allocate: Allocator) -> None:
@@ -279,7 +289,9 @@ class ClientConnection(FramedConnection):
         self.address = address
         self.handshake: HandshakeResponse
         self.error: RayQueueError = BrokerNotAvailable(f"The connection to {address} was closed.")
+        self.on_partial_response: Callable[[], None] = lambda: None
         self._client_id = client_id
+        self._partial_response_at_s = 0.0
         self._next_correlation_id = 0
         self._versions: dict[Api[Any, Any], int] = {}
         self._calls: dict[int, tuple[Api[Any, Any], asyncio.Future[Any]]] = {}
@@ -297,6 +309,9 @@ class ClientConnection(FramedConnection):
     ) -> Response:
         """Sends a request and waits for its response.
 
+        The timeout measures silence. It does not run while large buffers of the request are leaving, because the kernel
+        then detects a silent peer. It restarts while the response, or one to an earlier request, is arriving.
+
         Raises:
             RequestTimeout: No response arrived in time. The request may have taken effect.
             BrokerNotAvailable: The connection closed. The request may have taken effect.
@@ -308,7 +323,10 @@ class ClientConnection(FramedConnection):
         correlation_id = self._new_correlation_id()
         future: asyncio.Future[Response] = loop.create_future()
         self._calls[correlation_id] = api, future
-        timer = loop.call_later(timeout_s, self._expire, correlation_id, timeout_s)
+        if buffers and sum(map(len, buffers)) > SMALL_FRAME_BYTES:
+            timer = loop.call_later(timeout_s / SENDING_CHECKS, self._start_timer_when_sent, correlation_id, timeout_s)
+        else:
+            timer = loop.call_later(timeout_s, self._expire, correlation_id, timeout_s)
         try:
             self.send(api, request, buffers, correlation_id)
             return await future
@@ -351,10 +369,35 @@ class ClientConnection(FramedConnection):
             if self._next_correlation_id not in self._streams:
                 return self._next_correlation_id
 
+    def _start_timer_when_sent(self, correlation_id: int, timeout_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        interval_s = timeout_s / SENDING_CHECKS
+        if correlation_id in self._calls and self.undelivered_bytes():
+            loop.call_later(interval_s, self._start_timer_when_sent, correlation_id, timeout_s)
+        else:
+            loop.call_later(timeout_s - interval_s, self._expire, correlation_id, timeout_s)
+
     def _expire(self, correlation_id: int, timeout_s: float) -> None:
+        if correlation_id not in self._calls:
+            return  # A call cancels only its first timer.
         api, future = self._calls[correlation_id]
-        if not future.done():
+        loop = asyncio.get_running_loop()
+        remaining_s = self._partial_response_at_s + timeout_s - loop.time()
+        if remaining_s > 0 and self._is_receiving_response_up_to(correlation_id):
+            loop.call_later(remaining_s, self._expire, correlation_id, timeout_s)
+        elif not future.done():
             future.set_exception(RequestTimeout(f"{self.address} did not respond to {api.name} in {timeout_s:.3g} s."))
+
+    def _is_receiving_response_up_to(self, correlation_id: int) -> bool:
+        if self._large_frame is None or self._large_frame_filled < RESPONSE_HEADER_END:
+            return False
+        arriving_id: int = RESPONSE_HEADER.unpack_from(self._large_frame, SIZE.size)[0]
+        return arriving_id <= correlation_id
+
+    def input_buffered(self, size: int, nbytes: int) -> None:
+        if self._large_frame is not None:
+            self._partial_response_at_s = asyncio.get_running_loop().time()
+            self.on_partial_response()
 
     def frame_received(self, frame: memoryview, copy: bool) -> None:
         if len(frame) < RESPONSE_HEADER_END:

@@ -219,7 +219,9 @@ class Host:
     def limit_link(self, bytes_per_s: int) -> None:
         """Limits the host's link in each direction until the host is powered off. The rate includes packet headers."""
         assert self._namespaces is not None, f"{self} is not running."
-        token_bucket = f"root tbf rate {8 * bytes_per_s}bit burst 256kb latency 20ms"
+        # The burst also sets the length of the queue, so a full link delays a packet by at most about 0.25 s.
+        burst_bytes = min(256 << 10, bytes_per_s // 4)
+        token_bucket = f"root tbf rate {8 * bytes_per_s}bit burst {burst_bytes} latency 20ms"
         self._switch.configure_network(f"qdisc replace dev {self.name} {token_bucket}", program="tc")
         self._namespaces.configure_network(f"qdisc replace dev eth0 {token_bucket}", program="tc")
 

@@ -399,6 +399,11 @@ class NodeConnection:
 
     # Receiving
 
+    @property
+    def is_receiving(self) -> bool:
+        """Whether only a part of a response has arrived."""
+        return self._large_frame is not None or self._filled > 0
+
     def bytes_received(self, count: int) -> None:
         """Handles `count` new bytes at the start of `receive_buffer`.
 

@@ -29,6 +29,7 @@ from rayqueue.client.admin.queues import delete_queue_request
 from rayqueue.client.admin.settings import requiring_known_settings
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.conversion.serialization import record_too_large
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.client.network.client import Channel, DirectCall, response_of
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -52,7 +53,7 @@ from rayqueue.errors import (
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
 from rayqueue.format.codec import write_message
-from rayqueue.net.framing import Buffer
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import (
     DELETE_TOPICS,
@@ -353,7 +354,7 @@ class QueueCore:
 
     def direct_put(self, put: Put) -> DirectCall | None:
         connection = self._leaders.idle_connection(self._partition, Channel.PRODUCE)
-        if connection is None or not self._idle_producers:
+        if connection is None or not self._idle_producers or self._exceeded_limit(put.items):
             return None
         producer = put.producer = self._idle_producers.pop()
         outcome = put.direct_outcome = Future()
@@ -418,12 +419,24 @@ class QueueCore:
     async def _attempt(self, put: Put) -> None:
         outcome, put.direct_outcome = put.direct_outcome, None
         was_unknown = put.producer is not None and outcome is None
+        if outcome is None and self._exceeded_limit(put.items):
+            await self._metadata.refresh([self.name])  # The limit may have been raised.
+            if limit := self._exceeded_limit(put.items):
+                size = len(put.items.message)
+                raise record_too_large("the items", size, self.name, {"socket.request.max.bytes": limit})
         try:
             response = await (self._send(put) if outcome is None else response_of(outcome))
         except UnsupportedVersion:
             put.producer = None  # The request was not sent.
             raise
         self._handle_produce_response(put, response, was_unknown)
+
+    def _exceeded_limit(self, items: EncodedItems) -> int | None:
+        """Returns `socket.request.max.bytes` if the leader would close the connection instead of reading the items."""
+        topic = self._metadata.topics.get(self.name)
+        if topic is None or len(items.message) <= topic.max_request_bytes + SMALL_FRAME_BYTES // 2:
+            return None
+        return topic.max_request_bytes
 
     async def _send(self, put: Put) -> ProduceResponse:
         await self._put_slots.acquire(self._scheduler)
@@ -499,7 +512,8 @@ class QueueCore:
     async def acquire(self, wanted: ItemRequest, timeout: float | None) -> bool:
         """Waits at most `timeout` seconds for the items, and returns whether `wanted` has them."""
         await self._metadata.bootstrap()
-        await self._fetcher.wait_for_returns()
+        if self._fetcher.arriving_request(wanted) is None:
+            await self._fetcher.wait_for_returns()
         if wanted.provisional and wanted.direct_request is None and len(self._restored) >= wanted.max_records:
             wanted.restored = [self._restored.popleft() for _ in range(wanted.max_records)]
             return True

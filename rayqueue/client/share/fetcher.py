@@ -7,6 +7,8 @@ one at a time.
 After a request or a connection has failed, the member reports its locks to the leader, even if the application reads no
 further record. The leader then lets the member keep those locks, and takes back the records of a lost response without
 counting their delivery.
+
+On a slow link, a response can take longer than the timeout of a call. The next call then continues to wait for it.
 """
 
 from __future__ import annotations
@@ -132,7 +134,7 @@ class ShareFetcher:
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
         self._connections: set[NodeConnection] = set()  # The open connections that have delivered records.
         self._reporting: ScheduledTask[None] | None = None
-        self._requests: set[_Request] = set()  # The requests without a response.
+        self._requests: dict[_Request, None] = {}  # The requests without a response, the oldest first.
         self._is_stopped = False
 
     async def fetch(self, demand: Demand, timeout: float | None) -> None:
@@ -143,6 +145,11 @@ class ShareFetcher:
         """
         scheduler = self._scheduler
         deadline = math.inf if timeout is None else scheduler.now() + timeout
+        if (arriving := self.arriving_request(demand)) is not None:
+            arriving.demand = demand
+            await self._wait_for_response(arriving)
+            if demand.acquired:
+                return
         await self.wait_for_returns()
         while True:
             if self._is_stopped:
@@ -164,6 +171,19 @@ class ShareFetcher:
             if demand.acquired or (scheduler.now() >= deadline and (has_responded or not demand.needs_response)):
                 return
 
+    def arriving_request(self, demand: Demand) -> _Request | None:
+        """Returns the request of an earlier call with the same limits, if its caller has left during the response."""
+        if self._is_stopped or demand.direct_request is not None:
+            return None
+        limits = demand.max_records, demand.min_records, demand.provisional
+        for request in self._requests:
+            message = request.message
+            has_same_limits = (message.max_records, message.min_records, message.provisional) == limits
+            is_usable = request.demand is None and has_same_limits and request.connection.is_receiving
+            if is_usable and all(one.topic_id in self._leaders.topics for one in message.partitions):
+                return request
+        return None
+
     def direct_call(self, partition: GroupPartition, demand: Demand, timeout: float | None) -> DirectCall | None:
         """Returns the call that sends the first request of `fetch` from the caller's thread, or None.
 
@@ -180,7 +200,7 @@ class ShareFetcher:
 
         def begin() -> None:
             demand.direct_request = request
-            self._requests.add(request)
+            self._requests[request] = None
 
         def finish(response: ShareFetchResponse, buffers: Sequence[Buffer]) -> bool:
             if self._is_stopped or response.errors or not response.parts:
@@ -401,7 +421,7 @@ class ShareFetcher:
             self._leaders.disconnect_former_leaders(partitions, request.connection)
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
             request.failures = {key: self._failures[key] for key in partitions if key in self._failures}
-        self._requests.add(request)
+        self._requests[request] = None
         on_response = partial(self._on_response, request)
         self._leaders.send(request.connection, partitions, SHARE_FETCH, message, on_response, wait)
         return request
@@ -415,7 +435,7 @@ class ShareFetcher:
     def _on_response(
         self, request: _Request, response: ShareFetchResponse | RayQueueError, buffers: Sequence[Buffer]
     ) -> None:
-        self._requests.discard(request)
+        self._requests.pop(request, None)
         partitions = request.message.partitions
         acquired = []
         if isinstance(response, ShareFetchResponse) and response.throttle_ms:

@@ -30,7 +30,7 @@ from rayqueue.server.network.memory import MemoryAccount
 from rayqueue.server.network.native import Callback, NativeSession
 from rayqueue.server.network.quotas import ClientQuotaManager
 from rayqueue.server.network.rejections import RejectionCounter
-from rayqueue.server.network.scheduler import FairScheduler
+from rayqueue.server.network.scheduler import FairScheduler, Principal
 from rayqueue.server.network.stream import TlsStream
 
 log = logging.getLogger(__name__)
@@ -135,8 +135,14 @@ class Server:
         return f"Server({self.identity.role}, port {self.port}, {len(self._connections)} connections)"
 
     def set_limits(self, max_request_bytes: int, max_in_flight: int, queued_max_bytes: int) -> None:
-        """Changes the limits. An open connection keeps its `max_in_flight`, which its client has been sent."""
+        """Changes the limits. An open connection keeps its `max_in_flight`, which its client has been sent.
+
+        It also keeps a larger frame size, so that a batch in flight gets a typed error from the leader.
+        """
         self.max_client_frame_bytes = max_request_bytes + SMALL_FRAME_BYTES
+        for connection in self._connections:
+            if connection.peer.principal is not Principal.NONE:
+                connection.max_frame_bytes = max(connection.max_frame_bytes, self.max_client_frame_bytes)
         self.max_in_flight = max_in_flight
         self.memory.limit_bytes = queued_max_bytes
         self.memory.update()

@@ -30,6 +30,8 @@ CONNECT_TIMEOUT_S = 3.0
 VERIFY_TIMEOUT_S = 15.0
 # The leader may send this many bytes ahead of what the follower has written.
 CREDIT_BYTES = 32 << 20
+# While a response is arriving, the follower sends this many requests within `replica.socket.timeout.ms`.
+PROGRESS_REPORTS = 5
 
 
 class ReplicaFetcher:
@@ -52,6 +54,7 @@ class ReplicaFetcher:
         identity = FollowerIdentity(context.broker_id, context.incarnation, session_number)
         self._request = ReplicateRequest([], [], [], CREDIT_BYTES, identity)
         self._acks: dict[int, ReplicaAck] = {}
+        self._next_report_s = 0.0
         context.spawn(self._connect(connector))
 
     def subscribe(self, follower: Follower) -> int:
@@ -94,6 +97,7 @@ class ReplicaFetcher:
                 return
             request, self._request = self._request, ReplicateRequest([], [], [], 0)
             self._correlation_id = connection.subscribe(REPLICATE, request, self._on_response)
+            connection.on_partial_response = self._report_progress
         except RayQueueError as error:
             self._fail(error)
 
@@ -112,6 +116,14 @@ class ReplicaFetcher:
             self._acks.clear()
             self._request = ReplicateRequest([], [], [], 0)
             connection.send(REPLICATE, request, correlation_id=self._correlation_id)
+
+    def _report_progress(self) -> None:
+        """Sends an empty request, because the leader removes a silent follower from the ISR."""
+        assert self._connection is not None
+        now_s = self._context.loop.time()
+        if now_s >= self._next_report_s:
+            self._next_report_s = now_s + self._context.config.replica_socket_timeout_ms / 1000 / PROGRESS_REPORTS
+            self._connection.send(REPLICATE, ReplicateRequest([], [], [], 0), correlation_id=self._correlation_id)
 
     def _on_response(self, response: ReplicateResponse, buffers: list[Buffer]) -> None:
         for position, part in enumerate(response.parts):

@@ -30,6 +30,7 @@ from rayqueue.errors import (
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.metadata.records import GroupConfigRecord, Record, SettingsRecord
 from rayqueue.metadata.state import ClusterState
+from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.controller import DeleteTopicsRequest
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.replica import ProduceBatch
@@ -60,6 +61,8 @@ MAX_SHARE_PARTITIONS = 100_000
 MAX_WAIT_S = 30.0
 # A share partition that was fenced is loaded again after this time, so that two leaders do not take turns quickly.
 QUEUE_RELOAD_DELAY_S = 0.1
+# The leader checks the progress of a large response at this interval.
+DOWNLOAD_CHECK_INTERVAL_S = 0.25
 
 
 class ShareSession:
@@ -549,6 +552,9 @@ class SharePartitionManager:
             await asyncio.sleep(0)
         if quotas is not None:
             quotas.record(QuotaType.FETCH, result.size)
+        if result.size > SMALL_FRAME_BYTES:
+            locks = [(one.share, one.records) for one in result.deliveries]
+            self._context.spawn(_restart_locks_during_download(session, locks))
         return result
 
     async def _load(
@@ -746,6 +752,27 @@ def _check_batch_size(size: int, limit: int) -> None:
 
 def _count(ranges: Iterable[AcquiredRecords]) -> int:
     return sum(one.end_offset - one.first_offset for one in ranges)
+
+
+async def _restart_locks_during_download(
+    session: ShareSession, locks: Sequence[tuple[ActiveSharePartition, AcquiredRecords]]
+) -> None:
+    """Restarts the locks of a response for as long as its bytes keep reaching the member.
+
+    The member can neither renew nor acknowledge records that are still on a slow link. Later responses extend nothing.
+    """
+    await asyncio.sleep(DOWNLOAD_CHECK_INTERVAL_S)
+    remaining = undelivered = session.connection.undelivered_bytes()
+    while remaining > 0:
+        await asyncio.sleep(DOWNLOAD_CHECK_INTERVAL_S)
+        previous, undelivered = undelivered, session.connection.undelivered_bytes()
+        if session.closed:
+            return
+        if undelivered < previous:
+            remaining -= previous - undelivered
+            for share, records in locks:
+                if share.is_serving:
+                    share.serving_machine().confirm_delivery(session.member_id, records, share.now())
 
 
 def _difference(ranges: list[AcquiredRecords], parts: list[AcquiredRecords]) -> Iterable[AcquiredRecords]:
