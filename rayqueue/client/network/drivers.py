@@ -63,6 +63,8 @@ WAIT_SLICE_S = 0.25
 TIMEOUT_MARGIN_S = 1.0
 
 MAX_PIECES_PER_SEND = 512  # The kernel's limit is 1,024.
+# A TLS socket reports nothing as sent until it has sent all of its argument, which would hide a slow link's progress.
+MAX_TLS_SEND_BYTES = 64 << 10
 MAX_READS_PER_EVENT = 64
 _NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -227,8 +229,10 @@ class SocketTransport:
         assert sock is not None
         try:
             while unsent:
-                if self._tls or len(unsent) == 1:
-                    sent = sock.send(unsent[0], 0 if self._tls else _NO_SIGNAL)
+                if self._tls:
+                    sent = sock.send(memoryview(unsent[0])[:MAX_TLS_SEND_BYTES])
+                elif len(unsent) == 1:
+                    sent = sock.send(unsent[0], _NO_SIGNAL)
                 else:
                     sent = sock.sendmsg(list(islice(unsent, MAX_PIECES_PER_SEND)), (), _NO_SIGNAL)
                 self.unsent_bytes -= sent

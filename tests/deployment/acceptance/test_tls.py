@@ -73,6 +73,16 @@ def test_blocking_clients(settings, topic, group, mapped_reads):
         assert admin.describe_group(group).lag == 0
 
 
+def test_producer_sees_the_progress_of_a_large_request(settings, topic, monkeypatch):
+    """A TLS socket reports only complete writes, so a large one would time out on a slow link."""
+    send = ssl.SSLSocket.send
+    sizes = []
+    monkeypatch.setattr(ssl.SSLSocket, "send", lambda sock, data: sizes.append(len(data)) or send(sock, data))
+    with rayqueue.Producer(settings) as producer:
+        producer.produce(topic, VALUES[0]).result(TIMEOUT)
+    assert max(sizes) <= 64 << 10
+
+
 @pytest.mark.slow
 def test_asyncio_clients(settings, topic, group):
     async def main():
