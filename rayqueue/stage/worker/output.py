@@ -104,8 +104,7 @@ class OutputProducer(InternalProducer):
         """Raises `RecordTooLarge` if the dead-letter topic would reject a letter."""
         assert self._spec.dead_letter_topic is not None
         topic = self.find_target(self._spec.dead_letter_topic)
-        check = partial(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
-        self._check_current(topic, check)
+        self.call_core(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
 
     def _check_current(self, topic: ProducerTopic, check: Callable[[], object]) -> None:
         with suppress(*_REJECTIONS):

@@ -22,6 +22,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.ingest.target import Target
+from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.waiting import ClusterWait
@@ -176,6 +177,17 @@ def test_result_does_not_fail_for_a_setting_that_was_removed(env: Env) -> None:
         target = producer.find_target(spec.targets[0])
         env.admin.alter_topic_config(target.name, {"cleanup.policy": "delete"})
         assert producer.convert_result(target, [{"n": 1}], None).num_rows == 1
+
+
+def test_letter_is_checked_against_the_current_limit(env: Env) -> None:
+    letters = env.topic(config={"max.message.bytes": 10_000})
+    spec = new_spec(env, len, count=0, dead_letter_topic=letters)
+    letter = RecordContent(key=None, value=bytes(20_000), headers=[])
+    with OutputProducer(spec, spec.connection) as producer:
+        with pytest.raises(errors.RecordTooLarge):
+            producer.check_letter(letter)
+        env.admin.alter_topic_config(letters, {"max.message.bytes": 30_000})
+        producer.check_letter(letter)
 
 
 @pytest.mark.parametrize(("config", "fields"), REJECTED_ROWS)
