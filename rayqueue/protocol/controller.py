@@ -129,7 +129,7 @@ class TopicInfo(ApiMessage):
         queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
             setting.
         is_restored: Whether the topic has come from the files of another cluster, without its groups.
-        max_request_bytes: The cluster's `socket.request.max.bytes`. For a broker of release 0.6, it is the default.
+        max_request_bytes: The cluster's `socket.request.max.bytes`. For a broker of release 0.6, it is 0.
     """
 
     name: str
@@ -144,7 +144,7 @@ class TopicInfo(ApiMessage):
     is_read_only: bool = False
     queue_format: str = ""
     is_restored: bool = False
-    max_request_bytes: Annotated[int, Since(6, ignorable=True)] = 100 << 20
+    max_request_bytes: Annotated[int, Since(6, ignorable=True)] = 0
 
     @property
     def is_queue(self) -> bool:

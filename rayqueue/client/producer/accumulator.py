@@ -97,6 +97,8 @@ Rules = tuple[int, dict[str, int]]
 # The row number with which a waiter waits for all records of a topic batch.
 ALL_ROWS = -1
 
+# The default of the cluster's `socket.request.max.bytes`.
+DEFAULT_MAX_REQUEST_BYTES = 100 << 20
 # The limit for collecting records of a topic with many partitions. It bounds the time to partition one topic batch.
 MAX_TOPIC_BATCH_BYTES = 4 << 20
 # A row takes up to this multiple of its size while it is a dict.
@@ -251,15 +253,15 @@ class ProducerTopic:
         if self.schema.version != self.schemas.latest:
             self._adopt_schema()
         self.partition_count = len(info.partitions)
-        self.server_limits = {
-            "socket.request.max.bytes": info.max_request_bytes,
-            "max.message.bytes": int(settings.get("max.message.bytes", 1 << 20)),
-        }
+        max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
+        # A broker of release 0.6 omits the cluster's limit, but it has rejected any larger `max.message.bytes`.
+        max_request_bytes = info.max_request_bytes or max(DEFAULT_MAX_REQUEST_BYTES, max_message_bytes)
+        self.server_limits = {"socket.request.max.bytes": max_request_bytes, "max.message.bytes": max_message_bytes}
         self.max_record_size = min(*self.server_limits.values(), config.buffer_memory)
         # The other half is for what the sizes of the records omit, such as padding and the headers of the batches.
-        self.max_request_size = min(config.max_request_size, info.max_request_bytes // 2)
+        self.max_request_size = min(config.max_request_size, max_request_bytes // 2)
         self.max_slice_size = min(config.batch_size, self.max_request_size)  # A request has at least one whole batch.
-        self.max_message_size = info.max_request_bytes + SMALL_FRAME_BYTES // 2
+        self.max_message_size = max_request_bytes + SMALL_FRAME_BYTES // 2
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.keeps_dicts = self.typed and self.row_writer is None
         self.max_batch_size = min(batches, config.buffer_memory // (2 * DICT_SIZE_FACTOR if self.keeps_dicts else 4))

@@ -12,8 +12,10 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from datetime import datetime
+from datetime import date, datetime
 from functools import partial
+from numbers import Number
+from types import NoneType
 from typing import Any
 
 import numpy as np
@@ -81,6 +83,8 @@ SCHEMA_REFRESH_INTERVAL_S = 1.0
 
 # These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
 _REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
+# Reading a value of these types does not change it.
+_PLAIN_TYPES = (NoneType, str, bytes, bytearray, Number, date, np.ndarray, np.generic, pa.Table, pa.RecordBatch)
 
 
 class WouldBlock(Exception):
@@ -192,7 +196,7 @@ class ProducerCore:
         """
         if topic.typed:
             self._check_schema_is_current(topic)
-        given_value, given_headers = value, headers
+        given_value, given_key, given_headers = value, key, headers
         limits = topic.server_limits
         validator = topic.row_validator
         try:
@@ -223,7 +227,7 @@ class ProducerCore:
                 raise record_too_large("the record", size, topic.name, limits | memory_limit)
         except _REJECTIONS as error:
             rules = validator.schema.version, limits
-            self._check_for_newer_metadata(topic, rules, [given_value, given_headers], error)
+            self._check_for_newer_metadata(topic, rules, [given_value, given_key, given_headers], error)
             raise
         if topic.partition_function is not None and partition is None:
             if topic.partition_column is None:
@@ -248,8 +252,10 @@ class ProducerCore:
         Raises:
             WouldBlock: The caller should wait for the metadata, and convert the data again if `rules` are outdated.
         """
-        depends_on_rules = isinstance(error, RecordTooLarge) or (topic.typed and isinstance(error, SchemaMismatch))
-        if depends_on_rules and _can_be_read_again(data):
+        is_too_large = isinstance(error, RecordTooLarge)
+        depends_on_rules = is_too_large or (topic.typed and isinstance(error, SchemaMismatch))
+        has_own_serializer = callable(self._config.key_serializer) or callable(self._config.value_serializer)
+        if depends_on_rules and _can_be_read_again(data, was_serialized=is_too_large and has_own_serializer):
             raise WouldBlock(partial(self._wait_for_newer_rules, topic, rules, error))
         self._scheduler.call_soon(self._metadata.request_update)
 
@@ -334,8 +340,8 @@ class ProducerCore:
         accumulator = self.accumulator
         waiter: Future[None] = Future()
         accumulator.memory_waiters[waiter] = batch
-        self.sender.run()  # Open batches stop lingering and return their unused memory while a caller waits.
         try:
+            self.sender.run()  # Open batches stop lingering and return their unused memory while a caller waits.
             if not await self._scheduler.wait(waiter, timeout):
                 raise BufferFull(
                     f"The buffer (buffer.memory={self._config.buffer_memory}) stayed full for max.block.ms="
@@ -617,8 +623,12 @@ def partition_without_keys(batches: list[TableBatch]) -> int | None:
     return None
 
 
-def _can_be_read_again(data: Any) -> bool:
-    """Returns whether a second conversion finds the same data. The first one may have consumed a stream."""
+def _can_be_read_again(data: Any, was_serialized: bool) -> bool:
+    """Returns whether a second conversion finds the same data. The first one may have consumed a stream.
+
+    With `was_serialized`, a function of the user has received the data. It can consume any object that is not plain
+    data. For example, a second call of `lambda upload: upload.file.read()` returns an empty value.
+    """
     remaining = [data]
     seen = set()
     while remaining:
@@ -627,6 +637,9 @@ def _can_be_read_again(data: Any) -> bool:
             if id(value) not in seen:
                 seen.add(id(value))
                 remaining += value.values() if isinstance(value, Mapping) else value
+        elif was_serialized:
+            if not isinstance(value, _PLAIN_TYPES):
+                return False
         elif isinstance(value, Iterator) or (hasattr(value, "__arrow_c_stream__") and not hasattr(value, "__len__")):
             return False
     return True

@@ -781,7 +781,7 @@ def explain_delay(batch: TopicBatch) -> str:
 
 def _request_too_large(topic: ProducerTopic, size: int) -> RecordTooLarge:
     """Returns the error for a batch that a server would not read, usually because its limit has been lowered."""
-    limits = {"socket.request.max.bytes": topic.info.max_request_bytes}
+    limits = {"socket.request.max.bytes": topic.server_limits["socket.request.max.bytes"]}
     return record_too_large("a batch", size, topic.name, limits)
 
 

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import io
+import pickle
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from rayqueue.client.network.scheduler import ScheduledTask
-from rayqueue.client.producer.accumulator import TableBatch
+from rayqueue.client.producer.accumulator import ProducerTopic, TableBatch
 from rayqueue.client.producer.core import MEMORY_GRANT_S, WouldBlock
+from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import BufferFull, RecordTooLarge
 from rayqueue.format.codec import partition_of
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.protocol.controller import TopicInfo
 from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer
-from tests.clients.simulation.test_producer import connected, record_counts
+from tests.clients.simulation.test_producer import connected, interrupt, record_counts
 
 ONE_MEGABIT = 125_000
 
@@ -150,6 +157,20 @@ def test_caller_that_stops_waiting_lets_the_next_one_continue(end: str) -> None:
     assert small.done and small.error is None
 
 
+def test_caller_whose_wait_is_interrupted_at_its_start_gets_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, producer = with_full_buffer()
+    (batch,) = producer.prepare_table([bytes(100_000)])
+    with pytest.raises(WouldBlock) as blocked:
+        producer.core.append(batch)
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(producer.core.sender, "run", interrupt)
+        blocked.value.wait(60).send(None)
+
+    cluster.frozen.clear()
+    producer.flush()
+
+
 def test_memory_of_a_caller_that_never_returns_is_freed() -> None:
     cluster, producer = with_full_buffer()
     _, task = start_waiting(producer, 100_000)
@@ -264,6 +285,32 @@ def test_raised_limit_applies_at_once(limit: str, form: str) -> None:
     producer.flush()
 
     assert future.exception(0) is None
+
+
+def test_raised_limit_applies_to_the_result_of_a_serializer() -> None:
+    cluster, producer = connected(value_serializer=pickle.dumps)
+    cluster.topic_config = {"max.message.bytes": "3000000"}
+
+    future = producer.produce({"steps": [np.zeros(2_000_000, np.uint8)]})
+    producer.flush()
+
+    assert future.exception(0) is None
+
+
+@pytest.mark.parametrize("role", ["key", "value"])
+def test_serializer_that_has_consumed_a_large_object_does_not_run_again(role: str) -> None:
+    producer = SimulatedProducer(Cluster(), **{f"{role}_serializer": lambda upload: upload.file.read()})
+    upload = SimpleNamespace(file=io.BytesIO(bytes(2_000_000)))
+
+    with pytest.raises(RecordTooLarge):
+        producer.produce(**{role: upload})
+
+
+def test_topic_limit_applies_if_a_broker_of_release_0_6_omits_the_limit_of_the_cluster() -> None:
+    info = TopicInfo(TOPIC, bytes(16), UNTYPED, {"max.message.bytes": str(200 << 20)}, [])
+    topic = ProducerTopic(info, ProducerConfig.parse({"buffer_memory": "1GiB"}))
+
+    assert topic.max_record_size == 200 << 20 < topic.max_message_size
 
 
 # A topic that was created again
