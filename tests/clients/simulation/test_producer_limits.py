@@ -223,7 +223,7 @@ def test_single_records_count_with_their_objects() -> None:
 def test_small_buffer_holds_the_records_of_a_steady_caller() -> None:
     cluster, producer = connected(buffer_memory=1 << 20, max_block_ms=10)
     cluster.frozen.update(LEADERS)
-    for _ in range(3000):
+    for _ in range(2000):  # With a batch for each record, the buffer would be full after about 600.
         producer.produce(bytes(100))
         producer.advance(0.001)
 
