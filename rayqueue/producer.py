@@ -20,7 +20,7 @@ from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import CollectedBatch, OnDelivery, ProducerTopic, TableBatch
-from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.core import PreparedRecord, ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.table_stream import TableStream
@@ -136,7 +136,6 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             self._reopen_after_fork()
             state, partition = self._call(partial(self._core.find_topic, topic, partition))
-        future_type = self._future_type
         # Most records need only this step. `client.producer.accumulator` explains why it needs no lock.
         if (
             state.accepts_arguments
@@ -147,14 +146,24 @@ class BaseProducer(ABC, Generic[DriverT]):
             stored = value if (writer := state.row_writer) is None else writer.encode(value)
             row = records.append(stored, key, partition, headers, timestamp, on_delivery, state.max_record_size)
             if row >= 0:
-                return future_type(batch, row)
+                return self._future_type(batch, row)
 
         try:
             record = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
         except WouldBlock:
             arguments = (state, value, key, partition, headers, timestamp, on_delivery)
             record = self._call(partial(self._core.prepare_record, *arguments))
+        return self._append_record(state, record, on_delivery)
+
+    def _append_record(
+        self, state: ProducerTopic, record: PreparedRecord, on_delivery: OnDelivery | None
+    ) -> RecordFuture:
+        """Adds a record that needed Python code to the open batch, or to a new one."""
         value, key, partition, headers, timestamp, size = record
+        if size > state.max_record_size:
+            resume = partial(self._append_record, state, record, on_delivery)
+            self._call(partial(self._core.check_size, state, size, resume))
+        future_type = self._future_type
         version = value.schema.version if state.typed else UNTYPED_VERSION
         while (batch := state.open_batch) is not None and (records := batch.records) is not None:
             if batch.schema_version != version:

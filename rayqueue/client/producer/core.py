@@ -86,6 +86,9 @@ _REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
 # Reading a value of these types does not change it.
 _PLAIN_TYPES = (NoneType, str, bytes, bytearray, Number, date, np.ndarray, np.generic, pa.Table, pa.RecordBatch)
 
+# The value, the key, the partition, the headers, the timestamp and the size for `RecordBuffer.append`.
+PreparedRecord = tuple[Any, bytes | None, int | None, Any, int | None, int]
+
 
 class WouldBlock(Exception):
     """Signals that a call must wait for metadata or for memory. The call has not accepted any record.
@@ -185,19 +188,15 @@ class ProducerCore:
         headers: Headers | None,
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
-    ) -> tuple[Any, bytes | None, int | None, Any, int | None, int]:
-        """Validates and serializes the arguments of `Producer.produce`.
-
-        Returns:
-            The value, the key, the partition, the headers, the timestamp and the size for `RecordBuffer.append`.
+    ) -> PreparedRecord:
+        """Validates and serializes the arguments of `Producer.produce`. The caller then applies `check_size`.
 
         Raises:
-            WouldBlock: The schema or a limit may be outdated.
+            WouldBlock: The schema may be outdated.
         """
         if topic.typed:
             self._check_schema_is_current(topic)
-        given_value, given_key, given_headers = value, key, headers
-        limits = topic.server_limits
+        given = value
         validator = topic.row_validator
         try:
             size = RECORD_OVERHEAD
@@ -221,13 +220,9 @@ class ProducerCore:
                 for name, content in headers:
                     size += HEADER_OVERHEAD + len(name.encode()) + len(content or b"")
             if size > topic.max_record_size and topic.typed:
-                size += validator.stored_size(given_value, value, value_size, topic.max_record_size) - value_size
-            if size > topic.max_record_size:
-                memory_limit = {"buffer.memory": self._config.buffer_memory}
-                raise record_too_large("the record", size, topic.name, limits | memory_limit)
+                size += validator.stored_size(given, value, value_size, topic.max_record_size) - value_size
         except _REJECTIONS as error:
-            rules = validator.schema.version, limits
-            self._check_for_newer_metadata(topic, rules, [given_value, given_key, given_headers], error)
+            self._check_for_newer_metadata(topic, (validator.schema.version, topic.server_limits), given, error)
             raise
         if topic.partition_function is not None and partition is None:
             if topic.partition_column is None:
@@ -239,6 +234,17 @@ class ProducerCore:
         if timestamp is not None:
             timestamp = timestamp_ms(timestamp)
         return value, key, partition, headers, timestamp, size
+
+    def check_size(self, topic: ProducerTopic, size: int, resume: Callable[[], Any] | None = None) -> None:
+        """Checks the size of a prepared record. It is a separate step, so that no serializer runs twice.
+
+        Raises:
+            WouldBlock: The record is too large. The wait raises `RecordTooLarge` unless the limits have changed.
+        """
+        if size > topic.max_record_size:
+            limits = topic.server_limits | {"buffer.memory": self._config.buffer_memory}
+            error = record_too_large("the record", size, topic.name, limits)
+            raise WouldBlock(partial(self._wait_for_newer_rules, topic, topic.rules, error), resume)
 
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):

@@ -434,9 +434,8 @@ class QueueCore:
     def _exceeded_limit(self, items: EncodedItems) -> int | None:
         """Returns `socket.request.max.bytes` if the leader would close the connection instead of reading the items."""
         topic = self._metadata.topics.get(self.name)
-        if topic is None or len(items.message) <= topic.max_request_bytes + SMALL_FRAME_BYTES // 2:
-            return None
-        return topic.max_request_bytes
+        limit = 0 if topic is None else topic.max_request_bytes  # A broker of release 0.6 omits it.
+        return limit if limit and len(items.message) > limit + SMALL_FRAME_BYTES // 2 else None
 
     async def _send(self, put: Put) -> ProduceResponse:
         await self._put_slots.acquire(self._scheduler)

@@ -104,7 +104,9 @@ class OutputProducer(InternalProducer):
         """Raises `RecordTooLarge` if the dead-letter topic would reject a letter."""
         assert self._spec.dead_letter_topic is not None
         topic = self.find_target(self._spec.dead_letter_topic)
-        self.call_core(self.core.prepare_record, topic, letter.value, letter.key, None, letter.headers, None, None)
+        arguments = letter.value, letter.key, None, letter.headers, None, None
+        *_, size = self.call_core(self.core.prepare_record, topic, *arguments)
+        self.call_core(self.core.check_size, topic, size)
 
     def _check_current(self, topic: ProducerTopic, check: Callable[[], object]) -> None:
         with suppress(*_REJECTIONS):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import re
 import weakref
 from collections.abc import Iterable, Iterator
@@ -199,6 +200,17 @@ def test_open_producer_accepts_a_record_after_the_advice_was_followed(env: Env, 
     Cli(env.servers).follow(rejected.value, "alter-config")
 
     write(topic, data).result(TIMEOUT)
+
+
+def test_raised_limit_applies_to_a_value_that_can_be_serialized_only_once(env: Env) -> None:
+    topic = env.topic()
+    producer = env.producer(value_serializer=io.BytesIO.read)
+    producer.produce(topic, io.BytesIO(b"first")).result(TIMEOUT)
+    env.admin.alter_topic_config(topic, {"max.message.bytes": "3MiB"})
+
+    producer.produce(topic, io.BytesIO(bytes(2 << 20))).result(TIMEOUT)
+
+    assert [len(message.value) for message in env.read(topic)] == [5, 2 << 20]
 
 
 def test_rows_that_omit_an_image_are_sent_in_batches_within_the_limit(env: Env) -> None:

@@ -304,6 +304,10 @@ def test_serializer_that_has_consumed_a_large_object_does_not_run_again(role: st
 
     with pytest.raises(RecordTooLarge):
         producer.produce(**{role: upload})
+    upload.file.seek(0)
+    with pytest.raises(RecordTooLarge):
+        rows = [{"value": None, role: upload}]
+        producer._call(partial(producer.core.prepare_table, producer.core.topics[TOPIC], rows, None, None))
 
 
 def test_topic_limit_applies_if_a_broker_of_release_0_6_omits_the_limit_of_the_cluster() -> None:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rayqueue.client.producer.accumulator import ProducerTopic
-from rayqueue.client.producer.core import ProducerCore, WouldBlock
+from rayqueue.client.producer.core import ProducerCore
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.format.codec import RecordBuffer
 from rayqueue.format.codec.types import RECORD_OVERHEAD
@@ -109,10 +109,10 @@ def test_estimate_never_rejects_a_row_that_the_leader_accepts(kind: pa.DataType,
 
 
 @pytest.mark.parametrize("length", [1_100_000, 400_000_000])
-def test_null_that_exceeds_the_limit_is_rejected(length: int) -> None:
+def test_null_can_exceed_the_limit(length: int) -> None:
     core, topic = open_topic({"x": pa.list_(pa.uint8(), length)})
-    with pytest.raises(WouldBlock):  # The producer checks whether the limit has been raised.
-        core.prepare_record(topic, {}, None, None, None, None, None)
+    *_, size = core.prepare_record(topic, {}, None, None, None, None, None)
+    assert size > topic.max_record_size
 
 
 def test_open_batch_of_dicts_takes_less_memory_than_the_buffer() -> None:
