@@ -365,7 +365,7 @@ class ProducerConfig(CommonConfig, kind="producer"):
     max_request_size: int = setting(
         2 << 20,
         byte_size(1024, 64 << 20),
-        "Maximum size of one produce request, in bytes.",
+        "Maximum size of the records in one produce request, in bytes. A larger record has its own request.",
         aliases=["message.max.bytes"],
     )
     buffer_memory: int = setting(

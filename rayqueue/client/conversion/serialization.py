@@ -218,9 +218,11 @@ def record_too_large(record: str, size: int, topic: str, limits: Mapping[str, in
         )
     needed_mib = math.ceil(min(size + _RECORD_MARGIN_BYTES, MAX_RECORD_BYTES) / 2**20)
     # The cluster rejects a `max.message.bytes` above its own limit, so that one comes first.
+    cluster_limit = limits.get("socket.request.max.bytes", 0)
+    topic_limit = cluster_limit if size <= cluster_limit < needed_mib << 20 else f"{needed_mib}MiB"
     remedies = {
         "socket.request.max.bytes": f"run {advised('config set', f'socket.request.max.bytes={needed_mib}MiB')}",
-        "max.message.bytes": f"run {advised('topic alter-config', topic, f'max.message.bytes={needed_mib}MiB')}",
+        "max.message.bytes": f"run {advised('topic alter-config', topic, f'max.message.bytes={topic_limit}')}",
         "buffer.memory": f"create the producer with a buffer.memory of at least {needed_mib}MiB",
     }
     too_low = [name for name in remedies if size > limits.get(name, size)]

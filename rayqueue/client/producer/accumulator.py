@@ -255,9 +255,11 @@ class ProducerTopic:
         self.partition_count = len(info.partitions)
         max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
         # A broker of release 0.6 omits the cluster's limit, but it has rejected any larger `max.message.bytes`.
-        max_request_bytes = info.max_request_bytes or max(DEFAULT_MAX_REQUEST_BYTES, max_message_bytes)
+        assumed_bytes = max(DEFAULT_MAX_REQUEST_BYTES, max_message_bytes + self.metadata_size)
+        max_request_bytes = info.max_request_bytes or assumed_bytes
         self.server_limits = {"socket.request.max.bytes": max_request_bytes, "max.message.bytes": max_message_bytes}
-        self.max_record_size = min(*self.server_limits.values(), config.buffer_memory)
+        # The cluster's limit applies to a whole batch, whose padding is smaller than its metadata.
+        self.max_record_size = min(max_message_bytes, max_request_bytes - self.metadata_size, config.buffer_memory)
         # The other half is for what the sizes of the records omit, such as padding and the headers of the batches.
         self.max_request_size = min(config.max_request_size, max_request_bytes // 2)
         self.max_slice_size = min(config.batch_size, self.max_request_size)  # A request has at least one whole batch.
@@ -514,7 +516,7 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
     timestamps: Sequence[int] = ()
     waiters: dict[Callable[[], object], int] = {}
     noticed_rows: set[int] | None = None
-    _locations: tuple[Int64Array, Int64Array] | None = None
+    _locations: tuple[list[BatchSlice], Int64Array, Int64Array] | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self.count} records for {self.topic.name}>"
@@ -560,6 +562,29 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
         groups = [slices] if slices[0].records else [[piece] for piece in slices]
         table = pa.concat_batches([_decode(self.topic, _encode(self.topic, group)) for group in groups])
         return table.take(np.argsort(np.concatenate([row_array(piece.rows) for piece in slices])))
+
+    def divide(self, piece: BatchSlice) -> list[BatchSlice]:
+        """Replaces a slice of several records that has no outcome with its two halves, and returns them."""
+        table = _decode(self.topic, _encode(self.topic, [piece]))
+        layout = self.topic.layout_of(table)
+        middle = len(piece.rows) // 2
+        halves = [
+            BatchSlice(piece.owner, piece.partition, piece.rows[:middle], 0, layout=layout, table=table),
+            # The last half frees the memory of both.
+            msgspec.structs.replace(
+                piece,
+                rows=piece.rows[middle:],
+                layout=layout,
+                records=None,
+                table=table,
+                first_row=middle,
+                encoded=None,
+            ),
+        ]
+        slices = self.slices or []
+        position = slices.index(piece)
+        self.slices = [*slices[:position], *halves, *slices[position + 1 :]]  # Futures read the list without the lock.
+        return halves
 
     def _assign(self, table: pa.RecordBatch, partitions: Int64Array | None) -> list[tuple[int, Rows]]:
         """Returns the rows of each partition. `partitions` has the choice of the caller for each row."""
@@ -608,16 +633,18 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
         assert slices is not None
         if len(slices) == 1:
             return slices[0], row
-        if self._locations is None:
+        locations = self._locations
+        if locations is None or locations[0] is not slices:
             numbers = np.empty(self.count, np.int64)
             positions = np.empty(self.count, np.int64)
             for number, piece in enumerate(slices):
                 rows = row_array(piece.rows)
                 numbers[rows] = number
                 positions[rows] = np.arange(len(rows))
-            self._locations = numbers, positions
-        piece = slices[self._locations[0][row]]
-        return (piece, int(self._locations[1][row])) if piece.is_done else None
+            locations = self._locations = slices, numbers, positions
+        _, numbers, positions = locations
+        piece = slices[numbers[row]]
+        return (piece, int(positions[row])) if piece.is_done else None
 
     def reject(self, error: RayQueueError) -> BatchSlice:
         """Fails all records of a batch that the accumulator has not accepted, and returns their slice."""
@@ -938,9 +965,11 @@ class PartitionQueue:
         return batch
 
     def split_batch(self, batch: ProducerBatch) -> None:
-        """Replaces a batch of several slices with its two halves. The batch must not be in the log."""
-        middle = len(batch.slices) // 2
-        halves = batch.slices[:middle], batch.slices[middle:]
+        """Replaces a batch of several records with its two halves. The batch must not be in the log."""
+        first, *others = batch.slices
+        slices = batch.slices if others else first.batch.divide(first)
+        middle = len(slices) // 2
+        halves = slices[:middle], slices[middle:]
         self.sequence.split(batch, [_encode(self.topic, half) for half in halves])
 
     def convert_batch(self, batch: ProducerBatch) -> None:

@@ -243,6 +243,8 @@ class ProducerCore:
         """
         if size > topic.max_record_size:
             limits = topic.server_limits | {"buffer.memory": self._config.buffer_memory}
+            if size <= min(limits.values()):  # Only its batch is too large for the cluster.
+                size += topic.metadata_size
             error = record_too_large("the record", size, topic.name, limits)
             raise WouldBlock(partial(self._wait_for_newer_rules, topic, topic.rules, error), resume)
 

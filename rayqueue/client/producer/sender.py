@@ -658,15 +658,18 @@ class Sender:
         state = queue.sequence
         batch.request = None
         is_stale = isinstance(error, _STALE_METADATA_ERRORS)
-        if is_stale:
+        is_too_large = isinstance(error, RecordTooLarge)  # A limit has been lowered.
+        if is_stale or is_too_large:
             self._metadata.request_update()
+        # The other errors often apply to every record of a slice, which would then be sent one at a time.
+        parts = batch.record_count if is_too_large else len(batch.slices)
         if isinstance(error, OutOfOrderSequence) and batch.sequence != NO_SEQUENCE:
             if not state.is_first_numbered(batch):
                 return  # The batch is sent again after the earlier one that is missing.
             if self._identity is None and state.can_renumber(batch):
                 state.renumber(batch)
                 return
-        elif isinstance(error, _RECORD_ERRORS) and len(batch.slices) > 1 and not batch.open_attempts:
+        elif isinstance(error, _RECORD_ERRORS) and parts > 1 and not batch.open_attempts:
             # A bad row must not fail the other tables that were joined with its own, so the halves are sent again, as
             # in KIP-126. Only a new epoch keeps them before the later batches.
             if state.idempotent and self._identity is None:

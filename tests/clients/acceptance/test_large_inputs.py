@@ -213,6 +213,28 @@ def test_raised_limit_applies_to_a_value_that_can_be_serialized_only_once(env: E
     assert [len(message.value) for message in env.read(topic)] == [5, 2 << 20]
 
 
+@pytest.mark.parametrize("compression", ["none", "zstd"])
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_record_above_a_lowered_limit_fails_alone(env: Env, is_typed: bool, compression: str) -> None:
+    topic = env.topic(schema={"value": bytes} if is_typed else None)
+    producer = env.producer(linger_ms=60_000, compression_type=compression)
+
+    def produce(size: int) -> Any:
+        return producer.produce(topic, {"value": bytes(size)} if is_typed else bytes(size), headers={"size": str(size)})
+
+    produce(0)
+    producer.flush(TIMEOUT)
+    env.admin.alter_topic_config(topic, {"max.message.bytes": 2000})
+    futures = [produce(size) for size in (1, 2, 5000, 3, 4)]
+    producer.flush(TIMEOUT)
+
+    assert isinstance(futures.pop(2).exception(), errors.RecordTooLarge)
+    assert [future.result().offset for future in futures] == [1, 2, 3, 4]
+    values = [message.value["value"] if is_typed else message.value for message in env.read(topic)]
+    assert values == [bytes(size) for size in range(5)]
+    assert producer.metrics()["buffer-available-bytes"] == producer.metrics()["buffer-total-bytes"]
+
+
 def test_rows_that_omit_an_image_are_sent_in_batches_within_the_limit(env: Env) -> None:
     topic = env.topic(schema={"id": int, "image": pa.fixed_shape_tensor(pa.uint8(), [224, 224, 3])})
     producer = env.producer(max_request_size=1 << 20, batch_size=1 << 20, linger_ms=100)

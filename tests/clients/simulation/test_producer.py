@@ -176,6 +176,7 @@ def run_random_schedule(seed: int) -> Counter[str]:
     producer.flush()
     heal(cluster)
     producer.advance(5)
+    cluster.link_bytes_per_s = 1e9  # The slow link can take longer than `delivery.timeout.ms`.
     for number in range(3):
         history.produce(partition=number)
     producer.flush()

@@ -246,6 +246,36 @@ def test_requests_keep_the_limit_of_the_cluster() -> None:
     assert max(request_sizes(cluster)) <= 100_000
 
 
+def test_table_is_divided_for_a_lowered_limit_which_the_producer_then_keeps() -> None:
+    def check_size(values: list[bytes]) -> None:
+        if sum(map(len, values)) > cluster.max_request_bytes:
+            raise RecordTooLarge("The batch is too large.")
+
+    cluster, producer = connected()
+    cluster.max_request_bytes = 100_000
+    cluster.before_append = check_size
+    values = [b"%1000d" % number for number in range(150)]
+
+    for _ in range(2):
+        cluster.requests.clear()
+        future = producer.produce_table(values)
+        producer.advance(1)
+        assert future.exception(0) is None
+
+    assert cluster.partitions[0].values == [b"first", *values, *values]
+    assert max(request_sizes(cluster)) < 100_000
+
+
+@pytest.mark.parametrize(("size", "advice"), [(99_000, "max.message.bytes=100000"), (99_950, "socket.request.max")])
+def test_advice_for_a_record_near_the_limit_of_the_cluster_can_be_followed(size: int, advice: str) -> None:
+    cluster = Cluster()
+    cluster.max_request_bytes = 100_000
+    cluster.topic_config = {"max.message.bytes": "50000" if size == 99_000 else "100000"}
+    with pytest.raises(RecordTooLarge) as rejected:
+        SimulatedProducer(cluster).produce(bytes(size))
+    assert advice in str(rejected.value).partition(" run ")[2]
+
+
 def test_batch_that_exceeds_a_lowered_limit_is_not_retried() -> None:
     cluster, producer = connected()
     cluster.max_request_bytes = 100_000
