@@ -6,6 +6,7 @@ The logs use the leader's real checks of sequence numbers. Time advances only wh
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -295,7 +296,13 @@ class SimulatedProducer(BaseProducer[Any]):
             try:
                 return call()
             except WouldBlock as blocked:
-                self.run(blocked.wait(self._config.max_block_ms / 1000))
+                # The wait runs on the I/O thread, which receives no signals.
+                signal_hook = sys.getprofile()
+                sys.setprofile(None)
+                try:
+                    self.run(blocked.wait(self._config.max_block_ms / 1000))
+                finally:
+                    sys.setprofile(signal_hook)
 
     def produce(
         self, value: bytes = b"v", key: bytes | None = None, partition: int | None = None, on_delivery: Any = None

@@ -18,6 +18,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.client.producer import policy
+from rayqueue.client.producer.core import MEMORY_GRANT_S
 from rayqueue.client.producer.futures import AsyncBatchFuture
 from rayqueue.client.producer.idempotence import MAX_EPOCH, FixedIdentity, ProducerBatch, SequenceState
 from rayqueue.errors import (
@@ -173,6 +174,7 @@ def run_random_schedule(seed: int) -> Counter[str]:
             producer.random_event(random)
     heal(cluster)
     cluster.before_append = too_large
+    producer.advance(MEMORY_GRANT_S)  # An interrupted caller may not have used the memory that it has waited for.
     producer.flush()
     heal(cluster)
     producer.advance(5)
