@@ -168,6 +168,7 @@ class ProducerTopic:
         partition_position: The position of `partition_column` in the current version, or None.
         row_writer: The `writer` of `row_validator`.
         accepts_arguments: Whether the usual arguments of `produce` need no Python code, such as a serializer.
+        buffer_layout: The layout of a slice with `records` in the current version.
         table_overhead: The memory of an Arrow batch of the topic without its values, in bytes.
         metadata_size: The size of the metadata in an Arrow message of the topic, in bytes.
         server_limits: The limits of the topic and of the cluster for the size of a record, by their names.
@@ -220,6 +221,7 @@ class ProducerTopic:
         self.row_validator, self.row_writer = validator, validator.writer
         converts_values = self.row_writer is None if self.typed else config.value_serializer
         self.accepts_arguments = not (converts_values or self.partition_function or config.key_serializer)
+        self.buffer_layout = BatchLayout(schema.version)
         nodes, buffers = schema.count_nodes_and_buffers(0)
         self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * nodes
         self.metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
@@ -669,7 +671,7 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
         """Returns the metadata of a record that has an outcome."""
         timestamp = piece.append_time if piece.append_time >= 0 else self.timestamps[row]
         offset = piece.base_offset + position if piece.base_offset >= 0 else -1
-        return RecordMetadata(self.topic.name, piece.partition, offset, timestamp)
+        return tuple.__new__(RecordMetadata, (self.topic.name, piece.partition, offset, timestamp))  # It saves a call.
 
     def delivery_calls(self, piece: BatchSlice, callbacks: list[OnDelivery | None]) -> Calls:
         """Returns the calls of `on_delivery` for a slice that has its outcome.
@@ -713,7 +715,7 @@ class CollectedBatch(TopicBatch):
             keys = records.keys(topic.partition_position)
             assigned = topic.partitioner.assign_few(keys, chosen or [None] * self.count)
         owner: weakref.ref[TopicBatch] = weakref.ref(self)
-        layout = BatchLayout(topic.schemas.latest)
+        layout = topic.buffer_layout
         slices = []
         for partition, rows in assigned:
             # A copy lets the other records free their memory while this partition is stalled.
