@@ -658,11 +658,12 @@ class Sender:
         state = queue.sequence
         batch.request = None
         is_stale = isinstance(error, _STALE_METADATA_ERRORS)
-        is_too_large = isinstance(error, RecordTooLarge)  # A limit has been lowered.
-        if is_stale or is_too_large:
+        # An outdated batch is too large because of its new nulls, for which the buffer has no memory.
+        exceeds_lowered_limit = isinstance(error, RecordTooLarge) and not queue.topic.is_outdated(batch.schema_version)
+        if is_stale or exceeds_lowered_limit:
             self._metadata.request_update()
         # The other errors often apply to every record of a slice, which would then be sent one at a time.
-        parts = batch.record_count if is_too_large else len(batch.slices)
+        parts = batch.record_count if exceeds_lowered_limit else len(batch.slices)
         if isinstance(error, OutOfOrderSequence) and batch.sequence != NO_SEQUENCE:
             if not state.is_first_numbered(batch):
                 return  # The batch is sent again after the earlier one that is missing.
