@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+import glob
 import re
 import shutil
 import threading
@@ -452,7 +453,10 @@ class InProcessCluster:
         Each file is an Arrow IPC stream. The list is empty if the broker stores nothing for the partition.
         """
         directories = self._partition_directories(broker_id, topic, partition)
-        return sorted(path for directory in directories for path in directory.glob("*.arrow"))
+        # `Path.glob` would fail if the broker deleted a directory in the meantime.
+        return sorted(
+            directory / name for directory in directories for name in glob.glob("*.arrow", root_dir=directory)
+        )
 
     def corrupt_record(self, broker_id: int, topic: str, partition: int = 0, *, offset: int) -> None:
         """Flips one bit on a broker's disk, in the batch that contains the record at `offset`.

@@ -40,7 +40,8 @@ def error_of(kind, function, *arguments, **options):
 
 
 def assert_needs(package, function, *arguments, **options):
-    assert f"pip install '{package}" in error_of(errors.MissingDependency, function, *arguments, **options)
+    message = error_of(errors.MissingDependency, function, *arguments, **options)
+    assert f"pip install {package}" in message.replace("\\", "")  # The command escapes brackets for the shell.
 
 
 def use_the_log():

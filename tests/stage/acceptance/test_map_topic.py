@@ -703,7 +703,7 @@ def test_advice_lets_two_stages_take_turns_on_one_resource(env: Env, tmp_path: P
             wait_until(lambda: reader.status().state == "waiting", TIMEOUT, "the reader to wait")
             env.write_table(source, pa.table({"n": [5]}))
             command = wait_until(lambda: advice(writer_name).get("scale"), TIMEOUT, "the advice")
-            assert advised(env.admin.describe_health())["scale"] == command
+            assert advised(env.admin.describe_health())["scale"] == [*command, "-b", env.servers]
             cli(*command)
             wait_until(lambda: sorted(results(env, target)) == [0, 2, 3, 4, 5], TIMEOUT, "the results")
             wait_until(lambda: not advice(writer_name), TIMEOUT, "the end of the finding")

@@ -411,7 +411,9 @@ def test_new_column_of_the_target_is_not_taken_for_metadata(env: Env, as_result:
 
     def function(batch: pa.Table) -> Iterator[Any]:
         yield {"n": [0]}
-        env.admin.alter_topic_schema(target, add={"key": pa.string(), "offset": pa.int64()})
+        # The change gives the names of metadata columns another meaning, so the stage repeats this call.
+        if "key" not in env.admin.describe_topic(target).schema.names:
+            env.admin.alter_topic_schema(target, add={"key": pa.string(), "offset": pa.int64()})
         yield as_result({"n": [1], "key": ["k"], "offset": [7]})
 
     spec = new_spec(env, function, count=1, target=target)
