@@ -15,6 +15,7 @@ import pytest
 
 import rayqueue
 from rayqueue import aio, errors
+from rayqueue._internal.commands import for_cluster
 from rayqueue.cli import stage as stage_commands
 from rayqueue.client.admin import stages
 from rayqueue.client.admin.streams import StreamFailure
@@ -121,9 +122,11 @@ def test_problem_is_shown_everywhere_with_its_reason(env: Env, cli: Cli, state: 
     assert REASON in described and all(line in described for line in TRACEBACK.split("\n"))
 
     api = sampled(env.cluster.console_url, stage.source)
-    assert api.get("/api/overview").json()["problems"] == [str(finding)]
+    in_console = for_cluster(str(finding), "inprocess")  # The reader of the console has not selected the cluster.
+    assert api.get("/api/overview").json()["problems"] == [in_console] != [str(finding)]
     page = api.get("/api/stage", id=stage.group_id).json()
-    assert (page["state"], page["error"], page["lag"], Finding(**page["finding"])) == (state, TRACEBACK, 3, finding)
+    assert (page["state"], page["error"], page["lag"]) == (state, TRACEBACK, 3)
+    assert str(Finding(**page["finding"])) == in_console
     metrics = Scrape(api)
     assert metrics.value("rayqueue_stage_problem", consumergroup=stage.group_id, kind=state) == 1
     assert metrics.value("rayqueue_stage_state", state=state) == metrics.total("rayqueue_stage_state") == 1
