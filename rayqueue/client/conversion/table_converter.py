@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import mmap
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -27,6 +28,7 @@ from rayqueue.format.schema.column_types import (
     is_text_or_bytes,
 )
 from rayqueue.format.schema.log_schema import LogSchema, key_bytes
+from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     TIMESTAMP_TYPE,
@@ -43,6 +45,10 @@ _MAX_CACHED_NULL_ROWS = 64 * 1024
 
 def _wrong_columns(message: str) -> SchemaMismatch:
     return SchemaMismatch(message, has_wrong_columns=True)
+
+
+# Up to this size, Arrow creates the nulls of a missing column.
+_MAX_WRITTEN_NULL_BYTES = 16 << 20
 
 
 class _Plan(NamedTuple):
@@ -164,7 +170,7 @@ class TableConverter:
             if not kind.field.nullable:
                 raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
             cached = not self.schema.typed and rows <= _MAX_CACHED_NULL_ROWS
-            return _cached_nulls(rows, name) if cached else nulls(rows, kind.storage)
+            return _cached_nulls(rows, name) if cached else _missing_column(rows, kind.storage)
 
         arrays = [convert(name, is_partial) for name in self.schema.declared]
         if not self.schema.typed:
@@ -543,3 +549,29 @@ def _combine_chunks(column: pa.ChunkedArray) -> pa.Array:
     if isinstance(combined, pa.ChunkedArray):
         raise SchemaMismatch(f"A column of {column.nbytes} bytes does not fit into one array. Produce smaller tables.")
     return combined
+
+
+def _missing_column(rows: int, kind: pa.DataType) -> pa.Array:
+    """Returns the nulls of a column that a table omits. They take memory only when a part of the table is copied.
+
+    Arrow would write all of their zeros, which are 20 GB for 50,000 embeddings of 400 KB.
+    """
+    types = pa.types
+    if types.is_null(kind) or rows * null_size(kind) <= _MAX_WRITTEN_NULL_BYTES:
+        return nulls(rows, kind)
+    buffers = [_untouched_zeros(-(-rows // 8))]
+    children = None
+    if types.is_fixed_size_list(kind):
+        children = [_missing_column(rows * kind.list_size, kind.value_type)]
+    elif types.is_struct(kind):
+        children = [_missing_column(rows, field.type) for field in kind]
+    elif types.is_primitive(kind) or isinstance(kind, pa.FixedSizeBinaryType):
+        buffers.append(_untouched_zeros(-(-rows * kind.bit_width // 8)))
+    else:
+        return nulls(rows, kind)
+    return pa.Array.from_buffers(kind, rows, buffers, rows, children=children)
+
+
+def _untouched_zeros(size: int) -> pa.Buffer:
+    """Returns zeros for which the kernel neither reserves nor allocates memory, because they cannot be written."""
+    return pa.py_buffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ))

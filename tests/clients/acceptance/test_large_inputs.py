@@ -235,6 +235,16 @@ def test_record_above_a_lowered_limit_fails_alone(env: Env, is_typed: bool, comp
     assert producer.metrics()["buffer-available-bytes"] == producer.metrics()["buffer-total-bytes"]
 
 
+def test_table_that_omits_a_wide_column_is_expanded_in_parts(env: Env) -> None:
+    wide = pa.struct({"pixels": pa.list_(pa.float32(), 50_000), "flags": pa.list_(pa.bool_(), 7), "name": pa.string()})
+    topic = env.topic(schema={"id": int, "wide": wide}, config={"compression.type": "lz4"})
+    producer = env.producer(buffer_memory="8MiB")
+
+    producer.produce_batch(topic, pa.table({"id": range(200)})).result(TIMEOUT)
+
+    assert [message.value for message in env.read(topic)] == [{"id": n, "wide": None} for n in range(200)]
+
+
 def test_rows_that_omit_an_image_are_sent_in_batches_within_the_limit(env: Env) -> None:
     topic = env.topic(schema={"id": int, "image": pa.fixed_shape_tensor(pa.uint8(), [224, 224, 3])})
     producer = env.producer(max_request_size=1 << 20, batch_size=1 << 20, linger_ms=100)

@@ -124,3 +124,12 @@ def test_open_batch_of_dicts_takes_less_memory_than_the_buffer() -> None:
     )
     value, size = topic.row_validator.validate_record(row, None)
     assert topic.max_batch_size // (RECORD_OVERHEAD + size) * sys.getsizeof(value.row) < config.buffer_memory
+
+
+def test_column_that_a_table_omits_takes_no_memory_before_its_part_is_copied() -> None:
+    core, topic = open_topic({"id": pa.int64(), "embedding": pa.list_(pa.float32(), 100_000)})
+    before = pa.total_allocated_bytes()
+    first, *_ = core.prepare_table(topic, pa.table({"id": range(2000)}), None, 0)
+    assert pa.total_allocated_bytes() - before < 1 << 20
+    first.source.validate(full=True)
+    assert first.source["embedding"].null_count == first.count

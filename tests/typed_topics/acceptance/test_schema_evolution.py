@@ -337,8 +337,10 @@ def test_wide_new_column_does_not_multiply_the_memory_for_narrow_records(env: En
         pa.table({"a": pa.repeat(pa.scalar(1, "int8"), 50_000)}),
     )
     env.write_table(topic, table)
+    producer = env.producer(linger_ms=60_000, batch_size=1 << 20)
+    future = producer.produce_batch(topic, table)
     env.admin.alter_topic_schema(topic, add={"embedding": pa.list_(pa.float32(), 100_000)})
-    env.write_table(topic, table)  # The producer does not know the change, and the leader cannot afford to convert.
+    future.result(TIMEOUT)  # The table precedes the change, and the leader cannot afford to convert it.
     assert env.partition(topic).size < 1_000_000
     read = env.consumer(topic).consume_arrow(timeout=TIMEOUT)
     assert read["embedding"].null_count == len(read) >= 50_000 and read.get_total_buffer_size() < 100 << 20
