@@ -215,7 +215,7 @@ def test_single_records_count_with_their_objects() -> None:
     cluster, producer = connected(buffer_memory=100_000, max_block_ms=10)
     cluster.frozen.update(LEADERS)
     with pytest.raises(BufferFull):
-        for _ in range(100):  # Each of these records has a batch of its own, which takes more than 1 KB.
+        for _ in range(100):  # The producer creates one batch for each record. A batch takes more than 1 KB.
             producer.produce(b"v")
             producer.advance(0.05)
 
