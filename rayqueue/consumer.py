@@ -45,7 +45,8 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
 from rayqueue.client.kafka_names import rejects_kafka_names
-from rayqueue.client.network.drivers import BlockingDriver, CallbackThread, Driver
+from rayqueue.client.network.callback_thread import CallbackThread
+from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout

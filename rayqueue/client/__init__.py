@@ -1,4 +1,5 @@
 """The internals of the producer, the consumer and the admin client, which the blocking and asyncio classes share.
 
-Only `drivers` uses sockets and threads. See "Clients" in docs/development/architecture.md for an overview.
+Only the drivers in `network` and their helpers use sockets and threads.
+See "Clients" in docs/development/architecture.md for an overview.
 """

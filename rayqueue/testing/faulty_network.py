@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Literal, NamedTuple
 from unittest import mock
 
-from rayqueue.client.network.drivers import SocketTransport
+from rayqueue.client.network.transport import SocketTransport
 from rayqueue.errors import BrokerNotAvailable
 from rayqueue.net.connection import ClientConnection, Connector
 

@@ -1,7 +1,7 @@
 """The network client: connections, handshakes, correlation ids, request deadlines and backoff.
 
-This module does no I/O. A `NodeConnection` receives bytes from its `Transport` and passes frames to it. The drivers in
-`client.network.drivers` implement transports with sockets, and tests implement them in memory.
+This module does no I/O. A `NodeConnection` receives bytes from its `Transport` and passes frames to it. The module
+`client.network.transport` implements a transport with a socket, and tests implement one in memory.
 """
 
 from __future__ import annotations

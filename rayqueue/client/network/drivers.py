@@ -17,39 +17,30 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
-import errno
 import logging
 import math
-import multiprocessing
-import multiprocessing.util
-import os
-import queue
 import selectors
 import socket
 import ssl
 import sys
 import threading
 import time
-import traceback
 import weakref
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
-from operator import attrgetter
 from typing import Any, TypeVar
 
-from rayqueue._internal.forks import delays_forks
-from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security
+from rayqueue.client.network.callback_thread import CallbackThread
+from rayqueue.client.network.client import NetworkClient, Security
+from rayqueue.client.network.deferred_logs import DeferredLogs, start_thread
 from rayqueue.client.network.discovery import configured_security, discover, latest_servers, recall
+from rayqueue.client.network.life_cycle import TIMEOUT_MARGIN_S, close_at_child_exit, flush_all, live_drivers
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, ScheduledTask, TaskScheduler
+from rayqueue.client.network.transport import NO_SIGNAL, SocketTransport, load_tls_context
 from rayqueue.config.clients import CommonConfig
-from rayqueue.errors import BrokerNotAvailable, ClientClosed, ConfigError, RayQueueError, RequestTimeout
-from rayqueue.net import framing
-from rayqueue.net.connection import certificate_error
-from rayqueue.net.framing import Buffer
+from rayqueue.errors import ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.net.tls import FileVersions, file_versions
 
 log = logging.getLogger("rayqueue.client")
@@ -59,268 +50,6 @@ T = TypeVar("T")
 # A signal does not always end a wait, because it can arrive just before the wait or on another thread. Callers
 # therefore wait in slices of this length, after which Python runs the pending signal handlers.
 WAIT_SLICE_S = 0.25
-# The time after an operation's timeout at which the caller stops waiting for a blocked I/O thread.
-TIMEOUT_MARGIN_S = 1.0
-
-MAX_PIECES_PER_SEND = 512  # The kernel's limit is 1,024.
-# A TLS socket reports nothing as sent until it has sent all of its argument, which would hide a slow link's progress.
-MAX_TLS_SEND_BYTES = 64 << 10
-MAX_READS_PER_EVENT = 64
-_NO_SIGNAL = int(getattr(socket, "MSG_NOSIGNAL", 0))
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-
-
-class SocketTransport:
-    """A non-blocking TCP socket with optional TLS. It implements `network.Transport`.
-
-    `read` and `write` may run on the caller's thread, so they leave all other work to the scheduler.
-
-    Attributes:
-        sock: The current socket, or None before connecting and after closing.
-        in_foreground: Whether the caller's thread reads the socket.
-    """
-
-    def __init__(self, driver: Driver, connection: NodeConnection) -> None:
-        self.sock: socket.socket | None = None
-        self.written_bytes = 0
-        self.unsent_bytes = 0
-        self.in_foreground = False
-        self._delivered_bytes = 0
-        self._driver = driver
-        self._connection = connection
-        self._tls = False
-        self._open = False
-        self._unsent: deque[Buffer] = deque()
-        self._socket_ready: Future[None] = Future()
-        driver.add(self)
-        self._connecting = driver.scheduler.spawn(self._connect())
-
-    # Connecting
-
-    async def _connect(self) -> None:
-        connection = self._connection
-        try:
-            context = await self._driver.tls_context()
-            await self._connect_socket()
-            if context is not None:
-                await self._start_tls(context)
-        except RayQueueError as error:
-            self._fail(error)
-        except (OSError, UnicodeError) as error:
-            if self._tls:
-                hint = "Check that the cluster uses TLS, or omit security.protocol."
-                failure = BrokerNotAvailable(f"Failed to connect to {connection.address}: {error}. {hint}")
-                self._fail(certificate_error(connection.address, error) or failure)
-            else:
-                self._fail(self._driver.network.reachability.failed(connection.endpoint, str(error)))
-        else:
-            self._open = True
-            self._flush()
-
-    async def _connect_socket(self) -> None:
-        """Tries each address of the host until one accepts the connection."""
-        endpoint = self._connection.endpoint
-        resolve = partial(_resolve_address, endpoint.host, endpoint.port)
-        try:
-            addresses = resolve(flags=socket.AI_NUMERICHOST)
-        except socket.gaierror:
-            addresses = await self._driver.run_blocking(resolve)
-        code = errno.EADDRNOTAVAIL
-        for family, kind, protocol, _, address in addresses:
-            self._close_socket()
-            try:
-                self.sock = sock = socket.socket(family, kind, protocol)
-            except OSError as error:  # For example, the name has an IPv6 address, and the kernel lacks IPv6.
-                code = error.errno or code
-                continue
-            sock.setblocking(False)
-            code = sock.connect_ex(address)
-            if code in (errno.EINPROGRESS, errno.EWOULDBLOCK):
-                await self._until_ready(selectors.EVENT_WRITE)
-                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-            if not code:
-                # A healthy leader may stop reading produce requests, so their unacknowledged bytes prove nothing.
-                framing.configure_socket(sock, detect_unacknowledged=self._connection.channel is not Channel.PRODUCE)
-                return
-        raise OSError(code, os.strerror(code))
-
-    @delays_forks  # OpenSSL has global locks.
-    async def _start_tls(self, context: ssl.SSLContext) -> None:
-        assert self.sock is not None
-        self._driver.watch(self, 0)
-        host = self._connection.endpoint.host
-        self.sock = sock = context.wrap_socket(self.sock, server_hostname=host, do_handshake_on_connect=False)
-        self._tls = True
-        while True:
-            try:
-                return sock.do_handshake()
-            except ssl.SSLWantReadError:
-                await self._until_ready(selectors.EVENT_READ)
-            except ssl.SSLWantWriteError:
-                await self._until_ready(selectors.EVENT_WRITE)
-
-    async def _until_ready(self, events: int) -> None:
-        self._socket_ready = Future()
-        self._driver.watch(self, events)
-        await self._socket_ready
-
-    # Reading and writing
-
-    def handle_events(self, events: int) -> None:
-        """Handles the `selectors` events of the socket."""
-        if not self._open:
-            self._driver.watch(self, 0)
-            self._socket_ready.set_result(None)
-            return
-        if events & selectors.EVENT_WRITE:
-            self._flush()
-        if events & selectors.EVENT_READ:
-            self.read()
-
-    def read(self) -> None:
-        connection = self._connection
-        sock = self.sock
-        reads = 0
-        try:
-            while self._open:
-                buffer = connection.receive_buffer
-                count = sock.recv_into(buffer)  # type: ignore[union-attr]
-                if not count:
-                    raise BrokerNotAvailable(f"{connection.address} closed the connection.")
-                drained = count < min(len(buffer), framing.SMALL_FRAME_BYTES)  # More follows a large read.
-                connection.bytes_received(count)
-                reads += 1
-                if self._tls:
-                    # TLS returns one record for each call, and the selector does not report decrypted bytes.
-                    if reads >= 4 * MAX_READS_PER_EVENT and not sock.pending():  # type: ignore[union-attr]
-                        return
-                elif drained or reads >= MAX_READS_PER_EVENT:
-                    return
-        except _WOULD_BLOCK:
-            return
-        except RayQueueError as error:
-            self._fail(error)
-        except OSError as error:
-            if error.errno is None:
-                raise  # A signal handler raised this exception, for example a `TimeoutError`.
-            self._lost(error)
-
-    def write(self, pieces: list[Buffer]) -> None:
-        was_idle = not self._unsent
-        self._unsent.extend(pieces)
-        size = sum(map(len, pieces))
-        self.written_bytes += size
-        self.unsent_bytes += size
-        if was_idle and self._open:
-            self._send()
-            if self._unsent:
-                self._driver.scheduler.call_soon(self._flush)
-
-    def delivered_bytes(self) -> int:
-        if self._open:
-            # With TLS, the kernel counts a few bytes more than were written, so the difference can decrease.
-            undelivered = self.unsent_bytes + framing.unacknowledged_bytes(self.sock)
-            self._delivered_bytes = max(self._delivered_bytes, self.written_bytes - undelivered)
-        return self._delivered_bytes
-
-    def _send(self) -> None:
-        sock = self.sock
-        unsent = self._unsent
-        assert sock is not None
-        try:
-            while unsent:
-                if self._tls:
-                    sent = sock.send(memoryview(unsent[0])[:MAX_TLS_SEND_BYTES])
-                elif len(unsent) == 1:
-                    sent = sock.send(unsent[0], _NO_SIGNAL)
-                else:
-                    sent = sock.sendmsg(list(islice(unsent, MAX_PIECES_PER_SEND)), (), _NO_SIGNAL)
-                self.unsent_bytes -= sent
-                while unsent and sent >= len(unsent[0]):
-                    sent -= len(unsent.popleft())
-                if sent:
-                    unsent[0] = memoryview(unsent[0])[sent:]
-        except _WOULD_BLOCK:
-            return
-        except OSError as error:
-            if error.errno is None:
-                raise  # A signal handler raised this exception.
-            self._lost(error)
-
-    def _flush(self) -> None:
-        """Sends what the socket accepts, and watches the socket for the rest."""
-        if self._open:
-            self._send()
-        if self._open:
-            reading = 0 if self.in_foreground else selectors.EVENT_READ
-            self._driver.watch(self, reading | (selectors.EVENT_WRITE if self._unsent else 0))
-
-    def read_in_foreground(self) -> None:
-        self.in_foreground = self._driver.add_foreground(self)
-        self._flush()
-
-    def read_in_background(self) -> None:
-        if self.in_foreground:
-            self.in_foreground = False
-            self._driver.remove_foreground(self)
-            self._flush()
-
-    # Closing
-
-    def _lost(self, error: OSError) -> None:
-        address = self._connection.address
-        self._fail(
-            certificate_error(address, error) or BrokerNotAvailable(f"Lost the connection to {address}: {error}")
-        )
-
-    def _fail(self, error: RayQueueError) -> None:
-        if self._open and not self._tls and not self._connection.opened.done:
-            # A TLS server closes the connection or sends an alert when it receives a plaintext handshake.
-            error = type(error)(f"{str(error).rstrip('.')}. If the cluster uses TLS, set security.protocol=SSL.")
-        self._driver.scheduler.call_soon(partial(self._connection.close, error))
-        self._open = False
-
-    def close(self) -> None:
-        self._open = False
-        self._unsent.clear()
-        self.unsent_bytes = 0
-        self._connecting.cancel()
-        self.read_in_background()
-        self._driver.transports.discard(self)
-        self._close_socket()
-
-    def _close_socket(self) -> None:
-        if self.sock is not None:
-            self._driver.watch(self, 0)
-            self.sock.close()
-            self.sock = None
-
-
-@delays_forks  # The resolver of the C library has global locks.
-def _resolve_address(host: str, port: int, flags: int = 0) -> list[Any]:
-    return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-
-
-@delays_forks  # OpenSSL has global locks.
-def load_tls_context(security: Security) -> ssl.SSLContext:
-    """Reads the certificates of a client.
-
-    Raises:
-        ConfigError: A file is missing, unreadable or invalid.
-    """
-    try:
-        context = ssl.create_default_context(cafile=security.ca_location)
-    except OSError as error:
-        raise ConfigError(f"Failed to load ssl.ca.location={security.ca_location}: {error}.") from error
-    if security.certificate_location is not None:
-        try:
-            # Without a password argument, OpenSSL would prompt for the password of an encrypted key.
-            context.load_cert_chain(security.certificate_location, security.key_location, password="")
-        except OSError as error:
-            raise ConfigError(
-                f"Failed to load ssl.certificate.location={security.certificate_location}: {error}."
-            ) from error
-    return context
 
 
 class Driver(ABC):
@@ -395,8 +124,8 @@ class Driver(ABC):
             # Exit handlers run in reverse order. If this process has started Ray, it has done so by now, and Ray's
             # handler would otherwise stop the cluster before the flush.
             self._has_connected = True
-            atexit.unregister(_flush_all)
-            atexit.register(_flush_all)
+            atexit.unregister(flush_all)
+            atexit.register(flush_all)
 
     def run_blocking(self, function: Callable[[], T]) -> Future[T]:
         """Runs a blocking function, such as a DNS lookup, on another thread."""
@@ -461,7 +190,7 @@ class Driver(ABC):
         self._close_abandoned = close_abandoned
         self._finalizer = weakref.finalize(owner, self.abandon)
         self._finalizer.atexit = False
-        _close_at_child_exit()
+        close_at_child_exit()
 
     def on_fork(self, callback: Callable[[], object]) -> None:
         """Registers a callback that runs in a forked child, when the driver becomes unusable."""
@@ -521,7 +250,7 @@ class Driver(ABC):
         self.scheduler.cancel_all()
         if self._finalizer is not None:
             self._finalizer.detach()
-        _drivers.pop(self, None)
+        live_drivers.pop(self, None)
 
     def after_fork(self) -> None:
         """Closes the inherited sockets in a child, where they would keep the connections of the parent open."""
@@ -601,7 +330,7 @@ class _Waker:
 
     def wake(self) -> None:
         try:
-            self._writer.send(b"\0", _NO_SIGNAL)
+            self._writer.send(b"\0", NO_SIGNAL)
         except OSError as error:  # The pair is full, so the reader wakes anyway, or it is closed.
             if error.errno is None:
                 raise  # A signal handler raised this exception.
@@ -614,58 +343,6 @@ class _Waker:
     def close(self) -> None:
         self.reader.close()
         self._writer.close()
-
-
-class CallbackThread:
-    """Runs the user's callbacks in order, so that they can be slow and can use the client. It starts on demand."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self.started = False
-        self._queue: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._running = threading.Lock()
-        self._thread_id: int | None = None
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the caller is a callback."""
-        return threading.get_ident() == self._thread_id
-
-    def start(self) -> None:
-        threading.Thread(target=self._run, name=self._name, daemon=True).start()
-        self.started = True
-
-    def submit(self, callback: Callable[[], object]) -> None:
-        self._queue.put(callback)
-
-    def submit_calls(self, calls: Iterable[tuple[Callable[..., object], tuple[Any, ...]]]) -> None:
-        """Works like `submit` for many functions, each with its arguments."""
-        self._queue.put(partial(_call_each, calls))
-
-    def run(self, callback: Callable[[], object]) -> None:
-        """Works like `submit`, and starts the thread if necessary."""
-        self._queue.put(callback)
-        if not self.started:
-            self.start()
-
-    def stop(self) -> None:
-        self._queue.put(None)
-
-    def _run(self) -> None:
-        if not self._running.acquire(blocking=False):
-            return  # Concurrent or interrupted callers have started a second thread.
-        self._thread_id = threading.get_ident()
-        while (callback := self._queue.get()) is not None:
-            _call_each([(callback, ())])
-            del callback  # The callback may hold the last reference to the producer.
-
-
-def _call_each(calls: Iterable[tuple[Callable[..., object], tuple[Any, ...]]]) -> None:
-    for function, arguments in calls:
-        try:
-            function(*arguments)
-        except BaseException:  # `sys.exit` would end only this thread, and `flush` would wait for it forever.
-            log.exception("A callback raised an exception. The client is not affected.")
 
 
 class BlockingDriver(Driver):
@@ -700,7 +377,7 @@ class BlockingDriver(Driver):
         self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
         self._thread.start()
         self._thread_id = self._thread.ident
-        _drivers[self] = None
+        live_drivers[self] = None
 
     # The caller's side
 
@@ -849,7 +526,7 @@ class BlockingDriver(Driver):
 
     def _run_loop(self) -> None:
         scheduler = self.scheduler
-        logs = _deferred_logs[threading.get_ident()] = _DeferredLogs()
+        logs = DeferredLogs()
         try:
             while not scheduler.stopped and not self.forked:
                 self._sleeping = True  # This comes first, so that work which the next line misses wakes the selector.
@@ -869,9 +546,9 @@ class BlockingDriver(Driver):
                     logs.start_emitting()
         finally:
             if not self.forked:
-                self._finish()
+                self._finish(logs)
 
-    def _finish(self) -> None:
+    def _finish(self, logs: DeferredLogs) -> None:
         try:
             with self.lock:
                 self.scheduler.stopped = True
@@ -886,7 +563,7 @@ class BlockingDriver(Driver):
                 self._close_foreground()
                 self._foreground_lock.release()
             # The logs come first, because the process may exit as soon as `join` returns.
-            _deferred_logs.pop(threading.get_ident()).finish()
+            logs.finish()
             self._finished.release()
 
     def _wake(self) -> None:
@@ -894,7 +571,7 @@ class BlockingDriver(Driver):
             self._waker.wake()
 
     def _start_blocking(self, work: Callable[[], None]) -> None:
-        _start_thread(work, "rayqueue-lookup")
+        start_thread(work, "rayqueue-lookup")
 
     def watch(self, transport: SocketTransport, events: int) -> None:
         current = self._watched.get(transport, 0)
@@ -937,7 +614,7 @@ class AsyncioDriver(Driver):
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._watched: dict[SocketTransport, int] = {}
-        _drivers[self] = None
+        live_drivers[self] = None
 
     def bind(self) -> asyncio.AbstractEventLoop:
         """Attaches the driver to the running loop, and returns the loop.
@@ -1083,132 +760,3 @@ def resolve(future: asyncio.Future[None], error: BaseException | None = None) ->
         future.set_result(None)
     else:
         future.set_exception(error)
-
-
-class _DeferredLogs:
-    """Passes the log records of an I/O thread to their handlers on another, short-lived thread.
-
-    A log handler may produce to a topic, and may wait for the I/O thread while it holds its own lock. The I/O thread
-    must therefore never call a handler.
-
-    Attributes:
-        records: The records that have not been passed on, in order.
-    """
-
-    def __init__(self) -> None:
-        self.records: deque[logging.LogRecord] = deque()
-        self._emitting = threading.Lock()
-
-    def start_emitting(self) -> None:
-        """Starts a thread that emits the records, unless one is running."""
-        if self._emitting.acquire(blocking=False):
-            _start_thread(self._emit, "rayqueue-logs")
-
-    def finish(self) -> None:
-        """Emits the remaining records on the calling thread, after the client has stopped."""
-        self._emitting.acquire()
-        self._emit()
-
-    def _emit(self) -> None:
-        while True:
-            try:
-                while self.records:
-                    record = self.records.popleft()
-                    logging.getLogger(record.name).handle(record)
-            except BaseException:  # The handler has failed, so logging the exception would probably fail too.
-                traceback.print_exc()
-            self._emitting.release()
-            if not self.records or not self._emitting.acquire(blocking=False):
-                return
-
-
-def _start_thread(work: Callable[[], None], name: str) -> None:
-    try:
-        threading.Thread(target=work, name=name, daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no threads while the process exits.
-        work()
-
-
-# The logs of each I/O thread by its id. A `threading.local` from before gevent's patching would be shared by greenlets.
-_deferred_logs: dict[int, _DeferredLogs] = {}
-
-
-def _defer_on_io_thread(record: logging.LogRecord) -> bool:
-    logs = _deferred_logs.get(threading.get_ident())
-    if logs is not None:
-        logs.records.append(record)
-    return logs is None
-
-
-for _name in ("rayqueue.client", "rayqueue.producer", "rayqueue.consumer"):
-    logging.getLogger(_name).addFilter(_defer_on_io_thread)
-
-
-# The process life cycle
-
-# Unlike a `WeakSet`, this dict can be copied while other threads change it.
-_drivers: weakref.WeakKeyDictionary[Driver, None] = weakref.WeakKeyDictionary()
-_child_exit_registered_in = 0
-
-
-def _open_drivers() -> list[Driver]:
-    return [driver for reference in _drivers.keyrefs() if (driver := reference()) is not None]
-
-
-def _run_at_exit(operation_of: Callable[[Driver], Callable[[], Operation[Any]] | None]) -> None:
-    """Runs an operation of each client that has one, and waits for all of them."""
-    calls = []
-    for driver in _open_drivers():
-        operation = operation_of(driver)
-        if operation is not None and not driver.scheduler.stopped:
-            outcomes: queue.SimpleQueue[object] = queue.SimpleQueue()
-            driver.start(operation(), outcomes.put)
-            calls.append((outcomes, driver.network.request_timeout + TIMEOUT_MARGIN_S))
-    for outcomes, timeout in calls:
-        with contextlib.suppress(queue.Empty):  # The client has stopped meanwhile, and has logged what it lost.
-            outcomes.get(timeout=timeout)
-
-
-def _flush_all() -> None:
-    """Delivers the buffered records when the process exits. The clients stay open for later exit handlers."""
-    _run_at_exit(attrgetter("flush_at_exit"))
-
-
-def give_back_all() -> None:
-    """Returns the unfinished tasks when the process exits. After a crash, they fail, because one may have caused it."""
-    # A `multiprocessing` child runs its finalizers while it handles the exception.
-    error = sys.exception() or getattr(sys, "last_value", None)
-    if hasattr(sys, "ps1") or not isinstance(error, Exception):  # An error does not end an interactive session.
-        _run_at_exit(attrgetter("give_back_at_exit"))
-
-
-def _close_all() -> None:
-    """Closes the clients that are still open when the process exits."""
-    give_back_all()
-    drivers = _open_drivers()
-    for driver in drivers:
-        driver.abandon()
-    for driver in drivers:
-        driver.finish_abandoned()
-
-
-def _close_at_child_exit() -> None:
-    """Registers `_close_all` in a `multiprocessing` child, which does not run `atexit` handlers."""
-    global _child_exit_registered_in
-    if multiprocessing.parent_process() is not None and _child_exit_registered_in != os.getpid():
-        _child_exit_registered_in = os.getpid()
-        multiprocessing.util.Finalize(None, _close_all, exitpriority=100)
-
-
-def _after_fork() -> None:
-    for driver in list(_drivers):
-        driver.after_fork()
-    _drivers.clear()
-    _deferred_logs.clear()
-
-
-atexit.register(_close_all)
-os.register_at_fork(after_in_child=_after_fork)
-# A child of the fork server creates clients while it imports the main module and unpickles its arguments. It then
-# clears the finalizers of `multiprocessing`, and runs this hook.
-multiprocessing.util.register_after_fork(_drivers, lambda _: _close_at_child_exit())

@@ -30,7 +30,8 @@ from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.direct import DirectCalls
-from rayqueue.client.network.drivers import BlockingDriver, give_back_all
+from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.life_cycle import give_back_all
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format

@@ -12,7 +12,7 @@ from types import CodeType
 import pytest
 
 from rayqueue import Empty, Full, Queue
-from rayqueue.client.network import client, direct, drivers, scheduler
+from rayqueue.client.network import client, direct, drivers, scheduler, transport
 from rayqueue.client.queue import core
 from rayqueue.client.share import acknowledgements, fetcher
 from rayqueue.testing import InProcessCluster, wait_until
@@ -22,7 +22,7 @@ from tests.support.interrupting import Interrupter, codes_of
 _METHODS = codes_of(
     direct.DirectCalls,
     client.NodeConnection,
-    drivers.SocketTransport,
+    transport.SocketTransport,
     drivers.BlockingDriver,
     scheduler.TaskScheduler,
     scheduler.Future,
