@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
+from operator import length_hint
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, overload
 
@@ -321,7 +322,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         """
         previous = self._core.subscriptions.returned
         try:
-            return self._read(self._core.fetcher.take_message, timeout)
+            return self._read(self._core.collector.take_message, timeout)
         except BaseException as error:
             self._restore_late_result(previous, error)
             raise
@@ -341,7 +342,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
         previous = self._core.subscriptions.returned
         try:
-            return self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
+            return self._read(partial(self._core.collector.take_messages, count), timeout) or []
         except BaseException as error:
             self._restore_late_result(previous, error)
             raise
@@ -381,7 +382,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
 
     def __iter__(self) -> Iterator[Message]:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
-        return self._iterate(self._core.fetcher.take_message, self._stop_at)
+        return self._iterate(self._core.collector.take_message, self._stop_at)
 
     if not TYPE_CHECKING:  # A type checker reports the mistake without this method.
 
@@ -462,7 +463,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         driver = self._driver
         thread = threading.get_ident()
         scheduler = driver.scheduler
-        fetcher = core.fetcher
+        collector = core.collector
         membership = core.membership
         outer_thread = self._reading_thread
         if outer_thread is not None and not outer_thread == thread == self._callback_thread:
@@ -478,7 +479,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             self._reading_thread = thread
             if membership is not None:
                 membership.polling = membership.polled = True
-            wait = not (fetcher.ready or bounded)
+            wait = not (collector.may_have_records or bounded)
             interrupted = False
             nested = self._callback_thread == thread
             while True:
@@ -489,7 +490,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
                 if core.closing:
                     return None
                 events: Sequence[Any] = ()
-                if not fetcher.prepared_count:
+                if not length_hint(collector.messages):
                     events = driver.wait_foreground(deadline - time.monotonic() if wait else 0.0)
                 with driver.lock:
                     if interrupted := scheduler.busy:

@@ -20,6 +20,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
+from operator import length_hint
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, NoReturn, ParamSpec, TypeVar
 
@@ -685,13 +686,13 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     @notes_caller
     async def poll(self, timeout: Duration | None = 1.0) -> Message | None:
         """Returns the next record, or `None` after `timeout` seconds. See `rayqueue.Consumer.poll`."""
-        return await self._read(self._core.fetcher.take_message, timeout)
+        return await self._read(self._core.collector.take_message, timeout)
 
     @notes_caller
     async def consume(self, num_messages: int | None = None, timeout: Duration | None = 1.0) -> list[Message]:
         """Returns a list of records as soon as at least one is available. See `rayqueue.Consumer.consume`."""
         count = self._config.max_poll_records if num_messages is None else positive_int(num_messages, "num_messages")
-        return await self._read(partial(self._core.fetcher.take_messages, count), timeout) or []
+        return await self._read(partial(self._core.collector.take_messages, count), timeout) or []
 
     @notes_caller
     async def consume_arrow(
@@ -703,7 +704,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
 
     def __aiter__(self) -> AsyncIterator[Message]:
         """Yields records from the current position, until the consumer is closed or has reached its `stop_at`."""
-        return _Iteration(self, self._core.fetcher.take_message, self._stop_at)
+        return _Iteration(self, self._core.collector.take_message, self._stop_at)
 
     def iter_batches(
         self,
@@ -729,7 +730,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         driver = self._driver
         task = asyncio.current_task()
         scheduler = driver.scheduler
-        fetcher = core.fetcher
+        collector = core.collector
         membership = core.membership
         recipient = self._recipient
         caller = None if recipient is None else recipient.begin_read()
@@ -738,7 +739,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        if self._reading_task not in (None, task) or (not fetcher.prepared_count and (fetcher.ready or timeout == 0)):
+        may_skip_wait = not length_hint(collector.messages) and (collector.may_have_records or timeout == 0)
+        if may_skip_wait or self._reading_task not in (None, task):
             # This lets other tasks run during a long loop over buffered records, and lets a cancelled read finish.
             await asyncio.sleep(0)
         outer_task = self._reading_task

@@ -136,7 +136,7 @@ class RangeReader(InternalConsumer):
             UndecodableValue: The reader has a `value.format` in which it cannot decode a record.
         """
         names = column_names(columns)
-        self.core.fetcher.expected_columns = names
+        self.core.fetcher.expect_columns(names)
         if offsets.topic_id:
             self.core.subscriptions.fix_schema_version(bytes.fromhex(offsets.topic_id), offsets.schema_version)
         needs_metadata = True

@@ -723,7 +723,6 @@ class RangeConsumer(InternalConsumer):
 
     def _wait_for_change(self, timeout: float | None) -> None:
         """Handles rebalances and watermarks. Returns after the timeout, or soon after something has changed."""
-        self.core.fetcher.ready.clear()  # The partitions never have records, so the call must not skip its wait.
         with suppress(Wakeup):
             self.wait_for_result(lambda: True, timeout)
 

@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 import math
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -39,6 +40,7 @@ from rayqueue.client.arguments import (
     topic_partitions,
 )
 from rayqueue.client.consumer.commits import CommitManager
+from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.consumer.message import Message, topic_id_of
@@ -141,16 +143,27 @@ class ConsumerCore:
         self.metadata = metadata
         self.scheduler = metadata.scheduler
         self.subscriptions = SubscriptionState(
-            options.create_layout or partial(TopicLayout, allow_pickle=config.allow_pickle)
+            options.create_layout or partial(TopicLayout, allow_pickle=config.allow_pickle), config.check_crcs
         )
+        ready: OrderedDict[TopicPartitionState, None] = OrderedDict()
         self.fetcher = Fetcher(
             metadata,
             config,
             self.subscriptions,
+            ready.setdefault,
             self._on_progress,
             self._request_attention,
             run_in_background,
             options,
+        )
+        self.collector = FetchCollector(
+            self.fetcher,
+            ready,
+            self.subscriptions,
+            config,
+            self.scheduler,
+            self._on_progress,
+            tables_only=options.columns is not None,
         )
         self.membership: GroupMembership | None = None
         self._commits: CommitManager | None = None
@@ -202,8 +215,8 @@ class ConsumerCore:
         known = [(state, at) for state in states if (at := state.position) is not None and state.readable_end >= 0]
         commits = CommitCounters() if self._commits is None else self._commits.counters
         return {
-            "records-consumed-total": self.fetcher.taken_records - self.fetcher.prepared_count,
-            "bytes-consumed-total": self.fetcher.taken_bytes,
+            "records-consumed-total": self.collector.returned_records,
+            "bytes-consumed-total": self.collector.taken_bytes,
             "records-lag-max": max((max(0, state.readable_end - at) for state, at in known), default=None),
             "records-lead-min": min((max(0, at - state.log_start) for state, at in known), default=None),
             "assigned-partitions": len(states),
@@ -568,12 +581,14 @@ class ConsumerCore:
             self.scheduler.wake()
 
     def _rewind(self) -> None:
+        self.subscriptions.settle_messages()
         for state, offset in self.undelivered.items():
-            state.position = offset
+            state.buffer.position = offset
         self.undelivered = {}
 
     def _recover(self) -> None:
         self._rewind()
+        self.collector.recover()
         self.fetcher.recover()
         self._request_attention()
 
@@ -602,7 +617,7 @@ class ConsumerCore:
     def table_taker(self, max_records: Any, columns: Any) -> Callable[[], pa.Table | None]:
         """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
         count = None if max_records is None else positive_int(max_records, "max_records")
-        return partial(self.fetcher.take_table, count, self._select_columns(columns))
+        return partial(self.collector.take_table, count, self._select_columns(columns))
 
     def _select_columns(self, columns: Any) -> tuple[str, ...] | None:
         """Returns the columns for the argument of a call. They default to those of the consumer."""

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import length_hint
 
-from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.client.consumer.fetch_buffer import FetchBuffer
+from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
-from rayqueue.format.log.mapped import MappedLog
-from rayqueue.format.log.pruning import ALL_COLUMNS
-from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
@@ -22,6 +19,8 @@ from rayqueue.types import TopicPartition
 COMMITTED = "committed"
 
 PartitionKey = tuple[str, int]
+
+NO_MESSAGES: Iterator[Message] = iter(())
 
 
 class Subscription:
@@ -82,7 +81,8 @@ class TopicPartitionState:
     """The state of one assigned partition. A recreated topic gets new states, because its id differs.
 
     Attributes:
-        position: The offset of the next record to return, or None until `reset` has been resolved.
+        buffer: The batches that have been fetched.
+        prepared: The messages of this partition that `poll` returns next, or None.
         reset: How to find the position: `COMMITTED` or a value of `auto.offset.reset`. None if there is a position.
         consumed_epoch: The leader epoch of the last returned record, or -1 after a seek.
         end: The offset at which the current iteration stops, or None.
@@ -103,29 +103,21 @@ class TopicPartitionState:
             it has already returned, so it does not read from them (KIP-320).
         readable_end: The latest high watermark from the replica, or its last stable offset for `read_committed`, or -1.
         log_start: The latest log start offset from the replica, or -1.
-        session: The fetch session with a subscription for this partition, or None.
-        subscription_id: The id of that subscription.
-        column_mask: The columns that the subscription has requested.
         lookup: The leader that is looking up the position, in a tuple that identifies the request, or None.
-        current: The fetch that contains the position, once decoding has begun.
-        fetches: The received fetches after `current`, in offset order.
-        charged_bytes: The part of `fetches` that counts against the session's credit.
-        mapped_log: The replica's files, if the consumer maps them.
-        aborted: The aborted transactions in `mapped_log` from the start of the subscription on, or None.
-        mapped_end: The offset up to which `mapped_log` can be read.
         unmappable_epoch: The leader epoch in which mapping has failed, or -1.
         verifying: Whether the leader is checking a batch that arrived corrupt.
         verified_offset: The offset of the last batch that the leader has found valid, or None.
     """
 
-    def __init__(self, layout: TopicLayout, partition: int) -> None:
+    def __init__(self, layout: TopicLayout, partition: int, check_crcs: bool) -> None:
         self.layout = layout
         self.topic = layout.topic
         self.topic_id = layout.topic_id
         self.partition = partition
         self.key = (self.topic, partition)
 
-        self.position: int | None = None
+        self.buffer = FetchBuffer(check_crcs)
+        self.prepared: PreparedMessages | None = None
         self.reset: str | None = None
         self.consumed_epoch = -1
         self.end: int | None = None
@@ -144,22 +136,19 @@ class TopicPartitionState:
         self.leader_epoch = -1
         self.readable_end = -1
         self.log_start = -1
-        self.session: Any = None
-        self.subscription_id = 0
-        self.column_mask = ALL_COLUMNS
         self.lookup: tuple[Endpoint] | None = None
-        self.current: CompletedFetch | None = None
-        self.fetches: deque[CompletedFetch] = deque()
-        self.charged_bytes = 0
-        self.mapped_log: MappedLog | None = None
-        self.aborted: AbortedTransactions | None = None
-        self.mapped_end = -1
         self.unmappable_epoch = -1
         self.verifying = False
         self.verified_offset: int | None = None
 
     def __repr__(self) -> str:
         return f"{self.topic}-{self.partition}"
+
+    @property
+    def position(self) -> int | None:
+        """The offset of the next record to return, or None until `reset` has been resolved. Any thread may read it."""
+        prepared = self.prepared
+        return self.buffer.position if prepared is None else prepared.position
 
     @property
     def group_partition(self) -> GroupPartition:
@@ -172,6 +161,40 @@ class TopicPartitionState:
 
     def offset_to_commit(self, offset: int) -> CommittedOffset:
         return CommittedOffset(self.topic_id, self.partition, offset, self.consumed_epoch)
+
+
+class PreparedMessages:
+    """Messages of one partition that the application receives one at a time.
+
+    Taking a message from the iterator is the only step that returning it needs. The position follows from the number of
+    messages that remain. For example, with the offsets 4, 5 and 9 and two remaining messages, the position is 5.
+
+    Args:
+        state: The partition.
+        messages: The iterator of a list, which knows its length and is safe in any thread.
+        offsets: The offset of each message.
+    """
+
+    def __init__(self, state: TopicPartitionState, messages: Iterator[Message], offsets: Sequence[int]) -> None:
+        self.state = state
+        self._messages = messages
+        self._offsets = offsets
+        self._withdrawn: list[Message] = []
+
+    @property
+    def returned_count(self) -> int:
+        """The number of messages that the application has taken."""
+        return len(self._offsets) - (length_hint(self._messages) or len(self._withdrawn))
+
+    @property
+    def position(self) -> int:
+        """The offset after the last message that the application has taken."""
+        count = self.returned_count
+        return int(self._offsets[count - 1]) + 1 if count else int(self._offsets[0])
+
+    def withdraw(self) -> None:
+        """Ends the iterator. This is one step for other threads and for signal handlers, and keeps the position."""
+        self._withdrawn.extend(self._messages)
 
 
 class SubscriptionState:
@@ -189,8 +212,10 @@ class SubscriptionState:
         last_removed_layout: The columns of the partition that was removed last, or None.
     """
 
-    def __init__(self, create_layout: Callable[..., TopicLayout]) -> None:
+    def __init__(self, create_layout: Callable[..., TopicLayout], check_crcs: bool) -> None:
         self.create_layout = create_layout
+        self._check_crcs = check_crcs
+        self._prepared: PreparedMessages | None = None
         self.last_removed_layout: TopicLayout | None = None
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
@@ -213,7 +238,7 @@ class SubscriptionState:
         layout = self._layouts.get(topic.name)
         if layout is None or layout.topic_id != topic.topic_id:
             layout = self._layouts[topic.name] = self._create_layout(topic)
-        state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition)
+        state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition, self._check_crcs)
         return state
 
     def update_schemas(self, topics: Mapping[str, TopicInfo]) -> None:
@@ -251,6 +276,24 @@ class SubscriptionState:
         if partitions is None:
             return [self.assignment[key] for key in sorted(self.assignment)]
         return [self.get(partition) for partition in partitions]
+
+    def prepare(
+        self, state: TopicPartitionState, messages: Iterator[Message], offsets: Sequence[int]
+    ) -> PreparedMessages:
+        """Lets a partition's position follow some messages, until `settle_messages` is called."""
+        prepared = self._prepared = state.prepared = PreparedMessages(state, messages, offsets)
+        return prepared
+
+    def settle_messages(self) -> None:
+        """Withdraws the prepared messages that remain, and moves their buffer past the others.
+
+        This must precede every change that affects the records which a partition may return.
+        """
+        prepared = self._prepared
+        if prepared is not None:
+            prepared.withdraw()
+            prepared.state.buffer.advance(prepared.position)
+            prepared.state.prepared = self._prepared = None
 
     def record_explicit_commit(self, state: TopicPartitionState, offset: int, result: object) -> None:
         """Notes that the user has committed `offset` while `result` was the value of `returned`."""

@@ -12,7 +12,8 @@ import pytest
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, Deserializers
 from rayqueue.client.consumer.core import ConsumerCore
-from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S, _pop_joined
+from rayqueue.client.consumer.fetch_buffer import _pop_joined
+from rayqueue.client.consumer.fetcher import FOLLOWER_RETRY_S
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import CorruptRecord, NotLeaderOrFollower, OffsetOutOfRange, StorageError
@@ -83,7 +84,7 @@ class Cluster:
         self.network = FakeNetwork(config, seed)
         self.network.servers = {1: self._describe, 10: self._serve, 11: self._serve}
         self.core = ConsumerCore(self.network.metadata, config, lambda: None)
-        self.fetcher = self.core.fetcher
+        self.collector = self.core.collector
 
     def start(self) -> Cluster:
         partitions = [TopicPartition("t", number, 0) for number in range(self.partitions)]
@@ -166,7 +167,7 @@ class Cluster:
             self.network.advance()
             if not offsets:
                 self.network.run(self.core.next_rebalance())
-            messages = self.fetcher.take_messages(count - len(offsets))
+            messages = self.collector.take_messages(count - len(offsets))
             offsets += [message.offset for message in messages or ()]
             if not messages and not self.network.scheduler.ready:
                 if self.network.now >= deadline:
@@ -295,7 +296,7 @@ def test_local_follower_is_used_until_it_fails_and_is_tried_again_later(new_clus
 @pytest.mark.parametrize("path", ["/etc", "{root}/partitions/..", "{root}/partitions/../../other"])
 def test_server_cannot_name_a_directory_outside_its_own(new_cluster, tmp_path: Path, path: str, monkeypatch):
     monkeypatch.setattr(
-        "rayqueue.client.consumer.fetcher.MappedLog", lambda *_: pytest.fail("The directory was opened.")
+        "rayqueue.client.consumer.fetch_buffer.MappedLog", lambda *_: pytest.fail("The directory was opened.")
     )
     cluster = new_cluster(end=3)
     cluster.directories[10] = local_directory(tmp_path)
@@ -348,12 +349,12 @@ def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, so
                 case 7 | 8:
                     network.advance(rng.choice([0, 0.1, 2]))
                 case 9:
-                    message = cluster.fetcher.take_message()
+                    message = cluster.collector.take_message()
                     check(message and [message])
                 case 10:
-                    check(cluster.fetcher.take_messages(rng.randint(1, 10)))
+                    check(cluster.collector.take_messages(rng.randint(1, 10)))
                 case 11:
-                    table = cluster.fetcher.take_table(rng.randint(1, 10), None)
+                    table = cluster.collector.take_table(rng.randint(1, 10), None)
                     rows = [] if table is None else table.select(["topic", "partition", "offset"]).to_pylist()
                     check([TopicPartition(**row) for row in rows])
 
@@ -366,7 +367,7 @@ def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, so
         for _ in range(300):
             if positions != [cluster.end] * 3:
                 network.advance(0.1)
-                check(cluster.fetcher.take_messages(1000))
+                check(cluster.collector.take_messages(1000))
         assert positions == [cluster.end] * 3, f"seed {seed}"
 
 

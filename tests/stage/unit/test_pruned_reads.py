@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue.client.consumer import fetcher
+from rayqueue.client.consumer import fetch_sessions, fetcher
 from rayqueue.data.reader import RangeReader
 from tests.stage.unit.support import fail_on, new_spec, running, wait_for_records
 from tests.support.env import TIMEOUT, Env
@@ -34,7 +34,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             sizes.append(len(data))
             super().__init__(data, *arguments, **options)
 
-    monkeypatch.setattr(fetcher, "is_local_directory", lambda path, nonce: False)
+    monkeypatch.setattr(fetch_sessions, "is_local_directory", lambda path, nonce: False)
     monkeypatch.setattr(fetcher, "CompletedFetch", CountedFetch)
     return sizes
 
@@ -63,7 +63,7 @@ def test_train_iterator_receives_only_its_columns(env: Env, source, received):
 
 def test_reader_fetches_again_if_it_needs_an_unexpected_column(env: Env, source, received):
     with closing(RangeReader({"bootstrap_servers": env.servers})) as reader:
-        reader.core.fetcher.expected_columns = ("n",)
+        reader.core.fetcher.expect_columns(("n",))
         reader.assign([rayqueue.TopicPartition(source, 0, 0)])
         assert reader.consume_arrow(1, TIMEOUT, ["n"]).to_pydict() == {"n": [0]}
         assert sum(received) < len(TEXT)

@@ -1,0 +1,178 @@
+"""The stored batches of one partition that a consumer can read next, and its position in them.
+
+A buffer has two sources. A fetch session adds the batches that arrive over its socket. On the server's host, the buffer
+also maps the segment files, and the session then adds only small batches at the tail of the log. The buffer knows
+neither the network nor other partitions.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.errors import OffsetOutOfRange
+from rayqueue.format.log.mapped import MappedLog
+from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
+
+# Small fetches are joined up to this size, so that the decoder can join their batches.
+MAX_JOINED_BYTES = 1 << 20
+
+
+class FetchBuffer:
+    """The batches of one partition from its position on, in offset order.
+
+    Args:
+        check_crcs: Whether to verify the checksums of mapped batches.
+
+    Attributes:
+        position: The offset of the next record to return, or None while it is unknown.
+        current: The fetch that contains the position, or None until `load` has found it.
+        size: The decompressed size of the received batches after `current`, in bytes.
+        mapped_end: The offset up to which the mapped files can be read, or -1.
+    """
+
+    def __init__(self, check_crcs: bool) -> None:
+        self.position: int | None = None
+        self.current: CompletedFetch | None = None
+        self.size = 0
+        self.mapped_end = -1
+        self._check_crcs = check_crcs
+        self._fetches: deque[CompletedFetch] = deque()
+        self._mapped_log: MappedLog | None = None
+        self._aborted: AbortedTransactions | None = None
+
+    @property
+    def has_batches(self) -> bool:
+        """Whether unread batches are in memory. The mapped files can have more."""
+        return self.current is not None or bool(self._fetches)
+
+    @property
+    def has_mapped_batches(self) -> bool:
+        """Whether unread batches keep a segment on the disk."""
+        return any(fetch and fetch.is_mapped for fetch in (self.current, *self._fetches))
+
+    def clear(self) -> None:
+        """Drops all batches, and keeps the position."""
+        self.current = None
+        self._fetches.clear()
+        self.size = 0
+
+    def trim(self, max_bytes: int) -> None:
+        """Drops the last batches until the others fit into `max_bytes`."""
+        while self._fetches and self.size > max_bytes:
+            self.size -= self._fetches.pop().size
+
+    # The socket
+
+    def add(self, fetch: CompletedFetch) -> None:
+        """Appends batches that have arrived over the socket."""
+        self._fetches.append(fetch)
+        self.size += fetch.size
+
+    # The mapped files
+
+    def map(self, directory: str, generation: int, end: int) -> bool:
+        """Makes the files of a log readable up to an offset.
+
+        Returns:
+            False if the replica has truncated or replaced its log. The mapped bytes may no longer belong to it then.
+        """
+        if self._mapped_log is None:
+            self._mapped_log = MappedLog(directory, generation)
+        elif self._mapped_log.generation != generation:
+            return False
+        self.mapped_end = end
+        return True
+
+    def add_aborted(self, transactions: Sequence[tuple[int, int, int]]) -> None:
+        """Adds aborted transactions of the mapped files, and forgets the old ones if they are the majority."""
+        aborted = self._aborted or AbortedTransactions()
+        passed = aborted.position_of(self.position or 0)
+        self._aborted = AbortedTransactions(aborted.ordered[passed:]) if 2 * passed > len(aborted.ordered) else aborted
+        for fields in transactions:
+            self._aborted.add(AbortedTransaction(*fields))
+
+    def unmap(self) -> None:
+        """Stops reading the files. The batches that were taken from them remain valid."""
+        self._mapped_log = self._aborted = None
+        self.mapped_end = -1
+
+    def release_files(self) -> None:
+        """Releases the mapping until the next read, so that a deleted segment frees its disk space."""
+        if self._mapped_log is not None and self.current is None:
+            self._mapped_log.release()
+
+    def read_mapped(self, offset: int, max_bytes: int, log_start: int) -> CompletedFetch:
+        """Returns mapped batches from an offset below `mapped_end`, up to the next batches that are in memory.
+
+        Raises:
+            OffsetOutOfRange: The files do not have the offset.
+            StorageError: The files are missing or belong to another generation.
+            CorruptRecord: The index is corrupt, or the data file is too short.
+        """
+        assert self._mapped_log is not None
+        limit = self.mapped_end
+        if self._fetches and self._fetches[0].base_offset > offset:
+            limit = min(limit, self._fetches[0].base_offset)
+        is_deleted = offset < log_start  # The files may still contain records that were deleted.
+        if is_deleted or (found := self._mapped_log.read(offset, max_bytes, limit)) is None:
+            raise OffsetOutOfRange(f"The mapped files do not have offset {offset}.")
+        fetch = CompletedFetch(found.data, found.entries, found.decompressed_size, self._check_crcs, True)
+        if self._aborted is not None:
+            fetch.skip_aborted(self._aborted)
+        return fetch
+
+    def read_ahead(
+        self, fetch: CompletedFetch, end: int | None, max_bytes: int, run: Callable[[Callable[[], None]], None]
+    ) -> None:
+        """Maps the batches after `fetch`, and passes the verification of their checksums to `run`.
+
+        It raises the errors of `read_mapped`.
+        """
+        limit = self.mapped_end if end is None else min(self.mapped_end, end)
+        if not self._fetches and fetch.next_offset < limit:
+            following = self.read_mapped(fetch.next_offset, max_bytes, 0)
+            self._fetches.append(following)
+            following.verify_ahead(run)
+
+    # Reading
+
+    def load(self, max_bytes: int, log_start: int) -> CompletedFetch | None:
+        """Sets `current` from either source and returns it. It raises the errors of `read_mapped`.
+
+        Args:
+            max_bytes: The approximate limit for a read from the mapped files.
+            log_start: The first offset that has not been deleted.
+        """
+        assert self.position is not None
+        fetches = self._fetches
+        while fetches and fetches[0].base_offset <= self.position:
+            fetch = _pop_joined(fetches)
+            if not fetch.is_mapped:
+                self.size -= fetch.size
+            if self.position < fetch.next_offset:
+                self.current = fetch
+                return fetch
+        if self.position < self.mapped_end:
+            self.current = self.read_mapped(self.position, max_bytes, log_start)
+        return self.current
+
+    def advance(self, offset: int) -> None:
+        """Moves the position forward, at most to the end of `current`."""
+        self.position = offset
+        if self.current is not None and offset >= self.current.next_offset:
+            self.current = None
+
+
+def _pop_joined(fetches: deque[CompletedFetch]) -> CompletedFetch:
+    """Removes the first fetch of a buffer, and joins it with the small ones that directly follow it."""
+    taken = [fetches.popleft()]
+    size = taken[0].size
+    while fetches and size < MAX_JOINED_BYTES:
+        # The batches between two fetches are in the mapped segments.
+        if fetches[0].base_offset != taken[-1].next_offset or not taken[-1].can_join(fetches[0]):
+            break
+        taken.append(fetches.popleft())
+        size += taken[-1].size
+    return CompletedFetch.join(taken)
