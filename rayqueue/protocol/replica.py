@@ -211,11 +211,12 @@ class FetchPart(ApiMessage, gc=False):
         readable_end: The consumer may read the records below this offset. It is the high watermark, or the last stable
             offset for `read_committed`.
         entries: The index entries of the batches, or empty if the part has no batches.
-        path: The directory of the log, for a mapped subscription.
+        path: The directory of the log, for a mapped subscription. Only a part with a path allows the consumer to read
+            the files up to `readable_end`.
         generation: A number that changes when existing bytes of the log are replaced, for a mapped subscription.
         cost: The credit that the batches have used, in bytes.
-        aborted: For a mapped subscription with `read_committed`, the fields of the next `AbortedTransaction`s. The
-            parts so far have all that overlap the offsets from the subscription's first one up to `readable_end`.
+        aborted: For a mapped subscription with `read_committed`, the fields of the next `AbortedTransaction`s. A part
+            with a path completes those that overlap the offsets from the subscription's first one up to `readable_end`.
         column_mask: The subscription's mask if the batches have only its columns, or empty if they are whole.
     """
 

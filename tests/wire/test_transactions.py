@@ -22,6 +22,7 @@ from rayqueue.protocol.replica import (
     RangeQuery,
 )
 from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionState
+from rayqueue.server.replication import fetch_session
 from rayqueue.testing import wait_until
 from tests.support.env import unique_name
 from tests.wire.client import TIMEOUT_S, WireClient, batch_of, error_of, produce, receive_results, send
@@ -102,6 +103,23 @@ def test_mapped_reader_receives_the_aborted_transactions(wire: WireClient, topic
         session.end(is_commit)
     (part,) = wire.subscribe(topic, 2, mapped=True, read_committed=True).receive()
     assert (part.readable_end, list(part.aborted)) == (6, [(session.producer.producer_id, 4, 5)])
+
+
+def test_mapped_reader_receives_the_path_with_the_last_aborted_transaction(
+    wire: WireClient, topic: TopicInfo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetch_session, "MAX_ABORTED_PER_PART", 2)
+    session = Session(wire, topic)
+    for _ in range(6):
+        assert session.write(b"value") is None
+        session.end(is_commit=False)
+    wait_until(lambda: stable_offset(wire, topic) == 12, TIMEOUT_S, "the last marker")
+    reader = wire.subscribe(topic, 2, mapped=True, read_committed=True)
+    parts = reader.receive()
+    while not parts[-1].path:
+        parts += reader.receive()
+    assert [[marker for _, _, marker in part.aborted] for part in parts] == [[3, 5], [7, 9], [11]]
+    assert [(part.readable_end, bool(part.path)) for part in parts] == [(12, False), (12, False), (12, True)]
 
 
 def test_batches_keep_their_order_while_the_first_is_verified(wire: WireClient, topic: TopicInfo) -> None:

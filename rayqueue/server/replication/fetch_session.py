@@ -107,7 +107,7 @@ class PartitionSubscription(ABC):
 
     @abstractmethod
     def limit(self) -> int:
-        """Returns the offset below which batches may be sent now.
+        """Returns the offset below which batches may be sent now. It does not move the subscription.
 
         Raises:
             RayQueueError: The subscription cannot continue.
@@ -352,8 +352,8 @@ class ConsumerSubscription(PartitionSubscription):
     """Sends committed batches.
 
     A consumer that maps the segment files receives only small batches at the tail of the log, because reading those
-    from the files would take longer. It reads all other batches from the files, up to the high watermark of the latest
-    part without batches.
+    from the files would take longer. It reads all other batches from the files, up to the `readable_end` of the latest
+    part that has the log's path. That part moves the subscription, as a part with batches does.
     """
 
     def __init__(self, session: ConsumerSession, partition: Partition, request: FetchPartition) -> None:
@@ -366,6 +366,7 @@ class ConsumerSubscription(PartitionSubscription):
         self._bounds = ReadBounds(0, 0, 0)  # As of the last call of `limit`.
         # A mapped consumer has received the aborted transactions whose markers are below this offset, or needs none.
         self._aborted_end = request.offset
+        self._mapped_generation: int | None = None  # The generation in the latest part that had the log's path.
         self._counts = session.subscription_counts
         self._awaits_store = False
 
@@ -376,15 +377,10 @@ class ConsumerSubscription(PartitionSubscription):
         if log is None or (partition.leader is None and not self._follower_can_serve(bounds.log_end)):
             raise partition.not_leader_error()
         if self.mapped:
-            if self.sent_state and self.sent_state[3] == log.generation and self._tail_is_small(bounds.limit):
-                return bounds.limit
-            partition.unified_log.write_index()  # The consumer finds the committed batches through the index file.
-            if self.offset < bounds.limit:
-                self.sent_state = ()  # The consumer needs a part without batches, even if the watermarks are the same.
-            self.offset = bounds.limit
-            return -1
+            knows_files = self._mapped_generation == log.generation
+            return bounds.limit if knows_files and self._tail_is_small(bounds.limit) else self.offset
         if 0 <= self._end <= self.offset:
-            return -1
+            return self._end
         if not bounds.log_start <= self.offset <= bounds.log_end:
             raise OffsetOutOfRange(
                 f"Offset {self.offset} is outside of partition {partition}, which has the offsets from "
@@ -405,10 +401,13 @@ class ConsumerSubscription(PartitionSubscription):
 
     def _follower_can_serve(self, log_end: int) -> bool:
         # Only the leader knows whether an offset beyond the follower's log exists.
-        knows_offset = bool(self.sent_state) or self.offset <= log_end
+        knows_offset = self._mapped_generation is not None or self.offset <= log_end
         return self.mapped and self.partition.is_in_sync_follower and knows_offset
 
     def prepare_read(self) -> bool:
+        if self.mapped:
+            self.wake()  # The next part lets the consumer read these batches from the files.
+            return False
         if not self._awaits_store:
             self._awaits_store = not self.partition.prepare_read(self.offset, self._store_responded)
         return not self._awaits_store
@@ -429,12 +428,15 @@ class ConsumerSubscription(PartitionSubscription):
         # A mapped consumer continues over the connection below the start that it receives.
         start = max(log.start_offset, self._bounds.log_start) if self.mapped else self._bounds.log_start
         state = self._bounds.limit, start, partition.leader_epoch, log.generation
-        if batches is None and state == self.sent_state:
-            return None
+        if batches is None:
+            if self.mapped:
+                partition.unified_log.write_index()  # The consumer finds the committed batches through the index file.
+            has_unannounced_batches = self.mapped and self.offset < self._bounds.limit
+            if state == self.sent_state and not has_unannounced_batches:
+                return None
         self.sent_state = state
         part = FetchPart(self.id, state[0], state[1], state[2])
-        if self.mapped and self._bounds.aborted.ordered:
-            self._add_aborted_transactions(part)
+        lacks_aborted = self.mapped and self._bounds.aborted.ordered and not self._add_aborted_transactions(part)
         if batches is not None:
             part.entries = batches.entries
             part.cost = batches.decompressed_size
@@ -443,23 +445,24 @@ class ConsumerSubscription(PartitionSubscription):
             traffic = partition.topic.traffic
             traffic.records_out += batches.next_offset - batches.base_offset
             traffic.bytes_out += len(batches.data)
+        elif lacks_aborted:
+            self.sent_state = ()  # Without the path, the consumer reads no further. The next part follows at once.
+            self.wake()
         elif self.mapped:
             part.path = partition.directory
-            part.generation = state[3]
+            part.generation = self._mapped_generation = log.generation
+            self.offset = part.readable_end
         return part
 
-    def _add_aborted_transactions(self, part: FetchPart) -> None:
-        """Adds those that are new to the consumer. If they do not fit into one part, it may not read further yet."""
+    def _add_aborted_transactions(self, part: FetchPart) -> bool:
+        """Adds the aborted transactions that are new to the consumer. Returns whether all of them fit into the part."""
         aborted = self._bounds.aborted
         first = aborted.position_of(self._aborted_end)
         end = aborted.position_of(self.partition.high_watermark)
         if first < end:
             part.aborted = aborted.ordered[first : min(end, first + MAX_ABORTED_PER_PART)]
             self._aborted_end = part.aborted[-1].marker_offset + 1
-        if end - first > MAX_ABORTED_PER_PART:
-            part.readable_end = part.log_start
-            self.sent_state = ()
-            self.wake()
+        return end - first <= MAX_ABORTED_PER_PART
 
     def without_aborted(self, batches: LogSlice) -> LogSlice:
         return self._bounds.aborted.remove_from(batches, self.partition.topic.schemas)
