@@ -14,7 +14,7 @@ import os
 import shutil
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import ClassVar, NamedTuple, Protocol, TypeAlias
 
 from rayqueue.errors import StorageError
 
@@ -35,6 +35,10 @@ MAX_RESERVE_SHARE = 0.1
 
 _UNLIMITED_BYTES = 1 << 62
 _IOV_MAX = 1024
+
+PIPE_BYTES = 1 << 20  # This is the largest size that Linux allows by default.
+# Linux allows all pipes of a user 64 MiB by default, and then gives that user's new pipes only 8 KiB.
+MAX_PIPES = 24
 
 
 class Space(NamedTuple):
@@ -60,6 +64,44 @@ class AppendFile:
     def __del__(self) -> None:
         if self.fd >= 0:  # A simulated file has no descriptor.
             os.close(self.fd)
+
+
+class PipedBytes:
+    """Bytes of a file whose pages are held in memory by pipes, without a copy. They outlast the removal of the file.
+
+    They can only be sent, and only once. The pipes are closed when the last reference is dropped.
+    """
+
+    open_pipes: ClassVar[set[int]] = set()  # The descriptors of all instances.
+
+    def __init__(self) -> None:
+        self._unsent: dict[int, int] = {}  # The number of bytes in each pipe, in the order of the file.
+
+    def __len__(self) -> int:
+        return sum(self._unsent.values())
+
+    def __del__(self) -> None:
+        for pipe in self._unsent:
+            self.open_pipes.remove(pipe)
+            os.close(pipe)
+
+    def extend(self, file: int, position: int, max_length: int) -> int:
+        """Adds a pipe with bytes of an open file, and returns their number. It is 0 at the end of the file."""
+        pipe, entry = os.pipe()
+        self.open_pipes.add(pipe)
+        self._unsent[pipe] = 0
+        try:
+            fcntl.fcntl(entry, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+            self._unsent[pipe] = os.splice(file, entry, max_length, position, flags=os.SPLICE_F_NONBLOCK)
+        finally:
+            os.close(entry)
+        return self._unsent[pipe]
+
+    def send(self, socket: int) -> None:
+        """Moves all bytes to a non-blocking socket. After a `BlockingIOError`, the next call sends the rest."""
+        for pipe in self._unsent:
+            while self._unsent[pipe]:
+                self._unsent[pipe] -= os.splice(pipe, socket, self._unsent[pipe])
 
 
 class FileSystem(Protocol):
@@ -115,6 +157,9 @@ class FileSystem(Protocol):
 
     def open_read(self, path: str) -> ReadFile:
         """Opens a file for reading. It stays readable if it is removed or replaced."""
+
+    def read_to_pipes(self, path: str, position: int, length: int) -> PipedBytes | None:
+        """Returns exactly `length` bytes from a position, or None. `read` then returns them or reports the problem."""
 
 
 class OsFiles:
@@ -219,6 +264,19 @@ class OsFiles:
         read = functools.partial(read_at, fd)
         weakref.finalize(read, os.close, fd)
         return read
+
+    def read_to_pipes(self, path: str, position: int, length: int) -> PipedBytes | None:
+        if not hasattr(os, "splice"):
+            return None
+        piped, end = PipedBytes(), position + length
+        with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
+            while len(piped.open_pipes) < MAX_PIPES and (
+                count := piped.extend(file.fileno(), position, end - position)
+            ):
+                position += count
+                if position == end:
+                    return piped
+        return None
 
 
 def read_at(fd: int, position: int, length: int) -> bytes:

@@ -24,11 +24,12 @@ import termios
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
+from rayqueue._internal.files import PipedBytes
 from rayqueue._internal.version import __version__
 from rayqueue.errors import ProtocolError, UnsupportedVersion
 from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeResponse
 
-# `bytes`, a `memoryview` of bytes, or a `pyarrow.Buffer`.
+# `bytes`, a `memoryview` of bytes, or a `pyarrow.Buffer`. A server can also send large `PipedBytes`.
 Buffer: TypeAlias = Any
 
 SIZE = struct.Struct(">i")
@@ -74,7 +75,8 @@ def build_frame(header: bytes, message: bytes, buffers: Sequence[Buffer] = ()) -
     head = (SIZE.pack(size), header, table, message, padding)
     if size <= SMALL_FRAME_BYTES:
         return [b"".join((*head, *buffers))]
-    return [b"".join(head), *(memoryview(buffer).cast("B") for buffer in buffers if len(buffer))]
+    views = (one if isinstance(one, PipedBytes) else memoryview(one).cast("B") for one in buffers if len(one))
+    return [b"".join(head), *views]
 
 
 def handshake_header(correlation_id: int, client_id: str, api: Api[Any, Any] = HANDSHAKE) -> bytes:

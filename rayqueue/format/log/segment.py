@@ -37,6 +37,8 @@ from rayqueue.format.schema.schemas import serialize_schema
 DATA_SUFFIX = ".arrow"
 INDEX_SUFFIX = ".index"
 NEVER_MS = 1 << 62
+# Copying fewer bytes takes no longer than creating a pipe. A frame with pipes must also exceed `SMALL_FRAME_BYTES`.
+MIN_PIPED_BYTES = 256 << 10
 
 _SEARCH_BLOCK_ENTRIES = 128
 _BLOCK_ENTRIES = 65_536
@@ -51,7 +53,7 @@ class LogSlice(msgspec.Struct, gc=False):
 
     Attributes:
         entries: Their index entries. There is at least one.
-        data: Their messages.
+        data: Their messages. They are `PipedBytes` only if the reader has allowed that with `pipe_limit`.
         base_offset: The first offset of the first batch. It can be below the requested offset.
         next_offset: The offset after the last batch.
         decompressed_size: The size of their metadata and their decompressed bodies, which counts towards fetch limits.
@@ -314,7 +316,12 @@ class Segment:
         return low + row
 
     def read(
-        self, offset: int, max_bytes: int, limit: int, read_data: Callable[[int, int], ipc.Bytes] | None = None
+        self,
+        offset: int,
+        max_bytes: int,
+        limit: int,
+        read_data: Callable[[int, int], ipc.Bytes] | None = None,
+        pipe_limit: int = 0,
     ) -> LogSlice | None:
         """Returns whole batches, starting with the one that contains `offset`. It does not check their CRCs.
 
@@ -323,6 +330,7 @@ class Segment:
             max_bytes: The maximum decompressed size. The first batch is returned even if it is larger.
             limit: Only batches that end below this offset are returned.
             read_data: Returns bytes of the data file by position and length. The default reads the file.
+            pipe_limit: The caller only sends the batches that end below this offset, so they may be `PipedBytes`.
 
         Returns:
             The batches, or None if the first one does not end below the limit.
@@ -339,14 +347,20 @@ class Segment:
         if not len(entries):
             return None
         start = int(entries["position"][0])
-        ends = np.cumsum(entries["length"], dtype=np.int64)
+        ends = entries["length"].cumsum(dtype=np.int64)
         length = int(ends[-1])
-        data = read_data(start, length) if read_data else self.read_file(self.data_path, start, length)
         base_offset = int(entries["base_offset"][0])
+        next_offset = int(entries["last_offset"][-1]) + 1
+        is_compressed = np.bitwise_or.reduce(entries["attributes"]) & COMPRESSION_MASK
+        # Only the bytes of a compressed batch show its decompressed size.
+        may_use_pipes = next_offset <= pipe_limit and length >= MIN_PIPED_BYTES and not is_compressed
+        if may_use_pipes and (piped := self._files.read_to_pipes(self.data_path, start, length)):
+            self._next_read = (next_offset, row + len(entries))
+            return LogSlice(entries.tobytes(), piped, base_offset, next_offset, length)
+        data = read_data(start, length) if read_data else self.read_file(self.data_path, start, length)
         complete = bisect_right(ends, len(data))
         if not complete:
             raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=base_offset)
-        is_compressed = np.bitwise_or.reduce(entries["attributes"]) & COMPRESSION_MASK
         sizes = np.cumsum(message_sizes(data, entries[:complete])) if is_compressed else ends[:complete]
         last = max(0, bisect_right(sizes, max_bytes) - 1)
         next_offset = int(entries["last_offset"][last]) + 1
@@ -362,7 +376,7 @@ class Segment:
         while True:
             block = self._read_index(row, min(wanted, limit - offset))
             entries = unpack_entries(block[: count_valid_entries(block) * ENTRY_SIZE])
-            sizes = np.cumsum(entries["length"], dtype=np.int64)
+            sizes = entries["length"].cumsum(dtype=np.int64)
             if len(entries) < wanted or sizes[-1] > max_bytes:
                 break
             estimate = wanted * max_bytes // int(sizes[-1])

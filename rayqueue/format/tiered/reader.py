@@ -109,7 +109,7 @@ class RemoteBatches:
         self._run_ends = np.append(np.flatnonzero(is_boundary) + 1, rows.num_rows)
         self.size = self._records.nbytes + 32 * rows.num_rows
 
-    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+    def read(self, offset: int, max_bytes: int, limit: int, pipe_limit: int = 0) -> LogSlice | None:
         """Works like `Log.read`. The first batch starts exactly at `offset`, and the last one can end at `limit`."""
         first, end = offset, min(limit, self.end_offset)
         pieces: list[ipc.Bytes] = []

@@ -15,6 +15,7 @@ import select
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
+from rayqueue._internal.files import PipedBytes
 from rayqueue.errors import AuthenticationError, RayQueueError
 from rayqueue.net import framing
 from rayqueue.net.addresses import format_address
@@ -26,10 +27,11 @@ from rayqueue.server.network.admission import UnauthenticatedConnections
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.network.memory import Charges, MemoryAccount
 from rayqueue.server.network.peer_identity import PeerIdentity
+from rayqueue.server.network.pipe_sender import PipeSender
 from rayqueue.server.network.quotas import ClientQuotaManager
 from rayqueue.server.network.rejections import RejectionCounter
 from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
-from rayqueue.server.network.stream import UNAUTHENTICATED_READ_BYTES
+from rayqueue.server.network.stream import UNAUTHENTICATED_READ_BYTES, ScheduledStream
 from rayqueue.server.network.throttle import Throttle
 from rayqueue.server.network.turns import DECODED_SIZE_FACTOR, Turns
 
@@ -137,6 +139,7 @@ class ServerConnection(FramedConnection):
         self._in_flight = 0
         self._unauthenticated_requests = 0
         self._linger_timer: asyncio.TimerHandle | None = None
+        self._pipe_sender: PipeSender | None = None  # It exists until it has sent its last byte.
         # The connection is native until a request shows that the peer uses Kafka's protocol.
         self._session = self._native_session = server.open_native_session(self)
         if server.requires_token:
@@ -183,7 +186,15 @@ class ServerConnection(FramedConnection):
 
     # Writing
 
+    @property
+    def can_send_pipes(self) -> bool:
+        """Whether the socket takes bytes unchanged. A frame with `PipedBytes` must also wait for `writable`."""
+        return not isinstance(self.transport, ScheduledStream)
+
     def write(self, pieces: list[Buffer]) -> None:
+        if self._pipe_sender is not None or (len(pieces) > 1 and PipedBytes in map(type, pieces)):
+            self._write_with_pipes(pieces)
+            return
         size = 0
         for piece in pieces:
             if self.closed or self.transport.is_closing():
@@ -196,6 +207,16 @@ class ServerConnection(FramedConnection):
             self.charges.add_unsent(size)
             self.transport.set_write_buffer_limits(0, 0)
 
+    def _write_with_pipes(self, pieces: list[Buffer]) -> None:
+        if self.closed:
+            return
+        size = sum(map(len, pieces))
+        sender = self._pipe_sender or PipeSender(self.transport)
+        sender.write(pieces)
+        self._pipe_sender = sender if sender.pieces else None
+        if sender.pieces and self.peer.principal is not Principal.MEMBER:
+            self.charges.add_unsent(size)
+
     def pause_writing(self) -> None:
         # Responses must not pile up for a client that sends requests but does not read.
         super().pause_writing()
@@ -204,6 +225,7 @@ class ServerConnection(FramedConnection):
             self.on_drain(self.resume_reading)
 
     def resume_writing(self) -> None:
+        self._pipe_sender = None
         if self.peer.principal is not Principal.MEMBER:
             self.charges.all_sent()
             self.transport.set_write_buffer_limits(SMALL_FRAME_BYTES, 0)
@@ -211,7 +233,8 @@ class ServerConnection(FramedConnection):
 
     def buffered_bytes(self) -> int:
         """Returns the number of written bytes that have not been sent."""
-        return self.transport.get_write_buffer_size()
+        pieces = () if self._pipe_sender is None else self._pipe_sender.pieces
+        return self.transport.get_write_buffer_size() + sum(map(len, pieces))
 
     # Reading
 
@@ -408,6 +431,8 @@ class ServerConnection(FramedConnection):
         super().connection_lost(exc)
         if self._linger_timer is not None:
             self._linger_timer.cancel()
+        if self._pipe_sender is not None:
+            self._pipe_sender.clear()
         self.charges.close()
         self.throttle.refund()
         self._session = self._native_session  # This frees the responses that a Kafka session has not sent.

@@ -114,8 +114,8 @@ class PartitionSubscription(ABC):
         """
 
     @abstractmethod
-    async def read(self, max_bytes: int) -> LogSlice | None:
-        """Reads the next batches from disk."""
+    async def read(self, max_bytes: int, can_send_pipes: bool) -> LogSlice | None:
+        """Reads the next batches from disk. The arguments are those of `ReplicaManager.read`."""
 
     @abstractmethod
     def part(self, batches: LogSlice | None) -> Any:
@@ -247,9 +247,10 @@ class FetchSession(Generic[S]):
             scheduler.remaining_s -= scheduler.clock() - started_s
         if self._charged_bytes and self._reading is None:
             self._release_memory()
-        if self.ready:
+        if self.ready or not connection.writable:
             self.context.defer(self.context.sends, self.send)
-        if self._behind and self._reading is None and self.credit > 0:
+        # The socket has enough bytes for the duration of a read, so a slow reader need not hold a second response.
+        if self._behind and self._reading is None and self.credit > 0 and connection.writable:
             self._reading = next(iter(self._behind))
             del self._behind[self._reading]
             self.context.spawn(self._read_from_disk(self._reading))
@@ -326,7 +327,7 @@ class FetchSession(Generic[S]):
             max_bytes = min(max_bytes, throttle.available())
         try:
             if subscription.active and max_bytes > 0:
-                batches = await subscription.read(max_bytes)
+                batches = await subscription.read(max_bytes, self._connection.can_send_pipes)
                 subscription.from_disk = batches if subscription.active else None
         except RayQueueError as error:
             subscription.close(error)
@@ -416,9 +417,9 @@ class ConsumerSubscription(PartitionSubscription):
         self._awaits_store = False
         self.wake()
 
-    async def read(self, max_bytes: int) -> LogSlice | None:
+    async def read(self, max_bytes: int, can_send_pipes: bool) -> LogSlice | None:
         return await self.session.manager.read(
-            self.partition, self.offset, max_bytes, self._isolation, self._end, self.column_mask
+            self.partition, self.offset, max_bytes, self._isolation, self._end, self.column_mask, can_send_pipes
         )
 
     def part(self, batches: LogSlice | None) -> FetchPart | None:
@@ -571,8 +572,10 @@ class ReplicaSubscription(PartitionSubscription):
     def limit(self) -> int:
         return self.partition.read_bounds(FetchIsolation.LOG_END).limit
 
-    async def read(self, max_bytes: int) -> LogSlice | None:
-        return await self.session.manager.read(self.partition, self.offset, max_bytes, FetchIsolation.LOG_END)
+    async def read(self, max_bytes: int, can_send_pipes: bool) -> LogSlice | None:
+        return await self.session.manager.read(
+            self.partition, self.offset, max_bytes, FetchIsolation.LOG_END, can_send_pipes=can_send_pipes
+        )
 
     def part(self, batches: LogSlice | None) -> ReplicatePart | None:
         log = self.partition.unified_log.log

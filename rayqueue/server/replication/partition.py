@@ -110,7 +110,7 @@ class BatchSource(Protocol):
     schemas: SchemaHistory
     end_offset: int
 
-    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None: ...
+    def read(self, offset: int, max_bytes: int, limit: int, pipe_limit: int = 0) -> LogSlice | None: ...
 
 
 class Partition:

@@ -410,6 +410,7 @@ class ReplicaManager:
         isolation: FetchIsolation,
         end: int = -1,
         column_mask: bytes = ALL_COLUMNS,
+        can_send_pipes: bool = False,
     ) -> LogSlice | None:
         """Reads whole batches from the leader's log on the read pool, starting with the one that contains `offset`.
 
@@ -420,6 +421,7 @@ class ReplicaManager:
             isolation: How far the reader may read.
             end: No batch that starts at or after this offset is returned. It is -1 for no limit.
             column_mask: The columns that a consumer needs. The result is a `PrunedSlice` if it lacks the others.
+            can_send_pipes: Whether the data may be `PipedBytes`. Only committed and unchanged batches qualify.
 
         Returns:
             The batches, or None if there are none yet.
@@ -429,20 +431,23 @@ class ReplicaManager:
             CorruptRecord: The only copy of the log is corrupt at this offset.
             NotLeaderOrFollower: This replica does not lead the partition.
         """
+        pipe_limit = partition.high_watermark if can_send_pipes else 0
         if isolation is FetchIsolation.LOG_END:
             # The end of the log may advance while the read waits for a thread.
             return await partition.read_log(
-                lambda log: log.read_for_follower(offset, max_bytes, log.end_offset), for_follower=True
+                lambda log: log.read_for_follower(offset, max_bytes, log.end_offset, pipe_limit), for_follower=True
             )
         bounds = partition.read_bounds(isolation)
         limit = bounds.limit
+        if column_mask or bounds.aborted.reaches(offset):
+            pipe_limit = 0
 
         def read(log: BatchSource) -> LogSlice | None:
             if 0 <= end < limit:
                 # If no batch ends below `end`, only the batch that contains `end` is returned.
-                found = log.read(offset, max_bytes, end) or log.read(offset, 1, limit)
+                found = log.read(offset, max_bytes, end, pipe_limit) or log.read(offset, 1, limit)
             else:
-                found = log.read(offset, max_bytes, limit)
+                found = log.read(offset, max_bytes, limit, pipe_limit)
             return found and prune(bounds.aborted.remove_from(found, log.schemas), log.schemas, column_mask)
 
         return await partition.read_at(offset, read)

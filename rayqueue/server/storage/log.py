@@ -762,7 +762,7 @@ class Log:
                 segment.drop_files()
             return True
 
-    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+    def read(self, offset: int, max_bytes: int, limit: int, pipe_limit: int = 0) -> LogSlice | None:
         """Returns whole batches of one segment, starting with the one that contains `offset`.
 
         The CRCs of the batches are not checked. Their receiver does that.
@@ -771,6 +771,8 @@ class Log:
             offset: The first offset to read.
             max_bytes: The maximum decompressed size. The first batch is returned even if it is larger.
             limit: Only batches that end below this offset are returned.
+            pipe_limit: The data of batches that end below this offset may be `PipedBytes`. They must be committed,
+                because a truncation overwrites bytes of the file.
 
         Returns:
             The batches, or None if there is no whole batch below the limit.
@@ -785,11 +787,11 @@ class Log:
         if offset >= limit and self.start_offset <= offset <= end:
             self.check_open()
             return None
-        return self.with_segment(offset, lambda segment: segment.read(offset, max_bytes, limit))
+        return self.with_segment(offset, lambda segment: segment.read(offset, max_bytes, limit, None, pipe_limit))
 
-    def read_for_follower(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+    def read_for_follower(self, offset: int, max_bytes: int, limit: int, pipe_limit: int = 0) -> LogSlice | None:
         """Like `read`, but shortens a gap batch that starts below `offset`, so that it continues the follower's log."""
-        found = self.read(offset, max_bytes, limit)
+        found = self.read(offset, max_bytes, limit, pipe_limit)
         if found is None or found.base_offset == offset:
             return found
         header = parse_valid_entries(found.entries[:ENTRY_SIZE])[0].header()

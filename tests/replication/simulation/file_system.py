@@ -299,6 +299,9 @@ class SimulatedFiles:
     def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
         return bytes(self._file(path).data[position : None if length < 0 else position + length])
 
+    def read_to_pipes(self, path: str, position: int, length: int) -> None:
+        return None
+
     def open_read(self, path: str) -> Callable[[int, int], bytes]:
         inode = self._file(path)
         return lambda position, length: bytes(inode.data[position : position + length])
