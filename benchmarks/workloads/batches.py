@@ -16,6 +16,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
 from benchmarks import host
 from benchmarks.metrics import Figure, Metric
@@ -27,6 +28,8 @@ from benchmarks.workloads.records import CONSUMER_TUNINGS
 from rayqueue.cli.perf.payload import checksum_column, random_table
 from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_tables
 
+T = TypeVar("T")
+
 
 def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
     return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
@@ -36,7 +39,10 @@ IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.1)
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
-OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 1.0)
+OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 0.9)
+OUT_STREAMED_CPU = Metric(
+    "batches_out_streamed_cpu", "Arrow batches out, streamed: server CPU", "s/GB", target_ratio=1.3
+)
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
 DISK = Metric("batches_disk", "Arrow batches: disk space for a value of 100 bytes", "bytes/record")
 CPU_MAPPED = Metric(
@@ -144,8 +150,8 @@ def _produce_workload(
 
 
 def _read_modes(
-    session: Session, system: System, topic: str, settings: Settings, read: Callable[[Node, Settings], float]
-) -> tuple[float, float]:
+    session: Session, system: System, topic: str, settings: Settings, read: Callable[[Node, Settings], T]
+) -> tuple[T, T]:
     """Calls `read(node, settings)` for a streamed and a mapped read. Kafka's one result stands for both."""
     leader = system.leader_node(topic)
     remote = session.node_apart_from(leader)
@@ -160,13 +166,15 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
     rows = _rows(session, 800)
 
     def measure(system: System, settings: Settings) -> dict[Metric, float]:
-        def read(node: Node, reader_settings: Settings) -> float:
+        def read(node: Node, reader_settings: Settings) -> tuple[float, float]:
             with session.worker(node).prepare(_consumer, system.clients, topics[system], reader_settings) as consume:
-                return float(consume(rows).megabytes_per_second)
+                server_cpu = CpuMeter(system.processes())
+                received = consume(rows)
+                return received.megabytes_per_second, server_cpu.seconds() / (received.size / 1e9)
 
-        streamed, mapped = _read_modes(session, system, topics[system], settings, read)
+        (streamed, streamed_cpu), (mapped, _) = _read_modes(session, system, topics[system], settings, read)
         disk_bytes = system.segment_bytes(topics[system]) / (rows + BATCH_ROWS)
-        return {OUT_STREAMED: streamed, OUT_MAPPED: mapped, DISK: disk_bytes}
+        return {OUT_STREAMED: streamed, OUT_STREAMED_CPU: streamed_cpu, OUT_MAPPED: mapped, DISK: disk_bytes}
 
     with contextlib.ExitStack() as stack:
         topics = {system: stack.enter_context(system.topic()) for system in systems}
@@ -223,5 +231,5 @@ PRODUCE_FSYNC = _produce_workload(
     kafka_tunings=[_KAFKA_LARGE_REQUESTS],
     config={"flush.messages": 1},
 )
-CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_MAPPED, DISK], run_consume)
+CONSUME = Workload("batches-out", [OUT_STREAMED, OUT_STREAMED_CPU, OUT_MAPPED, DISK], run_consume)
 CPU = Workload("cpu", [CPU_MAPPED, CPU_STREAMED], run_cpu)

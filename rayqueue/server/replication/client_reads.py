@@ -4,7 +4,7 @@
 #   thread.
 # Reason: A page fault on the event loop would delay the heartbeats, and a disk error in a mapped file would end the
 #   process with `SIGBUS`.
-# Cost: A read behind the tail copies its data once more.
+# Cost: A read behind the tail takes a thread switch. It also copies its data once more, unless it can use pipes.
 
 from __future__ import annotations
 
