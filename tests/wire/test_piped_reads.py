@@ -8,6 +8,8 @@ import os
 import socket
 import threading
 from contextlib import closing
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -39,6 +41,7 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "splice"), reason="Only Linux ha
 
 SEND_FILE = Api(20_100, "SendFile", Empty, Empty)
 CONTENT = os.urandom(3_000_000)
+FILLER = bytes(30_000)
 COUNT, SIZE = 6, 300_000
 
 
@@ -66,17 +69,22 @@ def piped(monkeypatch) -> list[int]:
 # The connection
 
 
-def serve_file(server: Server, path: Any, content: bytes = CONTENT) -> list[NativeSession]:
-    """Answers each request with three frames, of which the second has a deleted file. Returns the callers."""
+def serve_file(server: Server, path: Path) -> list[NativeSession]:
+    """Answers each request with `FILLER` frames, a frame with a deleted file, and one more. Returns the callers."""
     callers = []
 
     def respond(native: NativeSession, correlation_id: int, *_: Any) -> None:
         callers.append(native)
-        native.connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)
-        path.write_bytes(b"skipped" + content)
-        data = OsFiles().read_to_pipes(str(path), len(b"skipped"), len(content))
+        transport = native.connection.transport
+        set_send_buffer = partial(transport.get_extra_info("socket").setsockopt, socket.SOL_SOCKET, socket.SO_SNDBUF)
+        set_send_buffer(4096)
+        while not transport.get_write_buffer_size():
+            native.respond(SEND_FILE, correlation_id, Empty(), [FILLER])
+        set_send_buffer(200_000)  # The socket now has room, although the transport has unsent bytes.
+        path.write_bytes(b"skipped" + CONTENT)
+        data = OsFiles().read_to_pipes(str(path), len(b"skipped"), len(CONTENT))
         path.unlink()
-        for buffers in ([b"before"], [b"head", data, b"tail"], [b"after"]):
+        for buffers in ([b"head", data, b"tail"], [b"after"]):
             native.respond(SEND_FILE, correlation_id, Empty(), buffers)
 
     server.register_callback(SEND_FILE, respond)
@@ -97,7 +105,9 @@ async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_
             client.writer.write(frame(SEND_FILE.key, []))
             await until(lambda: callers and not callers[-1].connection.writable)
             assert (server.memory.unsent_bytes > len(CONTENT)) == (token == CLIENT_TOKEN)
-            assert [(await client.receive())[2] for _ in range(3)] == [b"before", b"head" + CONTENT + b"tail", b"after"]
+            while (data := (await client.receive())[2]) == FILLER:
+                continue
+            assert data == b"head" + CONTENT + b"tail" and (await client.receive())[2] == b"after"
             assert callers[-1].connection.writable and not server.memory.response_bytes
 
 
@@ -107,11 +117,11 @@ async def test_client_that_does_not_read_its_pipes_is_evicted(run, tmp_path, mon
     async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as client:
         serve_file(server, tmp_path / "file")
         client.writer.write(frame(SEND_FILE.key, []))
-        await until(lambda: server.memory.evictions and not PipedBytes.open_pipes)
-        assert not server.memory.response_bytes
+        await until(lambda: server.memory.evictions and not server.memory.response_bytes)
+        assert not PipedBytes.open_pipes
         with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
-            for _ in range(2):
-                await client.receive()
+            while True:
+                assert (await client.receive())[2] == FILLER
 
 
 @on_both_loops
@@ -125,6 +135,11 @@ async def test_disconnection_within_a_frame_frees_the_pipes(run, tmp_path):  # n
 
 
 # The log
+
+
+def test_range_beyond_the_end_of_a_file_is_not_piped(tmp_path):
+    (tmp_path / "file").write_bytes(CONTENT)
+    assert OsFiles().read_to_pipes(str(tmp_path / "file"), 1, len(CONTENT)) is None
 
 
 def filled_topic(env: Env, **options: Any) -> str:
