@@ -196,6 +196,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
                 driver.metadata, self._config, driver.notify_foreground, driver.callbacks.run, options
             )
             driver.manage(self, self._core.close_abandoned)
+            driver.on_fork(self._core.subscriptions.settle_messages)  # A loop in the child must raise an error.
             if names:
                 self.subscribe(names)
         except BaseException:
@@ -395,6 +396,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
         stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
+        *,
+        batch_size: int | None = None,
     ) -> Iterator[Any]:
         """Yields non-empty batches with the same columns as `consume_arrow`.
 
@@ -406,8 +409,14 @@ class Consumer(BaseConsumer[BlockingDriver]):
             max_records: The maximum number of rows in each table.
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
                 assigned partition.
+            batch_size: The exact number of rows in each batch. The loop waits until that many have arrived. Only the
+                last batch before the end, before an error or before a change of the schema is shorter. The positions
+                follow the batches, so a commit never includes rows that still wait.
+
+        Raises:
+            ConfigError: Both `batch_size` and `max_records` were given.
         """
-        take = self._core.table_taker(max_records, columns)
+        take = self._core.table_taker(max_records, columns, batch_size)
         convert = optional_converter(batch_format)
         return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
@@ -416,6 +425,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
     ) -> Iterator[T]:
         core = self._core
         core.check_open()
+        yields_messages = take == core.collector.take_message
         with self._stopping_at(stop_at):
             while True:
                 previous = core.subscriptions.returned
@@ -428,6 +438,13 @@ class Consumer(BaseConsumer[BlockingDriver]):
                     self._restore_late_result(previous, error)
                     raise
                 yield result
+                if yields_messages and not core.needs_attention:
+                    # The messages that the read has prepared need neither the lock nor any other step. Python runs no
+                    # signal handler between taking one of them and yielding it, so the loop must contain no call.
+                    for message in core.collector.messages:
+                        yield message  # type: ignore[misc]
+                        if core.needs_attention:
+                            break
 
     @contextmanager
     def _stopping_at(self, stop_at: Any) -> Iterator[None]:

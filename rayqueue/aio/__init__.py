@@ -712,9 +712,11 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
         stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
+        *,
+        batch_size: int | None = None,
     ) -> AsyncIterator[Any]:
         """Yields non-empty batches for `async for`. See `rayqueue.Consumer.iter_batches`."""
-        take = self._core.table_taker(max_records, columns)
+        take = self._core.table_taker(max_records, columns, batch_size)
         convert = optional_converter(batch_format)
         return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 

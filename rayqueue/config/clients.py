@@ -601,13 +601,16 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         aliases=["fetch.wait.max.ms"],
     )
     fetch_max_bytes: int = setting(
-        32 << 20, byte_size(1024), "Maximum amount of data to prefetch from one replica actor, in bytes."
+        32 << 20,
+        byte_size(1024),
+        "Maximum amount of data that the consumer prefetches for all of its partitions, in bytes after decompression. "
+        "Each connection can exceed it by 128 KiB and by one batch.",
     )
     max_partition_fetch_bytes: int = setting(
         8 << 20,
         byte_size(1024),
-        "Amount of data to prefetch for each partition, in bytes. The partitions on one replica actor share their "
-        "amounts, up to `fetch.max.bytes`.",
+        "Maximum amount of data to prefetch for one partition, in bytes. Prefetching starts small, and grows up to "
+        "this amount or half of `fetch.max.bytes` while the application waits for records.",
         aliases=["fetch.message.max.bytes"],
     )
     exclude_internal_topics: bool = setting(

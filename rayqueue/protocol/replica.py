@@ -166,6 +166,8 @@ class FetchPartition(ApiMessage):
             that record, the error is `LogTruncated`, and `readable_end` is the offset of the first lost one.
         column_mask: The columns that the consumer reads, as `format.log.pruning` describes, or empty for all. The
             server may omit the others.
+        credit: The bytes that the server may send for this subscription, or None for no limit. Batches use both this
+            credit and that of the session. A server of release 0.6 applies only the latter.
     """
 
     subscription: int
@@ -178,6 +180,7 @@ class FetchPartition(ApiMessage):
     read_committed: bool = False
     last_epoch: int = -1
     column_mask: Annotated[bytes, msgspec.Meta(max_length=MAX_COLUMN_MASK_BYTES)] = b""
+    credit: Annotated[UInt48 | None, Since(6, ignorable=True)] = None
 
 
 class MappedReads(ApiMessage):
@@ -196,12 +199,14 @@ class FetchRequest(ApiMessage):
         remove: The ids of the subscriptions to end.
         credit: The number of additional bytes that the server may send, counted after decompression.
         mapped_reads: The reads that the server cannot see, for its metrics.
+        subscription_credits: The ids of earlier subscriptions, each with an addition to its `credit`.
     """
 
     add: LongList[FetchPartition]
     remove: LongList[int]
     credit: int
     mapped_reads: ShortList[MappedReads] = []
+    subscription_credits: Annotated[ShortList[tuple[int, UInt48]], Since(6, ignorable=True)] = []
 
 
 class FetchPart(ApiMessage, gc=False):

@@ -119,7 +119,6 @@ class CompletedFetch:
         self._check_crcs = check_crcs
         self._to_verify: list[int] = []
         self._verified: set[int] = set()
-        self._decoded: DecodedBatches | None = None
         self._first = entry_at(entries, 0)
         self._last = self._first if len(entries) == ENTRY_SIZE else entry_at(entries, -1)
         self.base_offset: int = self._first.base_offset
@@ -204,14 +203,6 @@ class CompletedFetch:
         Raises:
             CorruptRecord: The batch that contains `offset` is corrupt.
         """
-        cached = self._decoded
-        if (
-            cached is not None
-            and cached.base_offset <= offset < cached.next_offset
-            and (cached.layout, cached.columns, cached.deserializers) == (layout, columns, deserializers)
-        ):
-            return cached
-
         row = 0 if offset <= self.base_offset else find_entry(self._entries, offset)
         entry = entry_at(self._entries, row)
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
@@ -234,7 +225,6 @@ class CompletedFetch:
                 decoded.keys = records.keys
             else:
                 decoded.raw_keys = records.keys
-        self._decoded = decoded
         return decoded
 
     def _read_run(self, decoded: DecodedBatches, row: int, entry: IndexEntry, max_bytes: int) -> None:

@@ -528,6 +528,7 @@ class ConsumerCore:
         revoked = [state for state in states if not state.revoking]
         for state in revoked:
             state.revoking = True
+            self.fetcher.rewind(state)
             self.fetcher.restart(state)
         self._queue_rebalance("on_revoke", revoked)
 
@@ -563,8 +564,11 @@ class ConsumerCore:
             self._wakeup_requested = False
         elif not self._has_started:
             error = RayQueueError("The consumer has no topics. Call subscribe() or assign() first.")
-        elif not self.closing:
-            error = self._fatal_error() or self.fetcher.next_error()
+        elif not self.closing and (self._fatal_error() or self.fetcher.next_error(peek=True)):
+            if self.collector.end_batch():
+                self.needs_attention = True  # This poll returns the rows that precede the error.
+            else:
+                error = self._fatal_error() or self.fetcher.next_error()
         if error is not None or self.closing:
             self.needs_attention = True
         if error is not None:
@@ -608,14 +612,21 @@ class ConsumerCore:
 
         The caller must run on the scheduler, or on the same event loop with the lock.
         """
+        self.subscriptions.settle_messages()
         for state in self.subscriptions.returned:
             offset = self.subscriptions.processed_offset(state)
             if self.subscriptions.is_assigned(state) and offset is not None and offset != state.position:
                 self.fetcher.seek(state, offset)
         self.subscriptions.returned = {}
 
-    def table_taker(self, max_records: Any, columns: Any) -> Callable[[], pa.Table | None]:
+    def table_taker(self, max_records: Any, columns: Any, batch_size: Any = None) -> Callable[[], pa.Table | None]:
         """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
+        if batch_size is not None:
+            if max_records is not None:
+                raise ConfigError("Pass either batch_size for exact batches or max_records for a limit, not both.")
+            return partial(
+                self.collector.take_batch, positive_int(batch_size, "batch_size"), self._select_columns(columns)
+            )
         count = None if max_records is None else positive_int(max_records, "max_records")
         return partial(self.collector.take_table, count, self._select_columns(columns))
 
@@ -692,10 +703,14 @@ class ConsumerCore:
         return all(state.at_end for state in list(self.subscriptions.assignment.values()))
 
     async def iteration_finished(self) -> bool:
-        """Returns whether all partitions are at their ends, and the group is not about to assign more."""
+        """Returns whether all records up to the ends have been returned, and the group is not about to assign more."""
         if self.needs_attention or not self.all_partitions_at_end():
             return False
-        return self.membership is None or not self.is_member or self.membership.is_settled()
+        if self.membership is not None and self.is_member and not self.membership.is_settled():
+            return False
+        if has_short_batch := self.collector.end_batch():
+            self._notify()
+        return not has_short_batch
 
     # Positions
 
@@ -808,9 +823,8 @@ class ConsumerCore:
                 self.fetcher.seek(state, start)
             else:
                 state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
-                self.fetcher.seek(state, found.offset)
+                self.fetcher.seek(state, found.offset, found.leader_epoch)
                 state.committed = found.offset
-                state.consumed_epoch = found.leader_epoch
         self._on_progress()
 
     async def watermarks(self, partition: TopicPartition) -> Watermarks:

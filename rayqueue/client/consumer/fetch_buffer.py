@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from rayqueue.client.consumer.completed_fetch import CompletedFetch
+from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
+from rayqueue.client.conversion.tables import PartitionRows
 from rayqueue.errors import OffsetOutOfRange
 from rayqueue.format.log.mapped import MappedLog
 from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
@@ -20,25 +21,41 @@ MAX_JOINED_BYTES = 1 << 20
 
 
 class FetchBuffer:
-    """The batches of one partition from its position on, in offset order.
+    """The batches of one partition in offset order, and two offsets in them.
+
+    The two offsets differ only while rows wait for an exact batch:
+
+        consumed batches | current batch            | later batches
+                    ^ position       ^ next_offset
+                    `-- waiting rows -'
 
     Args:
         check_crcs: Whether to verify the checksums of mapped batches.
 
     Attributes:
-        position: The offset of the next record to return, or None while it is unknown.
-        current: The fetch that contains the position, or None until `load` has found it.
-        size: The decompressed size of the received batches after `current`, in bytes.
+        position: The offset of the next record to return, or None while it is unknown. A commit stores this offset.
+        next_offset: The offset of the next record to decode, or -1. A new subscription starts at this offset.
+        last_epoch: The leader epoch of the record before `next_offset`, or -1 if it is unknown.
+        waiting: The decoded rows between the two offsets.
+        current: The fetch that contains `next_offset`, or None until `load` has found it.
+        decoded: The run of `current` that contains `next_offset`, if the collector has left it here.
+        size: The decompressed size of the received batches from `current` on, in bytes. Mapped ones do not count.
         mapped_end: The offset up to which the mapped files can be read, or -1.
     """
 
     def __init__(self, check_crcs: bool) -> None:
         self.position: int | None = None
+        self.next_offset = -1
+        self.last_epoch = -1
+        self.waiting: list[PartitionRows] = []
         self.current: CompletedFetch | None = None
+        self.decoded: DecodedBatches | None = None
         self.size = 0
         self.mapped_end = -1
         self._check_crcs = check_crcs
-        self._fetches: deque[CompletedFetch] = deque()
+        self._consumed: list[CompletedFetch] = []  # These precede `current`, and are kept for a seek.
+        self._fetches: deque[CompletedFetch] = deque()  # These follow `current`.
+        self._bytes_per_offset = 0
         self._mapped_log: MappedLog | None = None
         self._aborted: AbortedTransactions | None = None
 
@@ -52,16 +69,39 @@ class FetchBuffer:
         """Whether unread batches keep a segment on the disk."""
         return any(fetch and fetch.is_mapped for fetch in (self.current, *self._fetches))
 
+    @property
+    def _end(self) -> int:
+        """The offset after the last batch of both sources."""
+        last = self._fetches[-1] if self._fetches else self.current
+        return max(self.mapped_end, self.next_offset if last is None else last.next_offset)
+
     def clear(self) -> None:
-        """Drops all batches, and keeps the position."""
-        self.current = None
+        """Drops all stored batches. The offsets and the waiting rows stay."""
+        self.current = self.decoded = None
+        self._consumed = []
         self._fetches.clear()
         self.size = 0
 
-    def trim(self, max_bytes: int) -> None:
-        """Drops the last batches until the others fit into `max_bytes`."""
-        while self._fetches and self.size > max_bytes:
-            self.size -= self._fetches.pop().size
+    def contains(self, offset: int) -> bool:
+        """Returns whether the batches from an offset on are in the buffer, or are the next ones to arrive."""
+        first = self._consumed[0] if self._consumed else self.current
+        start = self.next_offset if first is None else first.base_offset
+        return self.position is not None and start <= offset <= self._end
+
+    def seek(self, offset: int | None, last_epoch: int) -> None:
+        """Moves both offsets, and drops the waiting rows. Unless the buffer `contains` the offset, it must be empty."""
+        self.position = offset
+        self.next_offset = -1 if offset is None else offset
+        self.last_epoch = last_epoch
+        self.waiting = []
+        if self.current is not None:
+            self._fetches.appendleft(self.current)
+        self._fetches.extendleft(reversed(self._consumed))
+        self._consumed = []
+        self.current = self.decoded = None  # The application may have changed the values of the decoded messages.
+        while self._fetches and self._fetches[0].next_offset <= self.next_offset:
+            self._fetches.popleft()
+        self.size = sum(fetch.size for fetch in self._fetches if not fetch.is_mapped)
 
     # The socket
 
@@ -69,6 +109,12 @@ class FetchBuffer:
         """Appends batches that have arrived over the socket."""
         self._fetches.append(fetch)
         self.size += fetch.size
+        self._bytes_per_offset = 1 + fetch.size // max(1, fetch.next_offset - fetch.base_offset)
+
+    def missing_bytes(self, end: int, limit: int) -> int:
+        """Estimates the size of the batches below `end` that have yet to arrive. It returns at most `limit`."""
+        offsets = end - self._end
+        return 0 if offsets <= 0 else min(limit, offsets * (self._bytes_per_offset or limit))
 
     # The mapped files
 
@@ -88,7 +134,7 @@ class FetchBuffer:
     def add_aborted(self, transactions: Sequence[tuple[int, int, int]]) -> None:
         """Adds aborted transactions of the mapped files, and forgets the old ones if they are the majority."""
         aborted = self._aborted or AbortedTransactions()
-        passed = aborted.position_of(self.position or 0)
+        passed = aborted.position_of(self.next_offset)
         self._aborted = AbortedTransactions(aborted.ordered[passed:]) if 2 * passed > len(aborted.ordered) else aborted
         for fields in transactions:
             self._aborted.add(AbortedTransaction(*fields))
@@ -100,6 +146,8 @@ class FetchBuffer:
 
     def release_files(self) -> None:
         """Releases the mapping until the next read, so that a deleted segment frees its disk space."""
+        if any(fetch.is_mapped for fetch in self._consumed):
+            self._consumed = []
         if self._mapped_log is not None and self.current is None:
             self._mapped_log.release()
 
@@ -145,24 +193,38 @@ class FetchBuffer:
             max_bytes: The approximate limit for a read from the mapped files.
             log_start: The first offset that has not been deleted.
         """
-        assert self.position is not None
         fetches = self._fetches
-        while fetches and fetches[0].base_offset <= self.position:
-            fetch = _pop_joined(fetches)
-            if not fetch.is_mapped:
-                self.size -= fetch.size
-            if self.position < fetch.next_offset:
+        while fetches and fetches[0].base_offset <= self.next_offset:
+            fetch = fetches.popleft() if len(fetches) == 1 else _pop_joined(fetches)
+            if self.next_offset < fetch.next_offset:
                 self.current = fetch
                 return fetch
-        if self.position < self.mapped_end:
-            self.current = self.read_mapped(self.position, max_bytes, log_start)
+            self.size -= 0 if fetch.is_mapped else fetch.size
+        if self.next_offset < self.mapped_end:
+            self.current = self.read_mapped(self.next_offset, max_bytes, log_start)
         return self.current
 
     def advance(self, offset: int) -> None:
-        """Moves the position forward, at most to the end of `current`."""
-        self.position = offset
-        if self.current is not None and offset >= self.current.next_offset:
+        """Moves `next_offset` forward, at most to the end of `current`. The position follows unless rows wait."""
+        self.next_offset = offset
+        if not self.waiting:
+            self.position = offset
+        if self.decoded is not None and offset >= self.decoded.next_offset:
+            self.decoded = None
+        if (fetch := self.current) is not None and offset >= fetch.next_offset:
             self.current = None
+            self._consumed.append(fetch)
+            self.size -= 0 if fetch.is_mapped else fetch.size
+
+    def take_waiting(self) -> list[PartitionRows]:
+        """Returns the waiting rows, and moves the position behind them."""
+        rows, self.waiting = self.waiting, []
+        self.position = self.next_offset
+        return rows
+
+    def forget_consumed(self) -> None:
+        """Frees the batches before `current`. A seek to them must then fetch them again."""
+        self._consumed = []
 
 
 def _pop_joined(fetches: deque[CompletedFetch]) -> CompletedFetch:

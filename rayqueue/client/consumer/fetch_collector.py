@@ -1,5 +1,8 @@
 """Decides whose turn it is among a consumer's partitions, and decodes their batches into messages or tables.
 
+The partitions take turns in round-robin order. A turn lasts for one *run* of decoded batches, which is small, and at
+most for a second or two. The consumer therefore needs only a few decoded runs, however many partitions it has.
+
 The collector takes stored batches from the `FetchBuffer` of each partition, and knows nothing of the network. It passes
 every problem to the `Fetcher`. Its methods run on the caller's thread, so an interrupt can end them anywhere. They
 change only state that `recover` can rebuild from the positions.
@@ -9,7 +12,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from operator import length_hint
 from typing import TYPE_CHECKING
@@ -34,9 +37,16 @@ from rayqueue.errors import ConfigError, CorruptRecord, SchemaMismatch, Undecoda
 if TYPE_CHECKING:
     from rayqueue.client.decoding.decoder import TopicDecoder
 
-DECODE_BYTES = 1 << 20  # The amount of one partition that is decoded at a time.
+# The amount of one partition that is decoded at a time, for a caller that limits the number of records. As dicts, it
+# takes about ten times as much memory.
+RUN_BYTES = 256 << 10
 TABLE_BYTES = 8 << 20  # The approximate limit for one table.
-MAX_DECODING_S = 0.05  # With `value.format`, a table ends after this time, because it blocks the client or its loop.
+MIN_TABLE_SHARE_BYTES = 1 << 20  # The smallest amount of one partition in such a table, if it has that much.
+MAX_TURN_S = 1.0  # A slow application must not leave the other partitions waiting for a whole run.
+# A pause or `MAX_TURN_S` can end a turn in the middle of its run. The collector keeps this many of those runs.
+MAX_DECODED_RUNS = 8
+# A call blocks the client or its event loop, so it stops decoding `value.format` or an exact batch after this time.
+MAX_DECODING_S = 0.05
 
 # A partition, its decoded batches, and the range of their rows that the application may receive next.
 _Rows = tuple[TopicPartitionState, DecodedBatches, int, int]
@@ -86,11 +96,20 @@ class FetchCollector:
         self._prepared: PreparedMessages | None = None
         self._taken_records = 0
         self._min_bytes_deadline = math.inf
+        self._bytes_per_row = 1.0  # As of the latest run.
+        self._turn: TopicPartitionState | None = None
+        self._turn_deadline = math.inf
+        self._decoded_runs: dict[TopicPartitionState, None] = {}  # The partitions that may have one, oldest first.
+        self._served: set[TopicPartitionState] = set()  # These keep the batches of the latest result, for a seek.
+
+        self._batch_shape: tuple[int, tuple[str, ...] | None] | None = None  # The size and the columns.
+        self._waiting: dict[TopicPartitionState, None] = {}  # The partitions that may have rows for an exact batch.
+        self._ends_batch = False
 
     @property
     def may_have_records(self) -> bool:
         """Whether a poll should try to take records before it waits."""
-        return bool(self._ready)
+        return bool(self._ready) or self._ends_batch
 
     @property
     def returned_records(self) -> int:
@@ -99,52 +118,61 @@ class FetchCollector:
         return self._taken_records + (0 if prepared is None else prepared.returned_count)
 
     def recover(self) -> None:
-        """Forgets the turns, after the record path was interrupted."""
+        """Forgets the turns and the prepared messages, after the record path was interrupted."""
+        self._taken_records = self.returned_records
+        self._prepared = None
+        self.messages = NO_MESSAGES
         self._ready.clear()
         self._min_bytes_deadline = math.inf
 
     # Messages
 
     def take_message(self) -> Message | None:
-        """Returns the next record, or None if there is none."""
+        """Returns the next record, or None if there is none. It leaves the following ones in `messages`."""
         prepared = self._prepared
-        if prepared is not None:
-            if length_hint(self.messages):
-                self._subscriptions.returned[prepared.state] = prepared.position
-                return next(self.messages)
-            self._finish_messages()
-        if (found := self._next_rows(DECODE_BYTES)) is None:
+        if prepared is not None and length_hint(self.messages):
+            self._subscriptions.returned[prepared.state] = prepared.position
+            return next(self.messages)
+        if prepared is not None or self._waiting:
+            self._take_back()
+        if (found := self._next_rows(RUN_BYTES)) is None:
             return None
         state, decoded, start, stop = found
         stop = min(stop, start + self._config.max_poll_records)
+        self._begin_result(state, decoded.leader_epoch)
         if stop - start == 1:
-            self._deliver(state, decoded, start, stop)
+            self._taken_records += 1
+            self._advance(state, decoded, stop)
             return next(decoded.messages(start, stop))
-        self._begin_result(state, decoded)
-        self._rotate(state)
         self.messages = iter(list(decoded.messages(start, stop)))
         self._prepared = self._subscriptions.prepare(state, self.messages, decoded.offsets[start:stop])
         return next(self.messages)
 
-    def _finish_messages(self) -> None:
-        """Ends the prepared messages. Those that were not returned are still in their partition's buffer."""
-        prepared = self._prepared
-        if prepared is not None:
-            self._subscriptions.settle_messages()
-            self._taken_records += prepared.returned_count
-            self._prepared = None
-            self.messages = NO_MESSAGES
-
     def take_messages(self, count: int) -> list[Message] | None:
         """Returns up to `count` records, or None if there are none."""
-        self._finish_messages()
+        self._take_back()
         messages: list[Message] = []
-        while len(messages) < count and (found := self._next_rows(DECODE_BYTES)):
+        while len(messages) < count and (found := self._next_rows(RUN_BYTES)):
             state, decoded, start, stop = found
             stop = min(stop, start + count - len(messages))
             messages += decoded.messages(start, stop)
-            self._deliver(state, decoded, start, stop)
+            self._begin_result(state, decoded.leader_epoch)
+            self._advance(state, decoded, stop)
+        self._taken_records += len(messages)
         return messages or None
+
+    def _take_back(self) -> None:
+        """Returns the prepared messages that remain, and the rows that wait for an exact batch, to their buffers."""
+        if (prepared := self._prepared) is not None:
+            self._subscriptions.settle_messages()
+            self._prepared = None
+            self.messages = NO_MESSAGES
+            self._taken_records += prepared.returned_count
+            self._after_taking(prepared.state)
+        for state in self._waiting:
+            self._fetcher.rewind(state)
+        self._waiting = {}
+        self._ends_batch = False
 
     # Tables
 
@@ -154,56 +182,158 @@ class FetchCollector:
         Raises:
             SchemaMismatch: The next topic does not have one of the columns.
         """
-        self._finish_messages()
+        self._take_back()
         pieces: list[PartitionRows] = []
         rows_left = max_rows or 2**63
         bytes_left = TABLE_BYTES
-        share = max(DECODE_BYTES, TABLE_BYTES // max(1, len(self._ready)))
+        share = max(MIN_TABLE_SHARE_BYTES, TABLE_BYTES // max(1, len(self._ready)))
         schema_key = None
         deadline = None if self._fetcher.decoders is None else self._scheduler.now() + MAX_DECODING_S
         while rows_left and bytes_left > TABLE_BYTES // 8:
-            found = self._next_rows(min(share, bytes_left), True, columns, schema_key)
+            found = self._next_rows(min(share, bytes_left, self._run_bytes(rows_left)), True, columns, schema_key)
             if found is None:
                 break
             state, decoded, start, stop = found
             stop = min(stop, start + rows_left)
-            rows = decoded.rows(start, stop)
-            if not (pieces and pieces[-1].try_extend(rows)):
-                pieces.append(rows)
+            _append(pieces, decoded.rows(start, stop))
             schema_key = decoded.layout.schema_key
             rows_left -= stop - start
             bytes_left -= decoded.size * (stop - start) // len(decoded.offsets)
-            self._fetcher.read_ahead(state)
-            self._deliver(state, decoded, start, stop)
+            self._taken_records += stop - start
+            self._fetcher.read_ahead(state, self._mapped_bytes(share))
+            self._begin_result(state, decoded.leader_epoch)
+            self._advance(state, decoded, stop)
             if deadline is not None and self._scheduler.now() > deadline:
                 break
         return self._tables.build(pieces, columns) if pieces else None
 
+    # Exact batches
+
+    def take_batch(self, size: int, columns: tuple[str, ...] | None) -> pa.Table | None:
+        """Returns exactly `size` records of topics with the same schema, or None if there are fewer.
+
+        The records that are available leave their buffers, so that more can arrive, and wait for the next call. The
+        positions stay before them. The batch is shorter after `end_batch`, and before a change of its schema.
+
+        Raises:
+            SchemaMismatch: The next topic does not have one of the columns.
+        """
+        if self._prepared is not None or self._batch_shape != (size, columns):
+            self._take_back()
+            self._batch_shape = size, columns
+        counts = self._count_waiting_rows()
+        is_short, self._ends_batch = self._ends_batch, False
+        if is_short and counts:
+            return self._finish_batch(next(iter(counts)), columns)
+        deadline = self._scheduler.now() + MAX_DECODING_S
+        while self._scheduler.now() <= deadline:
+            try:
+                found = self._next_rows(self._run_bytes(size - counts.total()), True, columns)
+            except SchemaMismatch:
+                if counts := self._count_waiting_rows():
+                    return self._finish_batch(next(iter(counts)), columns)
+                raise
+            if found is None:
+                return None
+            state, decoded, start, stop = found
+            key = decoded.layout.schema_key
+            waiting = state.buffer.waiting
+            has_other_rows = bool(waiting) and _schema_key_of(waiting) != key
+            if (has_other_rows or key not in counts) and (outdated := self._outdated_schema_key()) is not None:
+                return self._finish_batch(outdated, columns)
+            stop = min(stop, start + size - counts[key])
+            self._forget_consumed()
+            self._served.add(state)
+            self._waiting[state] = None
+            _append(waiting, decoded.rows(start, stop))
+            self._advance(state, decoded, stop)
+            counts[key] += stop - start
+            # `_next_rows` can rewind a partition, so the count is confirmed.
+            if counts[key] == size and (counts := self._count_waiting_rows())[key] == size:
+                return self._finish_batch(key, columns)
+        self._on_change()
+        return None
+
+    def end_batch(self) -> bool:
+        """Lets `take_batch` return the rows that wait, because no more will follow. Returns whether there are any."""
+        self._ends_batch = bool(self._count_waiting_rows())
+        return self._ends_batch
+
+    def _count_waiting_rows(self) -> Counter[bytes]:
+        """Returns the number of waiting rows for each schema. A seek, a pause or a rebalance can have removed some."""
+        self._waiting = {state: None for state in self._waiting if state.buffer.waiting}
+        counts: Counter[bytes] = Counter()
+        for state in self._waiting:
+            counts[_schema_key_of(state.buffer.waiting)] += sum(len(rows.offsets) for rows in state.buffer.waiting)
+        return counts
+
+    def _outdated_schema_key(self) -> bytes | None:
+        """Returns the schema of waiting rows whose topic has had another one since, or None."""
+        decoders = self._fetcher.decoders
+        for state in self._waiting:
+            layout = (state if decoders is None else decoders.of(state.layout) or state).layout
+            if state.buffer.waiting and _schema_key_of(state.buffer.waiting) != layout.schema_key:
+                return _schema_key_of(state.buffer.waiting)
+        return None
+
+    def _finish_batch(self, schema_key: bytes, columns: tuple[str, ...] | None) -> pa.Table:
+        """Returns the waiting rows with one schema, and moves the positions behind them."""
+        pieces: list[PartitionRows] = []
+        for state in list(self._waiting):
+            if state.buffer.waiting and _schema_key_of(state.buffer.waiting) == schema_key:
+                self._note_result(state, state.buffer.last_epoch)
+                pieces += state.buffer.take_waiting()
+                del self._waiting[state]
+        table = self._tables.build(pieces, columns)
+        self._taken_records += table.num_rows
+        return table
+
     # Positions and turns
 
-    def _begin_result(self, state: TopicPartitionState, decoded: DecodedBatches) -> None:
+    def _begin_result(self, state: TopicPartitionState, leader_epoch: int) -> None:
+        """Works like `_note_result`. The first records of a poll also free the batches of the previous result."""
+        if not self._subscriptions.returned:
+            self._forget_consumed()
+        self._served.add(state)
+        self._note_result(state, leader_epoch)
+
+    def _note_result(self, state: TopicPartitionState, leader_epoch: int) -> None:
         """Notes that the current poll returns records of a partition. This must precede the move of its position."""
         position = state.buffer.position
         assert position is not None
         self._subscriptions.returned.setdefault(state, position)
-        state.consumed_epoch = decoded.leader_epoch
+        state.consumed_epoch = state.buffer.last_epoch = leader_epoch
         state.has_new_results = True
         if state.first_read is None:
             state.first_read = position
 
-    def _deliver(self, state: TopicPartitionState, decoded: DecodedBatches, start: int, stop: int) -> None:
-        """Moves a partition's position behind rows that the current poll returns."""
-        self._begin_result(state, decoded)
-        self._taken_records += stop - start
-        state.buffer.advance(int(decoded.offsets[stop - 1]) + 1)
-        if self._fetcher.is_exhausted(state):
-            self._ready.pop(state, None)
-        else:
-            self._rotate(state)
+    def _forget_consumed(self) -> None:
+        while self._served:
+            self._served.pop().buffer.forget_consumed()
 
-    def _rotate(self, state: TopicPartitionState) -> None:
-        if state in self._ready:
+    def _advance(self, state: TopicPartitionState, decoded: DecodedBatches, stop: int) -> None:
+        """Moves a partition's buffer behind the rows before `stop`."""
+        state.buffer.last_epoch = decoded.leader_epoch
+        state.buffer.advance(int(decoded.offsets[stop - 1]) + 1)
+        self._after_taking(state)
+
+    def _after_taking(self, state: TopicPartitionState) -> None:
+        """Ends a partition's turn if its run or its time is over."""
+        if not self._fetcher.on_consumed(state):
+            self._ready.pop(state, None)
+        elif state.buffer.decoded is not None and self._has_time(state):
+            return
+        elif state in self._ready:
             self._ready.move_to_end(state)
+        self._turn = None
+
+    def _has_time(self, state: TopicPartitionState) -> bool:
+        """Returns whether a partition's turn may continue. The first call of a turn starts its time."""
+        now = self._scheduler.now()
+        if self._turn is not state:
+            self._turn = state
+            self._turn_deadline = now + MAX_TURN_S
+        return now < self._turn_deadline
 
     def _next_rows(
         self,
@@ -243,6 +373,16 @@ class FetchCollector:
                 return found if schema_key is None or schema_key == found[1].layout.schema_key else None
         return None
 
+    def _run_bytes(self, rows: int) -> int:
+        """Returns the size of a run for a table that has room for some rows. Rows that do not fit take memory."""
+        return min(TABLE_BYTES, max(RUN_BYTES, int(rows * self._bytes_per_row)))
+
+    def _mapped_bytes(self, run_bytes: int) -> int:
+        """Returns the size of a read from mapped files. Its index entries take private memory."""
+        config = self._config
+        share = max(run_bytes, config.fetch_max_bytes // max(1, len(self._ready)))
+        return min(share, config.max_partition_fetch_bytes)
+
     # Decoding
 
     def _decode(
@@ -259,15 +399,16 @@ class FetchCollector:
         """
         fetcher = self._fetcher
         buffer = state.buffer
-        position = buffer.position
+        position = buffer.next_offset
         end = state.end
-        if position is None or state.paused or state.revoking:
+        if position < 0 or state.paused or state.revoking:
             return None
         if end is not None and position >= end:
             fetcher.discard(state)  # Records beyond the end would keep credit that other partitions need.
             return None
         if (fetch := buffer.current) is None:
-            if (fetch := fetcher.next_fetch(state, self._config.max_partition_fetch_bytes)) is None:
+            mapped_bytes = self._mapped_bytes(max_bytes) if position < buffer.mapped_end else 0
+            if (fetch := fetcher.next_fetch(state, mapped_bytes)) is None:
                 return None
             self.taken_bytes += fetch.stored_size
 
@@ -283,17 +424,27 @@ class FetchCollector:
         if fetch.column_mask and fetcher.refetch_missing_columns(state, fetch, stored):
             return None
         deserializers = None if as_table else self._deserializers
-        try:
-            wanted = deserializers if decoder is None else None
-            decoded = fetch.decode(position, layout, state.partition, max_bytes, stored, wanted)
-        except CorruptRecord as error:
-            fetcher.on_corrupt_batch(state, error, fetch.offset_after_batch(position))
-            return None
+        wanted = deserializers if decoder is None else None
+        decoded = buffer.decoded
+        if decoded is None or (decoded.layout, decoded.columns, decoded.deserializers) != (layout, stored, wanted):
+            try:
+                decoded = fetch.decode(position, layout, state.partition, max_bytes, stored, wanted)
+            except CorruptRecord as error:
+                fetcher.on_corrupt_batch(state, error, fetch.offset_after_batch(position))
+                return None
+            buffer.decoded = decoded
+            if decoded.size:
+                self._bytes_per_row = decoded.size / (decoded.next_offset - decoded.base_offset)
+            self._decoded_runs[state] = None
+            if len(self._decoded_runs) > MAX_DECODED_RUNS:
+                self._drop_oldest_run()
         offsets = decoded.offsets
         start = bisect_left(offsets, position)
         stop = len(offsets) if end is None else bisect_left(offsets, end)
         if start >= stop:  # For example, the batches are markers, or compaction has removed their records.
             buffer.advance(decoded.next_offset if end is None else min(decoded.next_offset, end))
+            if not self._subscriptions.returned:
+                buffer.forget_consumed()  # Nothing else would free a long series of such runs.
         elif decoder is not None:
             if (values := self._decode_values(state, decoder, decoded, range(start, stop), deserializers)) is None:
                 return None
@@ -301,6 +452,14 @@ class FetchCollector:
             start = bisect_left(values.offsets, position)
             stop = len(values.offsets) if end is None else bisect_left(values.offsets, end)
         return state, decoded, start, stop
+
+    def _drop_oldest_run(self) -> None:
+        """Limits the number of decoded runs. The stored batches stay in their buffer."""
+        self._decoded_runs = {state: None for state in self._decoded_runs if state.buffer.decoded is not None}
+        if len(self._decoded_runs) > MAX_DECODED_RUNS:
+            oldest = next(iter(self._decoded_runs))
+            del self._decoded_runs[oldest]
+            oldest.buffer.decoded = None
 
     def _decode_values(
         self,
@@ -344,3 +503,12 @@ class FetchCollector:
             timer = self._scheduler.call_later(config.fetch_max_wait_ms / 1000, self._on_change)
             self._min_bytes_deadline = timer.deadline
         return now >= self._min_bytes_deadline
+
+
+def _append(pieces: list[PartitionRows], rows: PartitionRows) -> None:
+    if not (pieces and pieces[-1].try_extend(rows)):
+        pieces.append(rows)
+
+
+def _schema_key_of(pieces: list[PartitionRows]) -> bytes:
+    return pieces[0].layout.schema_key

@@ -2,7 +2,23 @@
 
 The consumer keeps one session with each replica actor that it reads from. It subscribes to partitions and grants
 credit, and the server pushes committed batches until the credit is used up. This module treats the batches as bytes.
+
+As in HTTP/2 (RFC 9113, section 5.2), a batch needs two kinds of credit:
+
+* The credit of its subscription keeps the partitions fair. A partition has at most its *window* buffered or on its way.
+  The window starts small, and doubles whenever the application has emptied the buffer. The busy partitions share half
+  of `fetch.max.bytes`, so their backlog leaves room for the records of a quiet one.
+* The credit of its session bounds the memory. All buffers and all credit together stay within `fetch.max.bytes`. Each
+  session can exceed that by its *reserve* and by one batch, so no session blocks another one.
 """
+
+# Decision: Each subscription has a credit, in addition to its session.
+# Reason: With one credit, the server cannot know whose buffer is empty, and a paused partition keeps receiving.
+# Cost: A server of release 0.6 ignores it. The memory is still bounded then, but a quiet partition can wait longer.
+#
+# Decision: A session gets more than its idle credit only for batches that its server is known to have.
+# Reason: Credit cannot be taken back, so the unused credit of an idle server would be lost to the busy ones.
+# Cost: A burst at the tail of a log that exceeds the idle credit waits for one round trip.
 
 from __future__ import annotations
 
@@ -18,7 +34,7 @@ from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import BrokerNotAvailable, ProtocolError, RayQueueError
 from rayqueue.net.addresses import is_local_directory, may_be_local_host
 from rayqueue.net.framing import Buffer, negotiate_version
-from rayqueue.protocol.api import MAX_LONG_LIST, MAX_SHORT_LIST, Empty
+from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.replica import (
     FETCH,
@@ -34,6 +50,16 @@ from rayqueue.protocol.replica import (
 # An idle session refreshes the metadata after 1, 2, 4, ... checks, and at least this often.
 MAX_IDLE_CHECKS = 32
 
+INITIAL_WINDOW_BYTES = 64 << 10
+# Many partitions take turns with windows of this size, because a smaller read costs its server almost as much.
+MIN_SHARE_BYTES = 256 << 10
+# The reserve of a session. It is also the smallest credit that is worth a request.
+MAX_RESERVE_BYTES = 128 << 10
+# The credit of a session without a backlog. The sessions share a quarter of `fetch.max.bytes` for it.
+MAX_IDLE_CREDIT_BYTES = 1 << 20
+# A small part is copied out of a response with several parts, so that it does not keep all of them in memory.
+MAX_COPIED_PART_BYTES = 64 << 10
+
 
 class FetchSessionHandler:
     """The subscriptions and the credit of one connection to a replica actor.
@@ -44,7 +70,9 @@ class FetchSessionHandler:
         subscriptions: The active subscriptions by id.
         waiting: The partitions that subscribe when the session has opened.
         credit: The bytes that the server may still send. It is negative after a batch that exceeded the credit.
-        buffered_bytes: The received bytes that the consumer has not begun to decode.
+        buffered_bytes: The bytes of this session in the buffers, including those of ended subscriptions.
+        demand: The sum of the `demand` of its subscriptions.
+        to_grant: The credit to send for each subscription id.
         idle_checks: The number of periodic checks since the last records or watermarks arrived.
         awaits_response: Whether the server has not responded since the previous periodic check.
         mapped_reads: The reads from the server's files that have not been reported to it yet, by topic id.
@@ -59,8 +87,10 @@ class FetchSessionHandler:
         self.waiting: set[TopicPartitionState] = set()
         self.to_add: list[FetchPartition] = []
         self.to_remove: list[int] = []
+        self.to_grant: dict[int, int] = {}
         self.credit = 0
         self.buffered_bytes = 0
+        self.demand = 0
         self.idle_checks = 0
         self.awaits_response = False
         self.mapped_reads: dict[bytes, MappedReads] = {}
@@ -71,18 +101,25 @@ class FetchSessionHandler:
 
 
 class FetchSubscription:
-    """The subscription of one partition.
+    """The latest subscription of one partition. After its end, it still accounts for the partition's buffer.
 
     Attributes:
         request: The message that has started the subscription.
-        buffered_bytes: The part of the session's `buffered_bytes` that is in this partition's buffer.
+        is_active: Whether the subscription has not ended.
+        window: The limit for `buffered_bytes` and `credit` together.
+        credit: The bytes that the server may still send. It is negative after a batch that exceeded the credit.
+        buffered_bytes: The size of the partition's buffer.
+        demand: The part of `credit` for which the server is known to have batches that the application can read.
     """
 
     def __init__(self, state: TopicPartitionState, session: FetchSessionHandler, request: FetchPartition) -> None:
         self.state = state
         self.session = session
         self.request = request
+        self.is_active = True
+        self.window = self.credit = request.credit or 0
         self.buffered_bytes = 0
+        self.demand = 0
 
 
 class SessionListener(NamedTuple):
@@ -93,12 +130,14 @@ class SessionListener(NamedTuple):
         on_progress: Called after a response that the caller's thread has not read itself.
         on_open: Receives each partition that has waited for a session to open.
         on_close: Receives the connection of a session that has ended, and its partitions.
+        on_crowded: Called when `partition_to_evict` has a result. It may run on the caller's thread.
     """
 
     on_part: Callable[[FetchSubscription, FetchPart, Buffer], None]
     on_progress: Callable[[], None]
     on_open: Callable[[TopicPartitionState], None]
     on_close: Callable[[NodeConnection, list[TopicPartitionState]], None]
+    on_crowded: Callable[[], None]
 
 
 class FetchSessions:
@@ -121,12 +160,21 @@ class FetchSessions:
         self._subscription_ids = itertools.count(PING + 1)
         self._remote: set[Endpoint] = set()  # These have a local address, but their files are not accessible.
 
+        self._max_bytes = config.fetch_max_bytes
+        self._reserve = min(MAX_RESERVE_BYTES, self._max_bytes // 4)
+        self._max_window = min(config.max_partition_fetch_bytes, self._max_bytes // 2)
+        self._idle_credit = self._reserve
+        self._buffered_bytes = 0  # This includes the buffers of sessions that have closed.
+        self._busy: set[FetchSubscription] = set()  # These have buffered batches, or a demand.
+        self._blocked: set[FetchSubscription] = set()  # These have buffered batches that cannot be read now.
+        self._short: dict[FetchSessionHandler, None] = {}  # These wait for room, in the order of their turns.
+
     # Subscriptions
 
     def replica_of(self, state: TopicPartitionState) -> Endpoint | None:
         """Returns the replica at which a partition is subscribed, or None."""
         subscription = self._subscriptions.get(state)
-        return None if subscription is None else subscription.session.endpoint
+        return subscription.session.endpoint if subscription is not None and subscription.is_active else None
 
     def may_be_local(self, endpoint: Endpoint) -> bool:
         """Returns whether this process may be able to map the files of a replica."""
@@ -146,64 +194,145 @@ class FetchSessions:
         if not session.stream:
             session.waiting.add(state)
             return
+        self.update_credit(state)  # This ends the account of the previous subscription.
         request.subscription = next(self._subscription_ids)
         request.mapped = request.mapped and bool(session.data_directory)
+        request.credit = min(max(INITIAL_WINDOW_BYTES, self._config.fetch_min_bytes), self._max_window)
         subscription = FetchSubscription(state, session, request)
         self._subscriptions[state] = session.subscriptions[request.subscription] = subscription
         session.to_add.append(request)
 
     def unsubscribe(self, state: TopicPartitionState) -> None:
-        """Ends a partition's subscription. Its buffer stays, but no longer uses the credit of the other partitions."""
-        subscription = self._subscriptions.pop(state, None)
-        if subscription is None:
-            return
-        session = subscription.session
-        del session.subscriptions[subscription.request.subscription]
-        session.to_remove.append(subscription.request.subscription)
-        session.buffered_bytes -= subscription.buffered_bytes
-        state.buffer.trim(self._config.max_partition_fetch_bytes)
+        """Queues the end of a partition's subscription for `send_changes`. The buffer stays."""
+        subscription = self._subscriptions.get(state)
+        if subscription is not None and subscription.is_active:
+            subscription.is_active = False
+            del subscription.session.subscriptions[subscription.request.subscription]
+            subscription.session.to_remove.append(subscription.request.subscription)
 
     def send_changes(self) -> None:
-        """Sends the new and the ended subscriptions of all sessions."""
+        """Sends the new and the ended subscriptions of all sessions, and the credit for which there is room."""
         for session in self._sessions.values():
             if session.stream:
-                self._send_changes(session)
+                self._short[session] = None
+        self._grant_credit()
 
     def close_all(self) -> None:
-        """Ends all sessions and their subscriptions without a call of the listener."""
+        """Ends all sessions and their subscriptions without a call of the listener. The caller clears the buffers."""
         sessions, self._sessions = self._sessions, {}
         self._subscriptions = {}
+        self._buffered_bytes = 0
+        self._busy = set()
+        self._blocked = set()
+        self._short = {}
         for session in sessions.values():
             session.connection.close()
 
     # Credit
 
-    def update_credit(self, state: TopicPartitionState) -> None:
-        """Grants the credit that a partition's buffer has set free."""
-        if (subscription := self._subscriptions.get(state)) is not None:
-            subscription.session.buffered_bytes += state.buffer.size - subscription.buffered_bytes
-            subscription.buffered_bytes = state.buffer.size
-            self._send_changes(subscription.session)
+    def update_credit(self, state: TopicPartitionState) -> bool:
+        """Grants credit after a change of a partition's buffer, its watermark, or its ability to return records.
 
-    def _send_changes(self, session: FetchSessionHandler) -> None:
-        """Sends new and ended subscriptions, and credit once a quarter of the session's window is free."""
-        config = self._config
-        window = min(config.fetch_max_bytes, max(1, len(session.subscriptions)) * config.max_partition_fetch_bytes)
-        free = window - session.buffered_bytes - session.credit
-        credit = free if 4 * free >= window else 0
-        if not (credit or session.to_add or session.to_remove):
-            return
+        Returns:
+            Whether the partition is subscribed.
+        """
+        subscription = self._subscriptions.get(state)
+        if subscription is None:
+            return False
+        session = subscription.session
+        size = state.buffer.size
+        growth = size - subscription.buffered_bytes
+        subscription.buffered_bytes = size
+        session.buffered_bytes += growth
+        self._buffered_bytes += growth
+
+        is_readable = not (state.paused or state.revoking or state.awaits_schema)
+        demand = 0
+        if is_readable and subscription.is_active:
+            if 4 * (subscription.window - size - subscription.credit) >= subscription.window:
+                self._refill_window(subscription)
+            request = subscription.request
+            end = state.readable_end if request.end < 0 else min(state.readable_end, request.end)
+            if end > state.buffer.next_offset and subscription.credit > 0 and not request.mapped:
+                demand = state.buffer.missing_bytes(end, subscription.credit)
+        session.demand += demand - subscription.demand
+        subscription.demand = demand
+        (self._busy.add if size or demand else self._busy.discard)(subscription)
+        (self._blocked.add if size and not is_readable else self._blocked.discard)(subscription)
+        if not (size or subscription.is_active):
+            del self._subscriptions[state]
+
+        lacks_credit = self._idle_credit + session.demand - session.credit >= self._reserve
+        if (lacks_credit or session.to_grant) and not session.connection.closed:
+            self._short[session] = None
+        if self._short:
+            self._grant_credit()
+        return subscription.is_active
+
+    def _refill_window(self, subscription: FetchSubscription) -> None:
+        """Adjusts the window of a subscription, and queues the credit that fills it."""
+        window = subscription.window
+        if not subscription.buffered_bytes:  # The application would have read more.
+            window = 2 * max(window, window - subscription.credit)
+        share = max(MIN_SHARE_BYTES, self._max_bytes // 2 // max(1, len(self._busy)))
+        subscription.window = min(window, share, self._max_window)
+        if (credit := subscription.window - subscription.buffered_bytes - subscription.credit) > 0:
+            subscription.credit += credit
+            to_grant = subscription.session.to_grant
+            to_grant[subscription.request.subscription] = to_grant.get(subscription.request.subscription, 0) + credit
+
+    def _grant_credit(self) -> None:
+        """Divides the free room among the sessions that wait for it, and sends their changes."""
+        sessions = self._sessions.values()
+        reserve = self._reserve
+        self._idle_credit = max(reserve, min(MAX_IDLE_CREDIT_BYTES, self._max_bytes // 4 // max(1, len(sessions))))
+        room = self._max_bytes - self._buffered_bytes
+        demanding = 0
+        for session in sessions:
+            credit = max(0, session.credit)
+            room += min(reserve, session.buffered_bytes + credit) - credit
+            demanding += session.demand > 0
+        # A slow or frozen server must not collect the credit that the others would have used.
+        max_demand = self._max_bytes // 2 // max(1, demanding)
+
+        for session in list(self._short):
+            held = max(0, session.credit)
+            wanted = self._idle_credit + min(session.demand, max_demand) - held
+            free_reserve = max(0, reserve - session.buffered_bytes - held)
+            credit = min(wanted, free_reserve + max(0, room))
+            if credit >= reserve or wanted < reserve:
+                del self._short[session]
+            if credit >= reserve:
+                room -= credit - free_reserve
+                if wanted - credit >= reserve:
+                    self._short[session] = None  # Its next turn comes after those of the other sessions.
+                self._send_changes(session, held + credit - session.credit)
+            elif session.to_grant or session.to_add or session.to_remove:
+                self._send_changes(session, 0)
+        if self._blocked and self.partition_to_evict() is not None:
+            self._listener.on_crowded()
+
+    def partition_to_evict(self) -> TopicPartitionState | None:
+        """Returns a partition whose buffer must make room, because it cannot be read while others wait for batches."""
+        blocked_bytes = sum(subscription.buffered_bytes for subscription in self._blocked)
+        # While the readable partitions have a fair part of the room, they free enough of it for each other.
+        is_crowded = 4 * blocked_bytes > 3 * self._buffered_bytes
+        if is_crowded and any(session.demand and session.credit <= 0 for session in self._short):
+            return max(self._blocked, key=lambda one: (one.buffered_bytes, one.request.subscription)).state
+        return None
+
+    def _send_changes(self, session: FetchSessionHandler, credit: int) -> None:
         added = [partition for partition in session.to_add if partition.subscription in session.subscriptions]
         removed = session.to_remove
+        granted = list(session.to_grant.items())
         session.to_add = []
         session.to_remove = []
+        session.to_grant = {}
         session.credit += credit
-        send = partial(session.connection.send, FETCH, correlation_id=session.stream)
-        while len(removed) > MAX_LONG_LIST or len(added) > MAX_LONG_LIST:
-            send(FetchRequest(added[:MAX_LONG_LIST], removed[:MAX_LONG_LIST], 0))
-            added = added[MAX_LONG_LIST:]
-            removed = removed[MAX_LONG_LIST:]
-        send(FetchRequest(added, removed, credit))
+        for start in range(0, max(len(added), len(removed), len(granted), 1), MAX_SHORT_LIST):
+            chunk = slice(start, start + MAX_SHORT_LIST)
+            request = FetchRequest(added[chunk], removed[chunk], 0 if start else credit, [], granted[chunk])
+            session.connection.send(FETCH, request, correlation_id=session.stream)
 
     # Responses
 
@@ -213,15 +342,20 @@ class FetchSessions:
             session.credit -= part.cost
             subscription = session.subscriptions.get(part.subscription)
             if subscription is None:
-                if part.cost:
-                    self._send_changes(session)  # The subscription has ended, and its batches have used credit.
+                if part.cost:  # The subscription has ended, and its batches have used credit.
+                    self._short[session] = None
+                    self._grant_credit()
                 continue
             session.idle_checks = 0
-            if part.entries and index >= len(buffers):
-                raise ProtocolError("A fetch response has fewer buffers than parts with batches.")
-            subscription.buffered_bytes += part.cost
-            session.buffered_bytes += part.cost
-            self._listener.on_part(subscription, part, buffers[index] if part.entries else b"")
+            subscription.credit -= part.cost
+            data: Buffer = b""
+            if part.entries:
+                if index >= len(buffers):
+                    raise ProtocolError("A fetch response has fewer buffers than parts with batches.")
+                is_small_share = len(buffers) > 1 and part.cost <= MAX_COPIED_PART_BYTES
+                data = bytes(buffers[index]) if is_small_share else buffers[index]
+            self._listener.on_part(subscription, part, data)
+            self.update_credit(subscription.state)
         if not session.connection.transport.in_foreground:
             self._listener.on_progress()
 
@@ -274,6 +408,7 @@ class FetchSessions:
     def _on_closed(self, session: FetchSessionHandler) -> None:
         if self._sessions.get(session.endpoint) is session:
             del self._sessions[session.endpoint]
+            self._short.pop(session, None)
             # A partition that has waited for this session may have subscribed elsewhere since.
             states = [state for state in session.partitions() if self.replica_of(state) in (None, session.endpoint)]
             self._listener.on_close(session.connection, states)
@@ -293,7 +428,7 @@ class FetchSessions:
             self._metadata.request_update()
             if any(self.is_follower(state, session.endpoint) for state in states):
                 connection.close(BrokerNotAvailable(f"The follower at {connection.address} does not respond."))
-        elif not states and session.idle_checks:
+        elif (not states and session.idle_checks) or self._withholds_credit(session):
             connection.close()
         elif session.idle_checks or not session.stream:
             session.awaits_response = True
@@ -303,3 +438,11 @@ class FetchSessions:
             if session.idle_checks.bit_count() == 1 or not session.idle_checks % MAX_IDLE_CHECKS:
                 self._metadata.request_update()
         session.idle_checks += 1
+
+    def _withholds_credit(self, session: FetchSessionHandler) -> bool:
+        """Returns whether a session has much unused credit that others wait for. Only closing it takes that back.
+
+        A seek to the end can leave such credit behind, and so can a wrong estimate of a backlog.
+        """
+        others_wait = any(other.demand for other in self._short)
+        return others_wait and not session.demand and session.credit > 2 * self._idle_credit + self._reserve

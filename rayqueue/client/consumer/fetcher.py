@@ -4,20 +4,23 @@ The consumer's read path has three parts. `FetchSessions` receive stored batches
 partition, and the `FetchCollector` decodes them. The `Fetcher` connects the parts. It finds each position, chooses the
 replica to subscribe at, and handles errors.
 
-One rule covers failovers, pauses and errors: a partition subscribes only after its buffered records have been returned,
-and always at its position. Records are therefore neither skipped nor repeated, and an error is raised only after the
-records that precede it.
+One rule covers failovers and errors: a partition subscribes only after its buffer is empty, and always at the offset
+after the last record that has left it. Records are therefore neither skipped nor repeated, and an error is raised only
+after the records that precede it.
 
 The record path, which consists of `_on_part` and the methods under "Calls of the collector", may run on the caller's
 thread. It changes only state that `recover` can rebuild from the positions, and leaves all other work to `_update`.
 """
 
-# Decision: After a failover, a pause or an error, the consumer first returns the records that it has buffered for the
-#   partition. It then subscribes again at its position.
-# Reason: This one rule replaces separate handling of overlapping fetches, parked subscriptions and errors that must
-#   wait behind buffered records.
-# Cost: Prefetching resumes one round trip later. `max.partition.fetch.bytes` is not a limit for each partition, because
-#   the partitions of one connection share their credit.
+# Decision: After a failover or an error, the consumer first returns the records that it has buffered for the partition.
+#   It then subscribes again at its position.
+# Reason: This one rule replaces separate handling of overlapping fetches and of errors that must wait behind buffered
+#   records.
+# Cost: Prefetching resumes one round trip later.
+#
+# Decision: A partition whose rows wait for an exact batch subscribes behind those rows, and keeps them.
+# Reason: If it fetched them again, an error behind them would recur forever, and they would never be returned.
+# Cost: A buffer has two offsets, and the leader epoch of each.
 #
 # Decision: A consumer without the setting starts at the end of the log, as in Kafka. If its next record has been
 #   deleted, it continues at the oldest record.
@@ -143,12 +146,13 @@ class Fetcher:
             self.decode_values(config)
 
         self.has_lost_results = False
-        listener = SessionListener(self._on_part, on_change, self._mark_changed, self._on_session_closed)
+        listener = SessionListener(
+            self._on_part, on_change, self._mark_changed, self._on_session_closed, self._schedule_update
+        )
         self._sessions = FetchSessions(metadata, config, listener)
         self._changed: dict[TopicPartitionState, None] = {}
         self._awaiting_metadata: dict[TopicPartitionState, None] = {}
-        # The partitions whose next batch needs a schema that the metadata or the registry has yet to provide.
-        self._awaiting_schema: dict[TopicPartitionState, None] = {}
+        self._awaiting_schema: list[TopicPartitionState] = []
         self._update_scheduled = False
         self._checks_started = False
         self._failed_followers: dict[Endpoint, float] = {}
@@ -176,28 +180,50 @@ class Fetcher:
         """
         self._expected_columns = columns
 
-    def seek(self, state: TopicPartitionState, start: int | str) -> None:
-        """Moves a partition to an offset or to the result of a reset strategy, and clears its error."""
-        self.discard(state)
-        state.buffer.position, state.reset = (start, None) if isinstance(start, int) else (None, start)
+    def seek(self, state: TopicPartitionState, start: int | str, last_epoch: int = -1) -> None:
+        """Moves a partition to an offset or to the result of a reset strategy, and clears its error.
+
+        The buffer and the subscription stay if the buffer contains the offset.
+
+        Args:
+            state: The partition.
+            start: The offset or the strategy.
+            last_epoch: The leader epoch of the record before the offset, or -1 if it is unknown.
+        """
+        self._subscriptions.settle_messages()
+        offset, state.reset = (start, None) if isinstance(start, int) else (None, start)
+        if offset is None or offset < state.log_start or not state.buffer.contains(offset):
+            self.discard(state)
+            state.unmappable_epoch = -1
+        state.buffer.seek(offset, last_epoch)
         state.error = state.lookup = state.verified_offset = state.explicit_commit = None
-        state.verifying = False
-        state.unmappable_epoch = -1
-        state.consumed_epoch = -1
+        state.verifying = state.awaits_schema = False
+        state.consumed_epoch = last_epoch
+        self._refresh(state)
+
+    def rewind(self, state: TopicPartitionState) -> None:
+        """Takes back the records that have left a partition's buffer, but have not reached the application."""
+        self._subscriptions.settle_messages()
+        if state.buffer.waiting:
+            assert state.buffer.position is not None
+            explicit_commit = state.explicit_commit
+            self.seek(state, state.buffer.position, state.consumed_epoch)
+            state.explicit_commit = explicit_commit
 
     def set_paused(self, state: TopicPartitionState, paused: bool) -> None:
-        """Pauses or resumes a partition. A paused partition keeps up to `max.partition.fetch.bytes` of its buffer."""
+        """Pauses or resumes a partition. It keeps its subscription and its buffer until others need the room."""
         state.paused = paused
-        self.restart(state)
+        self.rewind(state)
+        self._refresh(state)
         if not paused and state.error is not None:
             self._on_error()
 
     def set_end(self, state: TopicPartitionState, end: int | None) -> None:
         """Sets the offset at which the partition stops returning records, or None for no limit."""
         previous, state.end = state.end, end
+        self.rewind(state)
         if previous is None:
-            self._subscriptions.settle_messages()
-            self._mark_changed(state)
+            self._refresh(state)
         else:
             self.restart(state)  # The subscription may end at the previous limit.
 
@@ -206,17 +232,24 @@ class Fetcher:
         self._subscriptions.settle_messages()
         self._sessions.unsubscribe(state)
         state.buffer.unmap()
-        self._on_ready(state)
-        self._mark_changed(state)
+        self._refresh(state)
 
     def discard(self, state: TopicPartitionState) -> None:
         """Works like `restart`, and drops the buffered batches."""
-        self.restart(state)
+        self._subscriptions.settle_messages()
         state.buffer.clear()
+        self.restart(state)
+
+    def _refresh(self, state: TopicPartitionState) -> None:
+        """Lets the sessions, the collector and `_update` look at a partition again."""
+        self._sessions.update_credit(state)
+        self._on_ready(state)
+        self._mark_changed(state)
 
     def remove(self, state: TopicPartitionState) -> None:
         """Stops fetching a partition that is no longer assigned."""
         self.discard(state)
+        state.buffer.seek(state.buffer.position, -1)  # A revoked partition takes its waiting rows along.
         state.lookup = None
         state.verifying = False
         self.has_lost_results |= state.has_new_results
@@ -239,10 +272,10 @@ class Fetcher:
         self._transient_errors.append(error)
         self._on_error()
 
-    def next_error(self) -> RayQueueError | None:
-        """Returns the error that the current poll must raise, if any."""
+    def next_error(self, peek: bool = False) -> RayQueueError | None:
+        """Returns the error that the current poll must raise, if any. With `peek`, the poll does not raise it yet."""
         if self._transient_errors:
-            return self._transient_errors.popleft()
+            return self._transient_errors[0] if peek else self._transient_errors.popleft()
         self._failed = {state: None for state in self._failed if state.error and self._subscriptions.is_assigned(state)}
         return next((state.error for state in self._failed if not state.paused), None)
 
@@ -251,8 +284,11 @@ class Fetcher:
         self._sessions.close_all()
         self._update_scheduled = False
         for state in self._subscriptions.assignment.values():
-            state.verifying = False
+            state.verifying = state.awaits_schema = False
             self.discard(state)
+            if state.buffer.position not in (None, state.buffer.next_offset):
+                state.error = None  # The error follows records that are fetched again.
+            state.buffer.seek(state.buffer.position, state.consumed_epoch)
             if state.error is not None:
                 self._failed[state] = None
 
@@ -279,38 +315,36 @@ class Fetcher:
             # The buffer is empty, or its next batches follow a range that was in a mapping which has been dropped.
             self.discard(state)
         elif fetch is not None and fetch.is_mapped:
-            assert buffer.position is not None
-            self._sessions.count_mapped_read(state, fetch.next_offset - buffer.position, fetch.stored_size)
-        self._sessions.update_credit(state)
+            self._sessions.count_mapped_read(state, fetch.next_offset - buffer.next_offset, fetch.stored_size)
+        elif fetch is None:
+            self._sessions.update_credit(state)
         return fetch
 
-    def is_exhausted(self, state: TopicPartitionState) -> bool:
-        """Returns whether a partition is subscribed, and has no more records until its replica sends some."""
+    def on_consumed(self, state: TopicPartitionState) -> bool:
+        """Grants the credit that the collector has set free. Returns whether the partition needs another turn."""
         buffer = state.buffer
-        assert buffer.position is not None
-        has_records = buffer.has_batches or buffer.position < buffer.mapped_end
-        return not has_records and self._sessions.replica_of(state) is not None
+        is_subscribed = self._sessions.update_credit(state)
+        # `next_fetch` lets a partition without a subscription subscribe again.
+        return not is_subscribed or buffer.has_batches or buffer.next_offset < buffer.mapped_end
 
     def available_bytes(self, state: TopicPartitionState, wanted: int) -> int:
         """Returns the size of the batches that a partition can return now, or `wanted` if it need not wait for more."""
         buffer = state.buffer
-        assert buffer.position is not None
         if self._sessions.replica_of(state) is None or state.at_end or buffer.current is not None:
             return wanted  # The partition will receive nothing more, or some of these records were already returned.
-        if buffer.position >= buffer.mapped_end:
+        if buffer.next_offset >= buffer.mapped_end:
             return buffer.size
         try:
-            fetch = buffer.read_mapped(buffer.position, wanted, state.log_start)
+            fetch = buffer.read_mapped(buffer.next_offset, wanted, state.log_start)
         except _MAPPING_ERRORS:
             return wanted  # `next_fetch` handles the error.
         return buffer.size + (fetch.size if fetch.next_offset >= buffer.mapped_end else wanted)
 
-    def read_ahead(self, state: TopicPartitionState) -> None:
+    def read_ahead(self, state: TopicPartitionState, max_bytes: int) -> None:
         """Maps the batches after a large mapped fetch, and lets another thread verify their checksums."""
         current = state.buffer.current
         if self._run_in_background is not None and current is not None and current.size >= MIN_READ_AHEAD_BYTES:
             with suppress(*_MAPPING_ERRORS):  # `next_fetch` handles the error when the position gets there.
-                max_bytes = self._config.max_partition_fetch_bytes
                 state.buffer.read_ahead(current, state.end, max_bytes, self._run_in_background)
 
     def refetch_missing_columns(
@@ -334,7 +368,10 @@ class Fetcher:
 
     def await_schema(self, state: TopicPartitionState, needed: SchemasNeeded | None = None) -> None:
         """Looks up the topic's newest schema or some schemas of the registry, and then makes a partition ready."""
-        self._awaiting_schema[state] = None
+        if not state.awaits_schema:
+            state.awaits_schema = True
+            self._awaiting_schema.append(state)
+            self._sessions.update_credit(state)
         if needed is None:
             self.request_metadata()
         else:
@@ -370,6 +407,8 @@ class Fetcher:
 
     def _update(self) -> None:
         """Looks up the positions and starts the subscriptions that the changed partitions need."""
+        while (crowding := self._sessions.partition_to_evict()) is not None:
+            self.discard(crowding)
         self._update_scheduled = False
         changed, self._changed = self._changed, {}
         lookups: dict[Endpoint, list[TopicPartitionState]] = {}
@@ -402,7 +441,8 @@ class Fetcher:
             return False
         if state.position is None:
             return state.reset != COMMITTED and state.lookup is None
-        return not (state.paused or state.revoking or state.at_end or state.buffer.has_batches)
+        is_blocked = state.paused or state.revoking or state.awaits_schema
+        return not (is_blocked or state.at_end or state.buffer.has_batches)
 
     def _choose_replica(self, state: TopicPartitionState, info: PartitionInfo, leader: Endpoint) -> Endpoint:
         """Returns an in-sync follower on this host if the leader is elsewhere, and otherwise the leader (KIP-392)."""
@@ -416,17 +456,16 @@ class Fetcher:
         return self._config.mapped_reads and not self._watermarks_only and state.leader_epoch > state.unmappable_epoch
 
     def _subscribe(self, state: TopicPartitionState, replica: Endpoint) -> None:
-        assert state.buffer.position is not None
         request = FetchPartition(
             0,
             state.topic_id,
             state.partition,
-            state.buffer.position,
+            state.buffer.next_offset,
             state.leader_epoch,
             self._may_map(state),
             0 if self._watermarks_only else -1 if state.end is None else state.end,
             self._config.read_committed,
-            state.consumed_epoch,
+            state.buffer.last_epoch,
             self._expected_mask(state.layout),
         )
         self._sessions.subscribe(state, replica, request)
@@ -480,11 +519,11 @@ class Fetcher:
         waiting, self._awaiting_metadata = self._awaiting_metadata, {}
         for state in waiting:
             self._mark_changed(state)
-        waiting, self._awaiting_schema = self._awaiting_schema, {}
-        for state in waiting:
-            if self._subscriptions.is_assigned(state):
-                self._on_ready(state)
-                self._on_change()
+        blocked, self._awaiting_schema = self._awaiting_schema, []
+        for state in blocked:
+            state.awaits_schema = False
+            self._refresh(state)
+            self._on_change()
 
     def _check_periodically(self) -> None:
         """Detects frozen replicas, and releases memory and files that an idle consumer would otherwise keep."""
@@ -503,7 +542,7 @@ class Fetcher:
             if buffer.position is None:
                 continue
             # Without a subscription, the consumer would not learn that a segment has been deleted.
-            may_be_deleted = self._sessions.replica_of(state) is None or buffer.position < state.log_start
+            may_be_deleted = self._sessions.replica_of(state) is None or buffer.next_offset < state.log_start
             if may_be_deleted and buffer.has_mapped_batches:
                 self.discard(state)
             buffer.release_files()
@@ -547,7 +586,6 @@ class Fetcher:
     def _on_mapped_part(self, subscription: FetchSubscription, part: FetchPart) -> None:
         state = subscription.state
         session = subscription.session
-        assert state.buffer.position is not None
         if state.buffer.mapped_end < 0:
             # The consumer opens files in this directory, so a server must not be able to name an arbitrary one.
             parent, name = os.path.split(part.path)
@@ -556,7 +594,8 @@ class Fetcher:
                 raise ProtocolError(f"The server named {part.path!r}, which is outside its data directory.")
         if not state.buffer.map(part.path, part.generation, part.readable_end):
             self.discard(state)
-        elif state.buffer.position > part.readable_end and not self._sessions.is_follower(state, session.endpoint):
+            self.rewind(state)
+        elif state.buffer.next_offset > part.readable_end and not self._sessions.is_follower(state, session.endpoint):
             # A follower may still have to learn that the position is committed. Only the leader knows the log's range.
             self._stop_mapping(state)
 
@@ -583,8 +622,9 @@ class Fetcher:
             self._leave_replica(state, replica)
         elif isinstance(error, LogTruncated) and self._config.auto_offset_reset != "none":
             # New records reuse the lost offsets, so continuing at the position would skip them.
-            self._warn(f"{error} Continuing there instead of at offset {state.position}.")
-            self.seek(state, part.readable_end)
+            self._warn(f"{error} Continuing there instead of at offset {state.buffer.next_offset}.")
+            self.discard(state)
+            self.seek(state, min(part.readable_end, state.position or 0))
             state.committed = None
         elif isinstance(error, StorageError):
             self.report(error)
@@ -598,7 +638,7 @@ class Fetcher:
     def _on_fetch_error(self, state: TopicPartitionState, error: RayQueueError) -> None:
         """Handles an error at the end of a partition's buffer."""
         self._subscriptions.settle_messages()
-        assert state.position is not None
+        offset = state.buffer.next_offset
         if state.buffer.has_batches:
             self.restart(state)  # The error recurs after the buffered records have been returned.
         elif isinstance(error, CorruptRecord):
@@ -606,9 +646,12 @@ class Fetcher:
         elif not isinstance(error, OffsetOutOfRange):
             self.fail(state, error)
         elif self._out_of_range_reset == "none":
-            self.fail(state, OffsetOutOfRange(f"Offset {state.position} is outside {_range_of(state)}. {_SEEK_ADVICE}"))
+            self.fail(state, OffsetOutOfRange(f"Offset {offset} is outside {_range_of(state)}. {_SEEK_ADVICE}"))
+        elif state.buffer.waiting:
+            self.discard(state)
+            self.rewind(state)  # The reset must not skip those waiting rows that are still in the log.
         else:
-            self._reset_position(state, state.position)
+            self._reset_position(state, offset)
 
     def _reset_position(self, state: TopicPartitionState, position: int) -> None:
         """Moves a position that is outside its log."""
@@ -658,7 +701,7 @@ class Fetcher:
                 state.readable_end = latest.offset
                 self.fail(state, OffsetOutOfRange(f"No start offset is set for {_range_of(state)}. {_SEEK_ADVICE}"))
             else:
-                state.buffer.position = wanted.offset if wanted.offset >= 0 else latest.offset
+                state.buffer.seek(wanted.offset if wanted.offset >= 0 else latest.offset, -1)
                 state.reset = None
                 self._mark_changed(state)
         self._on_change()
@@ -667,9 +710,8 @@ class Fetcher:
 
     def on_corrupt_batch(self, state: TopicPartitionState, error: CorruptRecord, next_offset: int | None) -> None:
         """Reports the corrupt batch at the position to its replica, which resigns if another replica has a copy."""
-        offset = state.position
+        offset = state.buffer.next_offset
         replica = self._sessions.replica_of(state)
-        assert offset is not None
         problem = f"Cannot read {state} at offset {offset}: {error}"
         request = VerifyBatchRequest(state.topic_id, state.partition, offset)
         advice = f" To skip the batch, call seek(TopicPartition({state.topic!r}, {state.partition}, {next_offset}))."
@@ -708,7 +750,7 @@ class Fetcher:
             await self._metadata.with_default_timeout(self._network.retry(attempt))
         except RayQueueError as error:
             failure = error
-        if not state.verifying or state.position != request.offset:
+        if not state.verifying or state.buffer.next_offset != request.offset:
             return
         state.verifying = False
         self._mark_changed(state)

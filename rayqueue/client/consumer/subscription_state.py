@@ -87,6 +87,7 @@ class TopicPartitionState:
         consumed_epoch: The leader epoch of the last returned record, or -1 after a seek.
         end: The offset at which the current iteration stops, or None.
         paused: Whether the user has paused the partition.
+        awaits_schema: Whether the next batch needs a schema that the metadata or the registry has yet to provide.
         revoking: Whether the partition is being given up. The consumer returns no more of its records.
         error: The error that every poll raises until the user seeks.
 
@@ -122,6 +123,7 @@ class TopicPartitionState:
         self.consumed_epoch = -1
         self.end: int | None = None
         self.paused = False
+        self.awaits_schema = False
         self.revoking = False
         self.error: RayQueueError | None = None
 
@@ -156,8 +158,8 @@ class TopicPartitionState:
 
     @property
     def at_end(self) -> bool:
-        """Whether the position has reached the end of the current iteration."""
-        return self.end is not None and self.position is not None and self.position >= self.end
+        """Whether all records of the current iteration have been returned, or wait for an exact batch."""
+        return self.end is not None and self.buffer.next_offset >= self.end
 
     def offset_to_commit(self, offset: int) -> CommittedOffset:
         return CommittedOffset(self.topic_id, self.partition, offset, self.consumed_epoch)
@@ -191,6 +193,11 @@ class PreparedMessages:
         """The offset after the last message that the application has taken."""
         count = self.returned_count
         return int(self._offsets[count - 1]) + 1 if count else int(self._offsets[0])
+
+    @property
+    def last_offset(self) -> int:
+        """The offset of the last message that the application has taken."""
+        return int(self._offsets[max(0, self.returned_count - 1)])
 
     def withdraw(self) -> None:
         """Ends the iterator. This is one step for other threads and for signal handlers, and keeps the position."""
@@ -292,6 +299,10 @@ class SubscriptionState:
         prepared = self._prepared
         if prepared is not None:
             prepared.withdraw()
+            returned = self.returned  # The caller's thread replaces the dict without the lock.
+            if prepared.state in returned:
+                # A loop takes messages without a poll. Its latest result is the last of them.
+                returned[prepared.state] = max(returned[prepared.state], prepared.last_offset)
             prepared.state.buffer.advance(prepared.position)
             prepared.state.prepared = self._prepared = None
 
@@ -305,6 +316,7 @@ class SubscriptionState:
 
     def processed_offset(self, state: TopicPartitionState) -> int | None:
         """Returns the position without those records of the latest result that the user has not committed."""
+        self.settle_messages()
         first = self.returned.get(state)
         if first is None or state.position is None:
             return state.position

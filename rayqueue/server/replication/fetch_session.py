@@ -1,7 +1,8 @@
 """Streams partitions to consumers and followers.
 
 A session belongs to one connection and has any number of subscriptions. The server pushes batches while the reader has
-credit, which counts decompressed bytes. A subscription at the tail of the log is served from the partition's recent
+credit, which counts decompressed bytes. A consumer also limits each subscription with a credit, so that one partition
+cannot use up that of the session. A subscription at the tail of the log is served from the partition's recent
 batches, at the end of the loop iteration that wrote or committed them. A subscription that is further behind is served
 from disk through the read pool. Nothing is queued for a reader that does not read, because the next response simply
 reflects the state of the partition at that time.
@@ -58,6 +59,7 @@ MAX_SUBSCRIPTIONS_PER_PARTITION = 8
 # scheduler's round by this time before they wait for their turns.
 SEND_OVERTIME_S = 0.02
 MAX_ABORTED_PER_PART = 5_000
+UNLIMITED_CREDIT = 1 << 62
 
 
 class PartitionSubscription(ABC):
@@ -69,6 +71,7 @@ class PartitionSubscription(ABC):
         from_disk: Batches that the read pool has returned and that have not been sent yet.
         sent_state: The watermarks in the last part, so that a part without batches is sent only after a change.
         column_mask: The columns that the reader needs.
+        credit: The number of bytes that the subscription may still send.
     """
 
     def __init__(self, session: FetchSession[Any], subscription_id: int, partition: Partition, offset: int) -> None:
@@ -80,6 +83,7 @@ class PartitionSubscription(ABC):
         self.from_disk: LogSlice | None = None
         self.sent_state: tuple[int, ...] = ()
         self.column_mask = ALL_COLUMNS
+        self.credit = UNLIMITED_CREDIT
 
     def wake(self) -> None:
         """Sends the new batches and watermarks at the end of this loop iteration."""
@@ -226,6 +230,7 @@ class FetchSession(Generic[S]):
             while subscription.offset < limit and (batches := self._take_batches(subscription, limit)) is not None:
                 subscription.offset = batches.next_offset
                 self.credit -= batches.decompressed_size
+                subscription.credit -= batches.decompressed_size
                 size += batches.decompressed_size
                 if connection.throttle.quotas is not None:
                     # The quota also protects the disk, from which the whole batches were read.
@@ -273,11 +278,12 @@ class FetchSession(Generic[S]):
         batches, subscription.from_disk = subscription.from_disk, None
         if batches is not None:
             return batches
-        if subscription is self._reading:
+        if subscription is self._reading or subscription.credit <= 0:
             return None
         batches = subscription.partition.recent_batches.get(subscription.offset)
         if batches is not None and batches.next_offset <= limit and self.credit > 0:
-            fits = batches.decompressed_size <= min(self.credit, self.context.config.fetch_max_bytes)
+            room = min(self.credit, subscription.credit, self.context.config.fetch_max_bytes)
+            fits = batches.decompressed_size <= room
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
             is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
             lacks_memory = is_large and self._connection.charges.account.responses_are_full
@@ -320,7 +326,7 @@ class FetchSession(Generic[S]):
             self._charged_bytes, max_bytes = max_bytes, charges.account.read_limit(max_bytes)
             charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
-        max_bytes = min(self.credit, max_bytes)
+        max_bytes = min(self.credit, subscription.credit, max_bytes)
         if (quotas := self._connection.throttle.quotas) is not None:
             max_bytes = quotas.fetch_limit(max_bytes)
         if throttle is not None:
@@ -362,6 +368,8 @@ class ConsumerSubscription(PartitionSubscription):
         self.mapped = request.mapped
         if not request.mapped:
             self.column_mask = request.column_mask
+        if request.credit is not None:
+            self.credit = request.credit
         self._isolation = FetchIsolation.of_consumer(request.read_committed)
         self._end = request.end
         self._bounds = ReadBounds(0, 0, 0)  # As of the last call of `limit`.
@@ -392,7 +400,7 @@ class ConsumerSubscription(PartitionSubscription):
     def _tail_is_small(self, end: int) -> bool:
         """Returns whether there are new committed batches that are in memory and can be sent immediately."""
         offset = self.offset
-        room = min(MAX_INLINE_BYTES, self.session.credit, self.session.context.config.fetch_max_bytes)
+        room = min(MAX_INLINE_BYTES, self.credit, self.session.credit, self.session.context.config.fetch_max_bytes)
         while offset < end and (batches := self.partition.recent_batches.get(offset)) is not None:
             offset = batches.next_offset
             room -= batches.decompressed_size
@@ -498,11 +506,16 @@ class ConsumerSession(FetchSession[ConsumerSubscription]):
         connection = self._connection
         for reads in request.mapped_reads if connection.peer.caller is None else ():
             self.manager.count_mapped_reads(reads)
+        for subscription_id, credit in request.subscription_credits:
+            if (subscription := self.subscriptions.get(subscription_id)) is not None:
+                subscription.credit += credit
+                subscription.wake()
         if len(request.add) > ITEMS_PER_STEP or len(request.remove) > ITEMS_PER_STEP:
             connection.pause_reading()  # Later requests must not overtake this one.
             connection.turns.start_handler(self._handle_in_steps(request), connection.request_bytes)
             return
-        if not (request.add or request.remove or request.credit or request.mapped_reads):
+        grants_credit = request.credit or request.subscription_credits
+        if not (request.add or request.remove or request.mapped_reads or grants_credit):
             self.send_final_part(FetchPart(PING, -1, -1, -1))
         self.remove(request.remove)
         for wanted in request.add:
