@@ -496,7 +496,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             self._reading_thread = thread
             if membership is not None:
                 membership.polling = membership.polled = True
-            wait = not (collector.may_have_records or bounded)
+            wait = not (collector.ready or bounded)
             interrupted = False
             nested = self._callback_thread == thread
             while True:
@@ -519,7 +519,9 @@ class Consumer(BaseConsumer[BlockingDriver]):
                 if core.closing:
                     core.check_open()  # The final commit leaves out this result, so it is not returned.
                 if result is not None:
-                    return result if convert is None else convert(result)
+                    if convert is not None:
+                        result = convert(result)
+                    return result
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
                     return None
                 if time.monotonic() >= deadline and not (core.needs_attention and wait and not nested):

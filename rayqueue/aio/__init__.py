@@ -741,7 +741,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        may_skip_wait = not length_hint(collector.messages) and (collector.may_have_records or timeout == 0)
+        may_skip_wait = not length_hint(collector.messages) and (collector.ready or timeout == 0)
         if may_skip_wait or self._reading_task not in (None, task):
             # This lets other tasks run during a long loop over buffered records, and lets a cancelled read finish.
             await asyncio.sleep(0)

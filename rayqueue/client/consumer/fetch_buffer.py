@@ -37,6 +37,7 @@ class FetchBuffer:
         next_offset: The offset of the next record to decode, or -1. A new subscription starts at this offset.
         last_epoch: The leader epoch of the record before `next_offset`, or -1 if it is unknown.
         waiting: The decoded rows between the two offsets.
+        consumed: The fetches before `current`, which a seek can return to. The collector clears this list.
         current: The fetch that contains `next_offset`, or None until `load` has found it.
         decoded: The run of `current` that contains `next_offset`, if the collector has left it here.
         size: The decompressed size of the received batches from `current` on, in bytes. Mapped ones do not count.
@@ -53,7 +54,7 @@ class FetchBuffer:
         self.size = 0
         self.mapped_end = -1
         self._check_crcs = check_crcs
-        self._consumed: list[CompletedFetch] = []  # These precede `current`, and are kept for a seek.
+        self.consumed: list[CompletedFetch] = []
         self._fetches: deque[CompletedFetch] = deque()  # These follow `current`.
         self._bytes_per_offset = 0
         self._mapped_log: MappedLog | None = None
@@ -78,13 +79,13 @@ class FetchBuffer:
     def clear(self) -> None:
         """Drops all stored batches. The offsets and the waiting rows stay."""
         self.current = self.decoded = None
-        self._consumed = []
+        self.consumed = []
         self._fetches.clear()
         self.size = 0
 
     def contains(self, offset: int) -> bool:
         """Returns whether the batches from an offset on are in the buffer, or are the next ones to arrive."""
-        first = self._consumed[0] if self._consumed else self.current
+        first = self.consumed[0] if self.consumed else self.current
         start = self.next_offset if first is None else first.base_offset
         return self.position is not None and start <= offset <= self._end
 
@@ -96,8 +97,8 @@ class FetchBuffer:
         self.waiting = []
         if self.current is not None:
             self._fetches.appendleft(self.current)
-        self._fetches.extendleft(reversed(self._consumed))
-        self._consumed = []
+        self._fetches.extendleft(reversed(self.consumed))
+        self.consumed = []
         self.current = self.decoded = None  # The application may have changed the values of the decoded messages.
         while self._fetches and self._fetches[0].next_offset <= self.next_offset:
             self._fetches.popleft()
@@ -146,8 +147,8 @@ class FetchBuffer:
 
     def release_files(self) -> None:
         """Releases the mapping until the next read, so that a deleted segment frees its disk space."""
-        if any(fetch.is_mapped for fetch in self._consumed):
-            self._consumed = []
+        if any(fetch.is_mapped for fetch in self.consumed):
+            self.consumed = []
         if self._mapped_log is not None and self.current is None:
             self._mapped_log.release()
 
@@ -204,8 +205,12 @@ class FetchBuffer:
             self.current = self.read_mapped(self.next_offset, max_bytes, log_start)
         return self.current
 
-    def advance(self, offset: int) -> None:
-        """Moves `next_offset` forward, at most to the end of `current`. The position follows unless rows wait."""
+    def advance(self, offset: int) -> bool:
+        """Moves `next_offset` forward, at most to the end of `current`. The position follows unless rows wait.
+
+        Returns:
+            Whether one of the sources has further batches.
+        """
         self.next_offset = offset
         if not self.waiting:
             self.position = offset
@@ -213,18 +218,15 @@ class FetchBuffer:
             self.decoded = None
         if (fetch := self.current) is not None and offset >= fetch.next_offset:
             self.current = None
-            self._consumed.append(fetch)
+            self.consumed.append(fetch)
             self.size -= 0 if fetch.is_mapped else fetch.size
+        return self.current is not None or bool(self._fetches) or offset < self.mapped_end
 
     def take_waiting(self) -> list[PartitionRows]:
         """Returns the waiting rows, and moves the position behind them."""
         rows, self.waiting = self.waiting, []
         self.position = self.next_offset
         return rows
-
-    def forget_consumed(self) -> None:
-        """Frees the batches before `current`. A seek to them must then fetch them again."""
-        self._consumed = []
 
 
 def _pop_joined(fetches: deque[CompletedFetch]) -> CompletedFetch:

@@ -65,6 +65,7 @@ class FetchCollector:
         tables_only: Whether the consumer has selected columns, and therefore cannot return messages.
 
     Attributes:
+        ready: The argument. Other modules only test whether it is empty, in which case a poll can wait at once.
         messages: The messages that `take_message` returns next, without decoding.
         taken_bytes: The stored size of the batches from which records have been taken.
     """
@@ -82,7 +83,7 @@ class FetchCollector:
         self.messages = NO_MESSAGES
         self.taken_bytes = 0
         self._fetcher = fetcher
-        self._ready = ready
+        self.ready = ready
         self._subscriptions = subscriptions
         self._config = config
         self._scheduler = scheduler
@@ -107,11 +108,6 @@ class FetchCollector:
         self._ends_batch = False
 
     @property
-    def may_have_records(self) -> bool:
-        """Whether a poll should try to take records before it waits."""
-        return bool(self._ready) or self._ends_batch
-
-    @property
     def returned_records(self) -> int:
         """The number of records that the application has received."""
         prepared = self._prepared
@@ -122,7 +118,7 @@ class FetchCollector:
         self._taken_records = self.returned_records
         self._prepared = None
         self.messages = NO_MESSAGES
-        self._ready.clear()
+        self.ready.clear()
         self._min_bytes_deadline = math.inf
 
     # Messages
@@ -142,7 +138,7 @@ class FetchCollector:
         self._begin_result(state, decoded.leader_epoch)
         if stop - start == 1:
             self._taken_records += 1
-            self._advance(state, decoded, stop)
+            self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             return next(decoded.messages(start, stop))
         self.messages = iter(list(decoded.messages(start, stop)))
         self._prepared = self._subscriptions.prepare(state, self.messages, decoded.offsets[start:stop])
@@ -157,7 +153,7 @@ class FetchCollector:
             stop = min(stop, start + count - len(messages))
             messages += decoded.messages(start, stop)
             self._begin_result(state, decoded.leader_epoch)
-            self._advance(state, decoded, stop)
+            self._advance(state, int(decoded.offsets[stop - 1]) + 1)
         self._taken_records += len(messages)
         return messages or None
 
@@ -168,7 +164,8 @@ class FetchCollector:
             self._prepared = None
             self.messages = NO_MESSAGES
             self._taken_records += prepared.returned_count
-            self._after_taking(prepared.state)
+            if (position := prepared.state.buffer.position) is not None:
+                self._advance(prepared.state, position)
         for state in self._waiting:
             self._fetcher.rewind(state)
         self._waiting = {}
@@ -186,7 +183,7 @@ class FetchCollector:
         pieces: list[PartitionRows] = []
         rows_left = max_rows or 2**63
         bytes_left = TABLE_BYTES
-        share = max(MIN_TABLE_SHARE_BYTES, TABLE_BYTES // max(1, len(self._ready)))
+        share = max(MIN_TABLE_SHARE_BYTES, TABLE_BYTES // max(1, len(self.ready)))
         schema_key = None
         deadline = None if self._fetcher.decoders is None else self._scheduler.now() + MAX_DECODING_S
         while rows_left and bytes_left > TABLE_BYTES // 8:
@@ -202,7 +199,7 @@ class FetchCollector:
             self._taken_records += stop - start
             self._fetcher.read_ahead(state, self._mapped_bytes(share))
             self._begin_result(state, decoded.leader_epoch)
-            self._advance(state, decoded, stop)
+            self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             if deadline is not None and self._scheduler.now() > deadline:
                 break
         return self._tables.build(pieces, columns) if pieces else None
@@ -242,11 +239,11 @@ class FetchCollector:
             if (has_other_rows or key not in counts) and (outdated := self._outdated_schema_key()) is not None:
                 return self._finish_batch(outdated, columns)
             stop = min(stop, start + size - counts[key])
-            self._forget_consumed()
-            self._served.add(state)
+            state.buffer.consumed.clear()  # The stored batches can be many times as large as the waiting rows.
+            state.buffer.last_epoch = decoded.leader_epoch
             self._waiting[state] = None
             _append(waiting, decoded.rows(start, stop))
-            self._advance(state, decoded, stop)
+            self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             counts[key] += stop - start
             # `_next_rows` can rewind a partition, so the count is confirmed.
             if counts[key] == size and (counts := self._count_waiting_rows())[key] == size:
@@ -281,7 +278,7 @@ class FetchCollector:
         pieces: list[PartitionRows] = []
         for state in list(self._waiting):
             if state.buffer.waiting and _schema_key_of(state.buffer.waiting) == schema_key:
-                self._note_result(state, state.buffer.last_epoch)
+                self._begin_result(state, state.buffer.last_epoch)
                 pieces += state.buffer.take_waiting()
                 del self._waiting[state]
         table = self._tables.build(pieces, columns)
@@ -291,40 +288,30 @@ class FetchCollector:
     # Positions and turns
 
     def _begin_result(self, state: TopicPartitionState, leader_epoch: int) -> None:
-        """Works like `_note_result`. The first records of a poll also free the batches of the previous result."""
-        if not self._subscriptions.returned:
-            self._forget_consumed()
-        self._served.add(state)
-        self._note_result(state, leader_epoch)
-
-    def _note_result(self, state: TopicPartitionState, leader_epoch: int) -> None:
         """Notes that the current poll returns records of a partition. This must precede the move of its position."""
+        returned = self._subscriptions.returned
         position = state.buffer.position
         assert position is not None
-        self._subscriptions.returned.setdefault(state, position)
+        while self._served and not returned:  # A seek can no longer return to the previous result without a fetch.
+            self._served.pop().buffer.consumed.clear()
+        self._served.add(state)
+        returned.setdefault(state, position)
         state.consumed_epoch = state.buffer.last_epoch = leader_epoch
         state.has_new_results = True
         if state.first_read is None:
             state.first_read = position
 
-    def _forget_consumed(self) -> None:
-        while self._served:
-            self._served.pop().buffer.forget_consumed()
-
-    def _advance(self, state: TopicPartitionState, decoded: DecodedBatches, stop: int) -> None:
-        """Moves a partition's buffer behind the rows before `stop`."""
-        state.buffer.last_epoch = decoded.leader_epoch
-        state.buffer.advance(int(decoded.offsets[stop - 1]) + 1)
-        self._after_taking(state)
-
-    def _after_taking(self, state: TopicPartitionState) -> None:
-        """Ends a partition's turn if its run or its time is over."""
-        if not self._fetcher.on_consumed(state):
-            self._ready.pop(state, None)
+    def _advance(self, state: TopicPartitionState, offset: int) -> None:
+        """Moves a partition's buffer behind the rows that were taken, and ends its turn if its run or time is over."""
+        has_batches = state.buffer.advance(offset)
+        is_subscribed = self._fetcher.update_credit(state)
+        # A partition without a subscription keeps its place, because `Fetcher.next_fetch` lets it subscribe again.
+        if is_subscribed and not has_batches:
+            self.ready.pop(state, None)
         elif state.buffer.decoded is not None and self._has_time(state):
             return
-        elif state in self._ready:
-            self._ready.move_to_end(state)
+        elif state in self.ready:
+            self.ready.move_to_end(state)
         self._turn = None
 
     def _has_time(self, state: TopicPartitionState) -> bool:
@@ -357,7 +344,7 @@ class FetchCollector:
             )
         if self._config.fetch_min_bytes > 1 and not self._has_min_bytes():
             return None
-        ready = self._ready
+        ready = self.ready
         decoders = self._fetcher.decoders
         skipped = 0
         while len(ready) > skipped:
@@ -380,7 +367,7 @@ class FetchCollector:
     def _mapped_bytes(self, run_bytes: int) -> int:
         """Returns the size of a read from mapped files. Its index entries take private memory."""
         config = self._config
-        share = max(run_bytes, config.fetch_max_bytes // max(1, len(self._ready)))
+        share = max(run_bytes, config.fetch_max_bytes // max(1, len(self.ready)))
         return min(share, config.max_partition_fetch_bytes)
 
     # Decoding
@@ -444,7 +431,7 @@ class FetchCollector:
         if start >= stop:  # For example, the batches are markers, or compaction has removed their records.
             buffer.advance(decoded.next_offset if end is None else min(decoded.next_offset, end))
             if not self._subscriptions.returned:
-                buffer.forget_consumed()  # Nothing else would free a long series of such runs.
+                buffer.consumed.clear()  # Nothing else would free a long series of such runs.
         elif decoder is not None:
             if (values := self._decode_values(state, decoder, decoded, range(start, stop), deserializers)) is None:
                 return None
@@ -491,7 +478,7 @@ class FetchCollector:
         config = self._config
         now = self._scheduler.now()
         available = 0
-        for state in list(self._ready):
+        for state in list(self.ready):
             if state.position is not None and not (state.paused or state.revoking):
                 available += self._fetcher.available_bytes(state, config.fetch_min_bytes)
         if not available:

@@ -113,6 +113,7 @@ class Fetcher:
     Attributes:
         has_lost_results: Whether a partition was removed while its `has_new_results` was set.
         decoders: The decoders for `value.format` and `key.format`, or None if both remain bytes.
+        update_credit: `FetchSessions.update_credit`, which the collector calls after it has taken records.
     """
 
     def __init__(
@@ -150,6 +151,7 @@ class Fetcher:
             self._on_part, on_change, self._mark_changed, self._on_session_closed, self._schedule_update
         )
         self._sessions = FetchSessions(metadata, config, listener)
+        self.update_credit = self._sessions.update_credit
         self._changed: dict[TopicPartitionState, None] = {}
         self._awaiting_metadata: dict[TopicPartitionState, None] = {}
         self._awaiting_schema: list[TopicPartitionState] = []
@@ -242,7 +244,7 @@ class Fetcher:
 
     def _refresh(self, state: TopicPartitionState) -> None:
         """Lets the sessions, the collector and `_update` look at a partition again."""
-        self._sessions.update_credit(state)
+        self.update_credit(state)
         self._on_ready(state)
         self._mark_changed(state)
 
@@ -317,15 +319,8 @@ class Fetcher:
         elif fetch is not None and fetch.is_mapped:
             self._sessions.count_mapped_read(state, fetch.next_offset - buffer.next_offset, fetch.stored_size)
         elif fetch is None:
-            self._sessions.update_credit(state)
+            self.update_credit(state)
         return fetch
-
-    def on_consumed(self, state: TopicPartitionState) -> bool:
-        """Grants the credit that the collector has set free. Returns whether the partition needs another turn."""
-        buffer = state.buffer
-        is_subscribed = self._sessions.update_credit(state)
-        # `next_fetch` lets a partition without a subscription subscribe again.
-        return not is_subscribed or buffer.has_batches or buffer.next_offset < buffer.mapped_end
 
     def available_bytes(self, state: TopicPartitionState, wanted: int) -> int:
         """Returns the size of the batches that a partition can return now, or `wanted` if it need not wait for more."""
@@ -371,7 +366,7 @@ class Fetcher:
         if not state.awaits_schema:
             state.awaits_schema = True
             self._awaiting_schema.append(state)
-            self._sessions.update_credit(state)
+            self.update_credit(state)
         if needed is None:
             self.request_metadata()
         else:

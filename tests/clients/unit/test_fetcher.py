@@ -61,6 +61,8 @@ class Session:
 class Cluster:
     """A broker on port 1, replicas on ports 10 and 11, and a consumer that is assigned all partitions at offset 0.
 
+    Like those of release 0.6, the replicas ignore the credit of a subscription.
+
     Attributes:
         leader: The port of the leader. The other replica is an in-sync follower.
         epoch: The leader epoch in the metadata.
@@ -143,6 +145,7 @@ class Cluster:
             del session.subscriptions[wanted.subscription]
             transport.respond(session.stream, FetchResponse([other or part]))
             return
+        transport.respond(session.stream, FetchResponse([part]))
         while wanted.offset < self.end and session.credit > 0:
             base = wanted.offset - wanted.offset % BATCH_RECORDS
             data, part.entries = stored(range(base, base + 1), self.corrupt_at)
@@ -175,6 +178,15 @@ class Cluster:
                 self.network.advance(0.05)
         return offsets
 
+    def take_batch(self, size: int) -> list[int] | None:
+        """Returns the offsets of an exact batch, or None if it does not arrive within a virtual second."""
+        for _ in range(20):
+            self.network.run(self.core.next_rebalance())
+            if (table := self.collector.take_batch(size, ("offset",))) is not None:
+                return table["offset"].to_pylist()
+            self.network.advance(0.05)
+        return None
+
 
 @pytest.fixture
 def new_cluster() -> Iterator[Callable[..., Cluster]]:
@@ -187,22 +199,6 @@ def new_cluster() -> Iterator[Callable[..., Cluster]]:
 def local_directory(path: Path) -> Path:
     Path(nonce_path(str(path), NONCE)).touch()
     return path
-
-
-@pytest.mark.slow
-def test_credit_bounds_the_prefetched_bytes(new_cluster):
-    cluster = new_cluster(partitions=4, end=300, fetch_max_bytes=10 * BATCH_BYTES).start()
-    cluster.network.advance(5)
-    assert cluster.sent_batches == 10
-    assert len(cluster.poll()) == 4 * 300 and cluster.sent_batches == 400
-
-
-def test_paused_partition_keeps_its_buffer_and_leaves_the_credit_to_the_others(new_cluster):
-    cluster = new_cluster(partitions=2, end=30, fetch_max_bytes=4 * BATCH_BYTES).start()
-    cluster.network.run(cluster.core.set_paused([TopicPartition("t", 0)], True))
-    assert cluster.poll() == list(range(30))
-    cluster.network.run(cluster.core.set_paused(None, False))
-    assert cluster.poll() == list(range(30)) and cluster.sent_batches == 20
 
 
 def test_frozen_leader_is_left_for_its_successor(new_cluster):
@@ -227,9 +223,10 @@ def test_replica_of_an_older_epoch_neither_delivers_records_nor_resets_the_posit
 
 def test_buffered_records_are_returned_before_an_offset_error(new_cluster):
     cluster = new_cluster(end=30, auto_offset_reset="none", fetch_max_bytes=2 * BATCH_BYTES).start()
+    buffered = BATCH_RECORDS * cluster.sent_batches
     cluster.log_start = 15
     cluster.append(0)
-    assert cluster.poll() == list(range(6))
+    assert 0 < buffered < 15 and cluster.poll() == list(range(buffered))
     for _ in range(2):
         with pytest.raises(OffsetOutOfRange):
             cluster.poll()
@@ -256,6 +253,47 @@ def test_batch_that_stays_corrupt_raises_until_a_seek(new_cluster, verification)
         assert raised.value.offset == 3
     cluster.network.run(cluster.core.seek(None, 6))
     assert cluster.poll() == [6, 7, 8]
+
+
+@pytest.mark.parametrize("fault", ["corrupt", "deleted"])
+def test_rows_that_wait_for_an_exact_batch_are_returned_before_an_error(new_cluster, fault: str):
+    cluster = new_cluster(end=6, auto_offset_reset="none").start()
+    assert cluster.take_batch(8) is None
+    if fault == "corrupt":
+        cluster.corrupt_at = 6
+    else:
+        cluster.log_start = 9
+    cluster.append(6)
+    assert cluster.take_batch(8) == list(range(6))
+    with pytest.raises(CorruptRecord if fault == "corrupt" else OffsetOutOfRange):
+        cluster.take_batch(8)
+
+
+def test_poll_returns_the_rows_that_have_waited_in_front_of_an_error(new_cluster):
+    cluster = new_cluster(end=9)
+    cluster.corrupt_at = 6
+    cluster.start()
+    for _ in range(5):
+        assert cluster.collector.take_batch(8, None) is None
+        cluster.network.advance(0.1)
+    assert cluster.poll(6, wait=1) == list(range(6))
+
+
+def test_failover_keeps_the_rows_that_wait_for_an_exact_batch(new_cluster):
+    cluster = new_cluster(end=6).start()
+    assert cluster.take_batch(8) is None
+    cluster.leader, cluster.epoch = 11, 2
+    cluster.append(3)
+    assert cluster.take_batch(8) == list(range(8)) and cluster.sent_batches == 3
+
+
+def test_reset_does_not_skip_waiting_rows_that_are_still_in_the_log(new_cluster):
+    cluster = new_cluster(end=6, auto_offset_reset="latest").start()
+    assert cluster.take_batch(8) is None
+    cluster.append(-3)  # The log has lost its end.
+    assert cluster.take_batch(8) is None
+    cluster.append(6)
+    assert cluster.take_batch(8) == list(range(8))
 
 
 def test_batch_that_was_corrupted_in_transit_is_fetched_again(new_cluster):
@@ -326,7 +364,7 @@ def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, so
 
         for _ in range(120):
             number = rng.randrange(3)
-            match rng.randrange(12):
+            match rng.randrange(14):
                 case 0:
                     cluster.end += BATCH_RECORDS * rng.randint(1, 3)
                     cluster.push()
@@ -353,8 +391,13 @@ def test_random_faults_and_calls_neither_skip_nor_repeat_records(new_cluster, so
                     check(message and [message])
                 case 10:
                     check(cluster.collector.take_messages(rng.randint(1, 10)))
-                case 11:
-                    table = cluster.collector.take_table(rng.randint(1, 10), None)
+                case kind:
+                    size = rng.randint(1, 10)
+                    table = (
+                        cluster.collector.take_table(size, None)
+                        if kind == 11
+                        else cluster.collector.take_batch(20, None)
+                    )
                     rows = [] if table is None else table.select(["topic", "partition", "offset"]).to_pylist()
                     check([TopicPartition(**row) for row in rows])
 

@@ -1,0 +1,327 @@
+"""The consumer's credit, windows and turns against many scripted servers, in virtual time."""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any
+
+import pytest
+
+from rayqueue.client.consumer.completed_fetch import DecodedBatches
+from rayqueue.client.consumer.core import ConsumerCore
+from rayqueue.client.consumer.fetch_collector import MAX_DECODED_RUNS
+from rayqueue.client.consumer.fetch_sessions import INITIAL_WINDOW_BYTES, MAX_RESERVE_BYTES
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.format.batch_header import pack_entry
+from rayqueue.format.schema.schema_changes import UNTYPED
+from rayqueue.protocol import replica
+from rayqueue.protocol.api import Empty
+from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchResponse
+from rayqueue.types import TopicPartition
+from tests.clients.unit.fake_network import FakeNetwork, FakeTransport
+from tests.storage.unit import harness
+
+MIB = 1 << 20
+BATCH_RECORDS = 50
+RECORD_BYTES = 1000
+FIRST_PORT = 10
+BACKLOG = 10**6  # More records than a test reads.
+
+
+@cache
+def stored(base_offset: int) -> tuple[bytes, bytes]:
+    """Returns the data and the index entry of a batch."""
+    batch = harness.batch(base_offset, BATCH_RECORDS, RECORD_BYTES)
+    data = b"".join((batch.metadata, batch.body))
+    return data, pack_entry(batch.header, 0, len(data), len(batch.metadata))
+
+
+BATCH_BYTES = len(stored(BACKLOG)[0])
+
+
+@dataclass
+class Session:
+    """The server's side of a fetch session. The subscriptions are in the order of their turns."""
+
+    stream: int
+    credit: int = 0
+    subscriptions: deque[FetchPartition] = field(default_factory=deque)
+    announced_ends: dict[int, int] = field(default_factory=dict)
+
+
+class Servers:
+    """Replica actors that lead the partitions in turn, and a consumer that is assigned all of them at offset 0.
+
+    Attributes:
+        ends: The high watermark of each partition.
+        sent: The number of batches that were sent for each partition.
+        withholding: The ports of the servers that report their watermarks, but send no batches.
+        returned: The number of records that the consumer has returned for each partition.
+    """
+
+    def __init__(
+        self, ends: list[int], servers: int = 1, is_old: bool = False, round_trip_s: float = 0.0, **settings: Any
+    ) -> None:
+        self.ends = ends
+        self.sent: Counter[int] = Counter()
+        self.withholding: set[int] = set()
+        self.returned: Counter[int] = Counter()
+        self._servers = servers
+        self._is_old = is_old
+        self._round_trip_s = round_trip_s
+        self._sessions: dict[FakeTransport, Session] = {}
+        config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
+        self.network = FakeNetwork(config)
+        self.network.servers = {1: self._describe} | {FIRST_PORT + one: self._receive for one in range(servers)}
+        self.core = ConsumerCore(self.network.metadata, config, lambda: None)
+
+    def start(self) -> Servers:
+        partitions = [TopicPartition("t", number, 0) for number in range(len(self.ends))]
+        self.network.run(self.core.check_assignable(partitions))
+        self.network.run(self.core.assign(partitions))
+        self.network.advance(3 * self._round_trip_s)
+        return self
+
+    def _describe(self, transport: FakeTransport, correlation_id: int, _: Any) -> None:
+        ports = [FIRST_PORT + number % self._servers for number in range(len(self.ends))]
+        infos = [PartitionInfo(number, port, 1, [], [], "192.0.2.1", port, "", []) for number, port in enumerate(ports)]
+        topic = TopicInfo("t", b"id", UNTYPED, {}, infos)
+        transport.respond(correlation_id, MetadataResponse("cluster", 1, [], "", 0, 0, [topic]))
+
+    def _receive(self, transport: FakeTransport, correlation_id: int, request: Any) -> None:
+        self.network.scheduler.call_later(self._round_trip_s, partial(self._serve, transport, correlation_id, request))
+
+    def _serve(self, transport: FakeTransport, correlation_id: int, request: Any) -> None:
+        if isinstance(request, Empty):
+            transport.respond(correlation_id, replica.DataDirectory("/missing", "0" * 32))
+            return
+        session = self._sessions.setdefault(transport, Session(correlation_id))
+        transport.respond(correlation_id, FetchResponse([FetchPart(replica.PING, -1, -1, -1)]))
+        session.subscriptions = deque(one for one in session.subscriptions if one.subscription not in request.remove)
+        session.subscriptions += request.add
+        session.credit += request.credit
+        granted = dict(request.subscription_credits)
+        for wanted in session.subscriptions:
+            wanted.credit += granted.get(wanted.subscription, 0)
+        self._push(transport, session)
+
+    def _push(self, transport: FakeTransport, session: Session) -> None:
+        for wanted in session.subscriptions:
+            end = self.ends[wanted.partition]
+            if session.announced_ends.get(wanted.subscription) != end:
+                session.announced_ends[wanted.subscription] = end
+                transport.respond(session.stream, FetchResponse([FetchPart(wanted.subscription, end, 0, 1)]))
+        while session.credit > 0 and not transport.closed and transport.port not in self.withholding:
+            wanted = next(filter(self._can_send, session.subscriptions), None)
+            if wanted is None:
+                return
+            session.subscriptions.remove(wanted)
+            session.subscriptions.append(wanted)
+            base = wanted.offset - wanted.offset % BATCH_RECORDS
+            data, entry = stored(base)
+            wanted.offset = base + BATCH_RECORDS
+            wanted.credit -= len(data)
+            session.credit -= len(data)
+            self.sent[wanted.partition] += 1
+            part = FetchPart(wanted.subscription, self.ends[wanted.partition], 0, 1, entry, cost=len(data))
+            transport.respond(session.stream, FetchResponse([part]), [data])
+
+    def _can_send(self, wanted: FetchPartition) -> bool:
+        return wanted.offset < self.ends[wanted.partition] and (self._is_old or wanted.credit > 0)
+
+    def set_ends(self, ends: dict[int, int]) -> None:
+        for partition, end in ends.items():
+            self.ends[partition] = end
+        for transport, session in self._sessions.items():
+            self._push(transport, session)
+        self.network.advance()
+
+    @property
+    def unread_bytes(self) -> int:
+        """The size of the batches that were sent and have not been returned completely."""
+        return BATCH_BYTES * sum(sent - self.returned[number] // BATCH_RECORDS for number, sent in self.sent.items())
+
+    def take(self, count: int) -> list[int]:
+        """Takes messages without waiting, checks their offsets, and returns their partitions."""
+        messages = self.core.collector.take_messages(count) or []
+        for message in messages:
+            assert message.offset == self.returned[message.partition]
+            self.returned[message.partition] += 1
+        self.network.advance()
+        return [message.partition for message in messages]
+
+    def take_for(self, seconds: float) -> int:
+        """Takes all records as they arrive during a virtual duration, and returns their number."""
+        count = 0
+        for _ in range(round(seconds / 0.005)):
+            while (table := self.core.collector.take_table(None, ("offset",))) is not None:
+                count += table.num_rows
+            self.network.advance(0.005)
+        return count
+
+    def set_paused(self, partitions: range, paused: bool) -> None:
+        self.network.run(self.core.set_paused([TopicPartition("t", number) for number in partitions], paused))
+        self.network.advance()
+
+    def seek(self, partition: int, offset: int) -> None:
+        self.network.run(self.core.seek([TopicPartition("t", partition)], offset))
+        self.returned[partition] = offset
+        self.network.advance()
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[..., Servers]]:
+    started: list[Servers] = []
+
+    def start(*arguments: Any, **options: Any) -> Servers:
+        started.append(Servers(*arguments, **options))
+        return started[-1].start()
+
+    yield start
+    for servers in started:
+        servers.network.scheduler.cancel_all()
+
+
+old_and_new = pytest.mark.parametrize("is_old", [False, True], ids=["current servers", "servers of 0.6"])
+
+
+@old_and_new
+@pytest.mark.parametrize(("partitions", "count"), [(200, 1), (200, 20), (8, 8)])
+def test_fetch_max_bytes_bounds_all_connections_together(start, is_old: bool, partitions: int, count: int):
+    servers = start([BACKLOG] * partitions, count, is_old, fetch_max_bytes=2 * MIB)
+    peak = 0
+    for _ in range(80):
+        peak = max(peak, servers.unread_bytes)
+        assert len(servers.take(400)) == 400
+    assert MIB < peak <= 2 * MIB + count * (MAX_RESERVE_BYTES + BATCH_BYTES)
+    assert len(servers.returned) == partitions
+
+
+def test_prefetching_starts_small(start):
+    assert start([BACKLOG]).unread_bytes < INITIAL_WINDOW_BYTES + BATCH_BYTES
+
+
+def test_window_stops_growing_when_the_application_does_not_wait(start):
+    servers = start([BACKLOG])
+    for _ in range(200):
+        assert servers.take(BATCH_RECORDS)
+    assert servers.unread_bytes < 2 * MIB
+
+
+@old_and_new
+def test_link_with_a_round_trip_of_100_ms_gives_60_megabytes_per_second(start, is_old: bool):
+    servers = start([BACKLOG], is_old=is_old, round_trip_s=0.1)
+    servers.take_for(0.8)
+    assert servers.take_for(0.5) * RECORD_BYTES / 0.5 > 60e6
+
+
+def test_idle_and_frozen_servers_leave_the_credit_to_the_busy_one(start):
+    servers = start([0] * 800, 4, round_trip_s=0.1, fetch_max_bytes=8 * MIB)
+    servers.withholding.add(FIRST_PORT + 1)
+    servers.set_ends(dict.fromkeys(range(1, 800, 4), BACKLOG))
+    servers.take_for(0.3)
+    servers.set_ends(dict.fromkeys(range(0, 800, 4), BACKLOG))
+    servers.take_for(0.3)
+    assert servers.take_for(0.5) * RECORD_BYTES / 5 > MIB  # The bytes in each round trip.
+
+
+def test_unused_credit_is_taken_back_when_another_server_needs_it(start):
+    servers = start([0] * 400, 2, fetch_max_bytes=8 * MIB)
+    servers.withholding.add(FIRST_PORT)
+    servers.set_ends(dict.fromkeys(range(0, 400, 2), BACKLOG))
+    for partition in range(0, 400, 2):
+        servers.seek(partition, BACKLOG)
+    servers.set_ends(dict.fromkeys(range(1, 400, 2), BACKLOG))
+    assert servers.unread_bytes < 4 * MIB
+    servers.network.advance(2)
+    assert servers.unread_bytes > 6 * MIB
+
+
+@pytest.mark.parametrize("busy", [1, 4, 20])
+def test_record_of_a_quiet_partition_waits_for_one_turn_of_the_others(start, busy: int):
+    servers = start([0] + [BACKLOG] * busy, fetch_max_bytes=12 * MIB)
+    for _ in range(8):  # The windows grow.
+        servers.take(20_000)
+    servers.set_ends({0: BATCH_RECORDS})
+    assert servers.sent[0] == 1
+    assert 0 in servers.take(300 * busy + 1)
+
+
+def test_slow_application_changes_its_partition_within_a_run(start):
+    servers = start([BACKLOG] * 3)
+    partitions = []
+    for _ in range(9):
+        partitions += servers.take(1)
+        servers.network.advance(0.6)
+    assert set(partitions) == {0, 1, 2}
+
+
+def test_only_a_few_runs_are_decoded_at_a_time(start):
+    servers = start([BACKLOG] * 30)
+    for _ in range(30):
+        (partition,) = servers.take(1)
+        servers.set_paused(range(partition, partition + 1), True)
+    runs = [one for one in gc.get_objects() if type(one) is DecodedBatches]
+    layout = servers.core.subscriptions.select(None)[0].layout
+    assert sum(run.layout is layout for run in runs) == MAX_DECODED_RUNS
+
+
+@old_and_new
+def test_seek_within_the_buffer_fetches_nothing_again(start, is_old: bool):
+    servers = start([20 * BATCH_RECORDS], is_old=is_old)
+    while servers.returned[0] < 19 * BATCH_RECORDS:
+        first = servers.returned[0]
+        servers.take(75)
+        servers.seek(0, first)  # This is in an earlier batch than the position.
+        servers.take(25)
+        servers.seek(0, first + 30)
+    assert servers.sent[0] == 20
+
+
+def test_seek_beyond_the_buffer_wastes_little_after_an_earlier_one(start):
+    servers = start([BACKLOG])
+    for offset in range(100_000, 200_000, 10_000):
+        servers.seek(0, offset)
+        assert servers.take(1)
+    assert servers.sent[0] <= 11 * 2
+
+
+@old_and_new
+def test_short_pause_fetches_nothing_again(start, is_old: bool):
+    servers = start([40 * BATCH_RECORDS] * 4, is_old=is_old, round_trip_s=0.01)
+    while servers.returned.total() < 4 * 40 * BATCH_RECORDS:
+        servers.take(100)
+        servers.set_paused(range(4), True)
+        servers.network.advance(0.02)
+        assert not servers.take(100)
+        servers.set_paused(range(4), False)
+    assert servers.sent.total() == 4 * 40
+
+
+@old_and_new
+def test_paused_partitions_lose_their_buffers_when_a_readable_one_needs_the_room(start, is_old: bool):
+    servers = start([0] + [10 * BATCH_RECORDS] * 30, is_old=is_old, fetch_max_bytes=MIB)
+    servers.set_paused(range(1, 31), True)
+    servers.set_ends({0: 100 * BATCH_RECORDS})
+    while servers.take(500):
+        pass
+    assert servers.returned == {0: 100 * BATCH_RECORDS}
+    servers.set_paused(range(1, 31), False)
+    while servers.take(500):
+        pass
+    assert servers.returned == dict(enumerate(servers.ends))
+
+
+def test_exact_batch_may_exceed_fetch_max_bytes(start):
+    servers = start([BACKLOG] * 2, fetch_max_bytes=100_000)
+    for _ in range(200):
+        if (table := servers.core.collector.take_batch(2001, ("offset",))) is not None:
+            break
+        assert [state.position for state in servers.core.subscriptions.select(None)] == [0, 0]
+        servers.network.advance()
+    assert table.num_rows == 2001 == sum(state.position for state in servers.core.subscriptions.select(None))
