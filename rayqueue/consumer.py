@@ -44,7 +44,7 @@ from rayqueue.client.consumer.core import (
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
-from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional_converter
 from rayqueue.client.kafka_names import rejects_kafka_names
 from rayqueue.client.network.callback_thread import CallbackThread
 from rayqueue.client.network.drivers import BlockingDriver, Driver
@@ -391,7 +391,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
 
     def iter_batches(
         self,
-        batch_format: BatchFormat = "pyarrow",
+        batch_format: ReaderBatchFormat = "pyarrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
         stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
@@ -399,16 +399,19 @@ class Consumer(BaseConsumer[BlockingDriver]):
         """Yields non-empty batches with the same columns as `consume_arrow`.
 
         Args:
-            batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` for a dict of
-                arrays whose first dimension is the number of records. In a DataFrame, integer and boolean columns that
-                contain nulls have pandas' nullable dtypes. NumPy arrays may be read-only.
+            batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` or `"torch"`
+                for a dict of arrays whose first dimension is the number of records. In a DataFrame, integer and boolean
+                columns that contain nulls have pandas' nullable dtypes. NumPy arrays may be read-only. As in
+                `train_iterator`, `"torch"` supports numbers, booleans and times (as int64), its default columns omit
+                `topic`, and a list of numbers becomes one tensor for each row.
             columns: The columns to return, in this order. Other columns are not decoded.
             max_records: The maximum number of rows in each table.
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
                 assigned partition.
         """
+        columns = self._core.select_columns(columns)
         take = self._core.table_taker(max_records, columns)
-        convert = optional_converter(batch_format)
+        convert = optional_converter(batch_format, columns)
         return self._iterate(take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     def _iterate(

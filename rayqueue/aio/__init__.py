@@ -86,7 +86,7 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
-from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional_converter
 from rayqueue.client.conversion.exports import is_pandas, open_stream
 from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.schema_arguments import SchemaLike
@@ -708,14 +708,15 @@ class Consumer(BaseConsumer[AsyncioDriver]):
 
     def iter_batches(
         self,
-        batch_format: BatchFormat = "pyarrow",
+        batch_format: ReaderBatchFormat = "pyarrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
         stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
     ) -> AsyncIterator[Any]:
         """Yields non-empty batches for `async for`. See `rayqueue.Consumer.iter_batches`."""
+        columns = self._core.select_columns(columns)
         take = self._core.table_taker(max_records, columns)
-        convert = optional_converter(batch_format)
+        convert = optional_converter(batch_format, columns)
         return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     async def _read(

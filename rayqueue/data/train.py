@@ -28,25 +28,18 @@ import threading
 import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from hashlib import blake2b
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from queue import SimpleQueue
-from typing import Any, Literal, NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, positive_int
-from rayqueue.client.conversion.batch_formats import (
-    BATCH_CONVERTERS,
-    BatchFormat,
-    column_to_numpy,
-    convert_columns,
-    parse_batch_format,
-)
-from rayqueue.client.conversion.decoding import column_to_storage
+from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional_converter
 from rayqueue.client.conversion.tables import TopicLayout, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
@@ -63,8 +56,7 @@ from rayqueue.data.topic_range import (
     parse_on_missing,
     resolve_range,
 )
-from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType, is_list, list_lengths
+from rayqueue.errors import ConfigError, RayQueueError
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.log_schema import MetadataColumns
 
@@ -90,7 +82,7 @@ def train_iterator(
     world_size: int | None = None,
     columns: Sequence[str] | None = None,
     value_format: ValueFormat | None = None,
-    batch_format: BatchFormat | Literal["torch"] = "pyarrow",
+    batch_format: ReaderBatchFormat = "pyarrow",
     collate: Callable[[Any], Any] | None = None,
     shuffle: bool = False,
     seed: int = 0,
@@ -123,7 +115,7 @@ def train_iterator(
             dict from column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n`
             has shape `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Lists and ragged
             tensors become a NumPy array of arrays, or a list with one PyTorch tensor for each row. NumPy arrays may be
-            read-only. PyTorch supports numbers, booleans and times (as int64).
+            read-only. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`.
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
             thousand records and mixes up to 16 blocks in each batch.
@@ -151,7 +143,8 @@ def train_iterator(
         )
     batch_size = positive_int(batch_size, "batch_size")
     prefetch = positive_int(prefetch, "prefetch")
-    convert = batch_converter(batch_format)
+    names = column_names(columns)
+    convert = optional_converter(batch_format, names)
     on_missing = parse_on_missing(on_missing)
     check_no_address(source)
     options = ConsumerConfig.normalize(
@@ -162,7 +155,6 @@ def train_iterator(
         connection |= options
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
     config = ConsumerConfig.parse(connection)
-    names = column_names(columns)
 
     @lru_cache(maxsize=1)
     def columns_of(whole: TopicRange, schema_version: int | None) -> tuple[TopicLayout, dict[str, Any]]:
@@ -193,7 +185,7 @@ def train_iterator(
         schema = layout.project(names).schema
         reader = RangeReader(reader_settings, on_missing)
         tables = _read_batches(reader, whole, plan, plan.shards_of(rank), schema, layout.metadata_columns)
-        batches = map(convert, tables)
+        batches = tables if convert is None else map(convert, tables)
         return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)
 
     return TrainIterator(offsets, create_plan, start_prefetcher)
@@ -603,64 +595,3 @@ class Prefetcher:
     def close(self) -> None:
         """Stops the thread, and waits a limited time for it to end."""
         self._stop()
-
-
-# Batch formats
-
-
-def batch_converter(batch_format: BatchFormat | Literal["torch"]) -> Callable[[pa.Table], Any]:
-    """Returns the function that converts a table to a batch format.
-
-    Raises:
-        ConfigError: The format is unknown, or it is "torch" and PyTorch is not installed.
-    """
-    name = parse_batch_format(batch_format, ["torch"])
-    if name != "torch":
-        return BATCH_CONVERTERS[name]
-    try:
-        import torch
-    except ImportError as error:
-        raise ConfigError("batch_format='torch' requires PyTorch. Run `pip install torch`.") from error
-    return partial(convert_columns, partial(_to_tensor, torch))
-
-
-def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
-    def convert(rows: Any) -> Any:
-        # An array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.
-        return list(map(convert, rows)) if isinstance(rows, list) else torch.from_numpy(rows.copy())
-
-    return convert(_to_numbers(column, kind, nan_is_null=pa.types.is_floating(kind.storage)))
-
-
-def _to_numbers(column: pa.ChunkedArray, kind: ColumnType, nan_is_null: bool) -> list[Any] | npt.NDArray[Any]:
-    """Returns one array for a column whose rows have one shape, and otherwise a list with the result for each row.
-
-    For example, the rows [1, 2] and [3] of a list column become [array([1, 2]), array([3])].
-    """
-    name = kind.field.name
-    if column.null_count and not nan_is_null:
-        raise SchemaMismatch(
-            f"Column {name!r} has {column.null_count} nulls, which a tensor of {kind} cannot represent. Use "
-            "batch_format='pyarrow', and fill the nulls with collate=.",
-            field=name,
-        )
-    if kind.tensor is None and is_list(kind.storage):
-        chunks = column_to_storage(column, kind).chunks
-        values = pa.chunked_array([chunk.flatten() for chunk in chunks], kind.storage.value_type)
-        items = _to_numbers(values, ColumnType(kind.children[0].field.with_name(name)), nan_is_null=False)
-        if pa.types.is_fixed_size_list(kind.storage) and not isinstance(items, list):
-            return items.reshape(len(column), kind.storage.list_size, *items.shape[1:])
-        ends = accumulate(length for chunk in chunks for length in list_lengths(chunk).tolist())
-        return [items[start:end] for start, end in pairwise([0, *ends])]
-    array = column_to_numpy(column, kind)
-    if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
-        return list(array)
-    if array.dtype.kind in "mM":
-        array = array.view(np.int64)
-    if array.dtype.kind not in "biuf":
-        raise SchemaMismatch(
-            f"Column {name!r} has values of the type {kind}, which cannot be converted to a tensor. Exclude it with "
-            "columns=, or convert it with collate=.",
-            field=name,
-        )
-    return array

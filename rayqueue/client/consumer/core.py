@@ -617,9 +617,9 @@ class ConsumerCore:
     def table_taker(self, max_records: Any, columns: Any) -> Callable[[], pa.Table | None]:
         """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
         count = None if max_records is None else positive_int(max_records, "max_records")
-        return partial(self.collector.take_table, count, self._select_columns(columns))
+        return partial(self.collector.take_table, count, self.select_columns(columns))
 
-    def _select_columns(self, columns: Any) -> tuple[str, ...] | None:
+    def select_columns(self, columns: Any) -> tuple[str, ...] | None:
         """Returns the columns for the argument of a call. They default to those of the consumer."""
         names = column_names(columns)
         if names is None:
@@ -633,7 +633,7 @@ class ConsumerCore:
 
     def empty_table(self, columns: Any) -> pa.Table:
         """Returns a table without rows, in the schema of one of the consumer's topics. Any thread may call it."""
-        columns = self._select_columns(columns)
+        columns = self.select_columns(columns)
         decoders = self.fetcher.decoders
         if (layout := self._any_layout()) is not None:
             decoder = None if decoders is None else decoders.of(layout)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial
+from itertools import accumulate, pairwise
 from typing import Any, Literal
 
 import numpy as np
@@ -21,18 +22,20 @@ from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.conversion.decoding import column_to_storage, stack_tensors, to_declared, to_objects
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.conversion.tensors import exact_integer_limit
-from rayqueue.errors import ConfigError, SerializationError
+from rayqueue.errors import ConfigError, SchemaMismatch, SerializationError
 from rayqueue.format.schema.column_types import (
     ColumnType,
     flatten,
     is_list,
     is_text_or_bytes,
+    list_lengths,
     to_bitmap,
     validity,
     value_offsets,
 )
 
 BatchFormat = Literal["pyarrow", "pandas", "numpy", "default"] | None
+ReaderBatchFormat = BatchFormat | Literal["torch"]
 
 # NumPy
 
@@ -224,6 +227,51 @@ def _nullable_dtypes() -> dict[pa.DataType, Any]:
     }
 
 
+# PyTorch
+
+_NO_TENSOR = "Exclude the column with columns=, or use batch_format='pyarrow' and convert it yourself."
+
+
+def _to_tensor(torch: Any, column: pa.ChunkedArray, kind: ColumnType) -> Any:
+    def convert(rows: Any) -> Any:
+        # An array may be a read-only mapping of a segment. Writing to a tensor that shares it would crash the process.
+        return list(map(convert, rows)) if isinstance(rows, list) else torch.from_numpy(rows.copy())
+
+    return convert(_to_numbers(column, kind, nan_is_null=pa.types.is_floating(kind.storage)))
+
+
+def _to_numbers(column: pa.ChunkedArray, kind: ColumnType, nan_is_null: bool) -> list[Any] | npt.NDArray[Any]:
+    """Returns one array for a column whose rows have one shape, and otherwise a list with the result for each row.
+
+    For example, the rows [1, 2] and [3] of a list column become [array([1, 2]), array([3])].
+    """
+    name = kind.field.name
+    if column.null_count and not nan_is_null:
+        raise SchemaMismatch(
+            f"Column {name!r} has {column.null_count} nulls, which a tensor of {kind} cannot represent. {_NO_TENSOR}",
+            field=name,
+        )
+    if kind.tensor is None and is_list(kind.storage):
+        chunks = column_to_storage(column, kind).chunks
+        values = pa.chunked_array([chunk.flatten() for chunk in chunks], kind.storage.value_type)
+        items = _to_numbers(values, ColumnType(kind.children[0].field.with_name(name)), nan_is_null=False)
+        if pa.types.is_fixed_size_list(kind.storage) and not isinstance(items, list):
+            return items.reshape(len(column), kind.storage.list_size, *items.shape[1:])
+        ends = accumulate(length for chunk in chunks for length in list_lengths(chunk).tolist())
+        return [items[start:end] for start, end in pairwise([0, *ends])]
+    array = column_to_numpy(column, kind)
+    if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
+        return list(array)
+    if array.dtype.kind in "mM":
+        array = array.view(np.int64)
+    if array.dtype.kind not in "biuf":
+        raise SchemaMismatch(
+            f"Column {name!r} has values of the type {kind}, which cannot be converted to a tensor. {_NO_TENSOR}",
+            field=name,
+        )
+    return array
+
+
 # The argument `batch_format`
 
 BATCH_CONVERTERS: dict[str, Callable[[pa.Table], Any]] = {
@@ -250,7 +298,23 @@ def parse_batch_format(batch_format: Any, further_formats: Sequence[str] = ()) -
     return str(batch_format)
 
 
-def optional_converter(batch_format: Any) -> Callable[[pa.Table], Any] | None:
-    """Returns the function that converts a table to a batch format, or `None` if the table needs no conversion."""
-    name = parse_batch_format(batch_format)
-    return None if name == "pyarrow" else BATCH_CONVERTERS[name]
+def optional_converter(batch_format: Any, columns: Sequence[str] | None) -> Callable[[pa.Table], Any] | None:
+    """Returns the function that converts a reader's tables to a batch format, or `None` if they need no conversion.
+
+    Args:
+        batch_format: The user's argument.
+        columns: The selected columns, or None for the default ones. Those start with the name of the topic, which a
+            tensor cannot hold, so `"torch"` omits that column.
+
+    Raises:
+        ConfigError: The format is unknown, or it is `"torch"` and PyTorch is not installed.
+    """
+    name = parse_batch_format(batch_format, ["torch"])
+    if name != "torch":
+        return None if name == "pyarrow" else BATCH_CONVERTERS[name]
+    try:
+        import torch
+    except ImportError as error:
+        raise ConfigError("batch_format='torch' requires PyTorch. Run `pip install torch`.") from error
+    convert = partial(convert_columns, partial(_to_tensor, torch))
+    return (lambda table: convert(table.remove_column(0))) if columns is None else convert

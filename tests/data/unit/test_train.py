@@ -16,12 +16,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayqueue.client.conversion.batch_formats import optional_converter
 from rayqueue.data.topic_range import Slice, TopicRange
 from rayqueue.data.train import (
     Prefetcher,
     TrainingPlan,
     TrainIterator,
-    batch_converter,
     find_rank,
     shards_per_rank,
     shuffle_blocks,
@@ -230,7 +230,7 @@ Convert = Callable[[pa.Table], dict[str, Any]]
 def tensors(monkeypatch: pytest.MonkeyPatch) -> Convert:
     """Converts tables to "tensors" without PyTorch. Each tensor is the array that `torch.from_numpy` received."""
     monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(from_numpy=lambda array: array))
-    return batch_converter("torch")
+    return lambda table: optional_converter("torch", table.column_names)(table)
 
 
 def test_tensors_have_the_type_and_shape_of_the_column(tensors: Convert) -> None:
@@ -293,7 +293,7 @@ def test_list_of_numbers_becomes_a_writable_tensor_for_each_row(tensors: Convert
 def test_torch_format_requires_pytorch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)  # This makes the import fail.
     with pytest.raises(ConfigError):
-        batch_converter("torch")
+        optional_converter("torch", None)
 
 
 def test_tensor_columns_are_stacked_or_listed(tensors: Convert) -> None:
