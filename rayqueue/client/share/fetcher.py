@@ -26,7 +26,7 @@ from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
-from rayqueue.net.framing import Buffer
+from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.protocol.controller import Endpoint
 from rayqueue.protocol.groups import GroupPartition, new_member_id
 from rayqueue.protocol.share import (
@@ -112,7 +112,8 @@ class ShareFetcher:
     Args:
         leaders: The topics and the connections.
         group_id: The share group.
-        max_bytes: The limit for one fetch.
+        max_bytes: The limit for one fetch. While a fetch whose caller has left can still deliver that much, further
+            fetches ask only for as much as a connection's receive buffer holds.
         auto_renew: Whether to renew each lock until its record is acknowledged.
     """
 
@@ -404,9 +405,11 @@ class ShareFetcher:
     def _message(self, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> ShareFetchRequest:
         self._request_number += 1
         message = ShareFetchRequest(self._group_id, self.member_id, self._request_number, partitions, 0)
-        message.max_bytes = self._max_bytes
         message.max_wait_ms = math.ceil(wait * 1000)
         if demand is not None:
+            # Slow leaders can respond to several calls that have timed out, all at the same moment.
+            is_limit_in_use = any(one.demand is None and one.message.max_records for one in self._requests)
+            message.max_bytes = min(self._max_bytes, SMALL_FRAME_BYTES) if is_limit_in_use else self._max_bytes
             message.max_records = demand.max_records
             message.min_records = demand.min_records
             message.provisional = demand.provisional
