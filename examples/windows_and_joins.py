@@ -87,7 +87,7 @@ def write_input() -> None:
 
 
 def print_results() -> None:
-    with rayqueue.Consumer("hourly", cluster=CLUSTER, auto_offset_reset="earliest", stop_at="latest") as consumer:
+    with rayqueue.Consumer("hourly", cluster=CLUSTER, stop_at="latest") as consumer:
         rows = [message.value for message in consumer]
     for row in sorted(rows, key=lambda row: (row["product"], row["start"])):
         print("{product:6}  {start:%H:%M}  count={count}  score={score:.1f}  price={price}".format(**row))

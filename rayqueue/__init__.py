@@ -7,7 +7,7 @@ rayqueue.start()
 rayqueue.AdminClient().create_topic("clicks", partitions=3)
 with rayqueue.Producer() as producer:
     producer.produce("clicks", value=b"hello", key=b"u1")
-with rayqueue.Consumer("clicks", auto_offset_reset="earliest", stop_at="latest") as consumer:
+with rayqueue.Consumer("clicks", stop_at="latest") as consumer:
     for message in consumer:
         print(message.partition, message.offset, message.value)
 ```

@@ -160,14 +160,15 @@ class Consumer(BaseConsumer[BlockingDriver]):
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
-            loop started. With `None`, the loop waits for new records.
+            loop started. A partition without a committed offset then starts at its beginning, unless you set
+            `auto.offset.reset`. With `None`, the loop waits for new records.
         columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
             saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments, such as `auto_offset_reset="earliest"`.
 
     Raises:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
-        UnknownTopicOrPartition: A topic does not exist.
+        UnknownTopicOrPartition: A topic does not exist. A group member without `stop_at` waits for it instead.
     """
 
     def __init__(
@@ -177,7 +178,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
         columns: Sequence[str] | None = None,
         **settings: Any,
     ) -> None:
-        self._open(topics, stop_at, settings, ConsumerOptions(columns=column_names(columns)))
+        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at)
+        self._open(topics, stop_at, settings, options)
 
     def _open(
         self, topics: Sequence[Any], stop_at: str | None, settings: Mapping[str, Any], options: ConsumerOptions
@@ -222,7 +224,9 @@ class Consumer(BaseConsumer[BlockingDriver]):
         topics that are in both subscriptions. A consumer without a group starts every partition according to
         `auto.offset.reset`.
 
-        The consumer discovers new topics and partitions when it refreshes its metadata (`metadata.max.age.ms`).
+        If a named topic does not exist, a group member without `stop_at` logs a warning and waits for it. The group
+        reads that topic from its beginning. The consumer discovers other new topics and partitions when it refreshes
+        its metadata (`metadata.max.age.ms`).
 
         Each callback runs inside `poll` as `callback(consumer, partitions)`. It receives only the partitions that were
         added or removed. `unsubscribe` and `close` also run `on_revoke` or `on_lost`.
@@ -235,16 +239,17 @@ class Consumer(BaseConsumer[BlockingDriver]):
                 deleted. It cannot commit offsets for them. The default is `on_revoke`.
 
         Raises:
-            UnknownTopicOrPartition: A named topic does not exist. A regular expression may match no topic.
+            UnknownTopicOrPartition: A named topic does not exist, and the consumer has `stop_at` or no group. A regular
+                expression may match no topic.
         """
         subscription = Subscription(topic_list(topics), self._config.exclude_internal_topics)
         callbacks = parse_callbacks(on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
         self._core.check_open()
-        self._driver.run(self._core.look_up_topics(subscription.names, everything=bool(subscription.patterns)))
+        missing_topics = self._driver.run(self._core.look_up_subscription(subscription))
         if not self._core.is_member:
             self.unsubscribe()
         self._callbacks = callbacks
-        self._driver.run(self._core.subscribe(subscription))
+        self._driver.run(self._core.subscribe(subscription, missing_topics))
 
     def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. You can subscribe again later.
@@ -407,7 +412,12 @@ class Consumer(BaseConsumer[BlockingDriver]):
             columns: The columns to return, in this order. Other columns are not decoded.
             max_records: The maximum number of rows in each table.
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
-                assigned partition.
+                assigned partition. Unlike the consumer's `stop_at`, it does not change where the consumer starts.
+
+        Raises:
+            ConfigError: An argument is invalid, or the format is `"torch"` and PyTorch is not installed.
+            SchemaMismatch: The topic lacks a column, or a tensor cannot hold its values. The batch is not skipped.
+            UnknownTopicOrPartition: The iteration has an end, and the group is waiting for a missing topic.
         """
         columns = self._core.select_columns(columns)
         take = self._core.table_taker(max_records, columns)

@@ -586,7 +586,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
-            loop started. With `None`, the loop waits for new records.
+            loop started. A partition without a committed offset then starts at its beginning, unless you set
+            `auto.offset.reset`. With `None`, the loop waits for new records.
         columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
             saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments.
@@ -604,7 +605,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     ) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
-        options = ConsumerOptions(columns=column_names(columns))
+        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at)
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
@@ -640,11 +641,11 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         subscription = Subscription(topic_list(topics), self._config.exclude_internal_topics)
         callbacks = parse_callbacks(on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
         self._core.check_open()
-        await self._driver.run(self._core.look_up_topics(subscription.names, everything=bool(subscription.patterns)))
+        missing_topics = await self._driver.run(self._core.look_up_subscription(subscription))
         if not self._core.is_member:
             await self.unsubscribe()
         self._callbacks = callbacks
-        await self._driver.run(self._core.subscribe(subscription))
+        await self._driver.run(self._core.subscribe(subscription, missing_topics))
 
     async def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. See `rayqueue.Consumer.unsubscribe`."""

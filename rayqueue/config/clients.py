@@ -582,7 +582,7 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of the "
         "log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that far in "
         "the past (KIP-1106). If you omit the setting, a consumer whose next record has been deleted continues at the "
-        "oldest record.",
+        "oldest record, and a consumer that is created with `stop_at` starts at the beginning.",
     )
     max_poll_records: int = setting(
         500,
@@ -733,7 +733,8 @@ class ShareConsumerConfig(DeserializingConfig, kind="share consumer"):
     fetch_max_bytes: int = setting(
         8 << 20,
         byte_size(1, INT32_MAX),
-        "Size of the records at which one call stops acquiring more, in bytes. A call returns at least one record.",
+        "Size of the records at which one call stops acquiring more, in bytes. A call returns at least one record. The "
+        "consumer does not prefetch, so this also bounds its memory for any number of partitions.",
     )
     enable_auto_renew: bool = setting(
         False,

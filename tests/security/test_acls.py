@@ -474,6 +474,23 @@ def test_error_does_not_show_whether_a_topic_exists(env: SecureEnv):
         assert len(messages) == 1
 
 
+def test_waiting_group_learns_only_of_topics_that_its_user_may_describe(env: SecureEnv, caplog):
+    hidden, visible = env.topic(), unique_name("visible")
+    env.admin.create_topic(visible)
+    near_hidden, near_visible = hidden[:-1], visible[:-1]
+    user = env.user("read group *", f"read topic {near_hidden}", "read topic visible prefixed")
+    settings = env.login(user) | {"group_id": unique_name("group")}
+    with rayqueue.Consumer(near_hidden, near_visible, **settings) as consumer:
+        wait_until(lambda: repr(visible) in caplog.text, TIMEOUT, "the warning with the similar name")
+        assert repr(near_hidden) in caplog.text and hidden not in caplog.text
+        env.admin.create_topic(near_hidden, partitions=1)
+        env.fill(near_hidden, 1)
+        assert consumer.poll(TIMEOUT).offset == 0
+    for forbidden in (hidden, hidden[:-2]):  # The error does not show whether the topic exists.
+        with pytest.raises(errors.TopicAuthorizationFailed):
+            rayqueue.Consumer(forbidden, **settings)
+
+
 def test_topic_is_created_automatically_only_with_the_permission(env: SecureEnv):
     env.admin.alter_cluster_config({"auto.create.topics.enable": True})
     prefix = unique_name("auto")

@@ -27,7 +27,7 @@ class Check(NamedTuple):
 
 def read_topic(client: Settings, topic: str) -> pa.Table:
     """Returns the committed records of a topic, which must not be empty."""
-    with rayqueue.Consumer(topic, auto_offset_reset="earliest", stop_at="latest", **client) as consumer:
+    with rayqueue.Consumer(topic, stop_at="latest", **client) as consumer:
         return pa.concat_tables(consumer.iter_batches())
 
 

@@ -181,6 +181,10 @@ class ConsumerCore:
         self._subscribing: Future[None] | None = None
         self._notify = notify
         self._columns = options.columns
+        # This is not `auto.offset.reset`, because a position beyond the end must not go back to the beginning.
+        starts_at_beginning = options.is_bounded and not config.has_reset_policy
+        self._default_start = "earliest" if starts_at_beginning else config.auto_offset_reset
+        self._waits_for_topics = options.waits_for_topics and self.membership is not None
         self._has_started = False
         self._wakeup_requested = False
         self._progress: Future[None] | None = None
@@ -253,20 +257,31 @@ class ConsumerCore:
 
     # Subscribing and assigning
 
-    async def look_up_topics(self, names: list[str], everything: bool = False) -> None:
-        """Refreshes the metadata for a new subscription or assignment.
+    async def look_up_subscription(self, subscription: Subscription) -> set[str]:
+        """Refreshes the metadata for a new subscription, and returns the second argument of `subscribe`."""
+        return await self._look_up_topics(subscription.names, bool(subscription.patterns), self._waits_for_topics)
+
+    async def _look_up_topics(self, names: list[str], everything: bool = False, may_wait: bool = False) -> set[str]:
+        """Refreshes the metadata, and returns the topics that were missing. The broker may have created them since.
 
         If no broker responds and all topics are cached, the cache is used. Polls then wait for the cluster as usual.
 
         Raises:
-            UnknownTopicOrPartition: One of the topics does not exist.
+            UnknownTopicOrPartition: One of the topics does not exist, and `may_wait` is false.
         """
         metadata = self.metadata
+        missing: set[str] = set()
 
         async def refresh() -> None:
             await metadata.refresh(None if everything else names)
+            missing.update(names - metadata.topics.keys())
             for name in names:
-                await metadata.topic(name, refresh=name not in metadata.topics, auto_create=True)
+                try:
+                    await metadata.topic(name, refresh=name in missing, auto_create=True)
+                except UnknownTopicOrPartition as error:
+                    if not may_wait:
+                        raise
+                    log.warning("Group %r is waiting for a topic. %s", self.config.group_id, error)
 
         are_cached = not everything and all(name in metadata.topics for name in names)
         try:
@@ -275,17 +290,19 @@ class ConsumerCore:
             if not (are_cached and error.retriable):
                 raise
             metadata.request_update()
+        return missing
 
-    async def subscribe(self, subscription: Subscription) -> None:
-        """Starts a subscription after `look_up_topics`. Unless the consumer is a member, it must have no partitions."""
+    async def subscribe(self, subscription: Subscription, missing_topics: set[str]) -> None:
+        """Starts a subscription after its lookup. Unless the consumer is a member, it must have no partitions."""
         self.subscriptions.subscription = subscription
+        self._missing_topics = missing_topics
         self.deferred_subscription = None
         self._start(subscription.needed_metadata())
         if self.membership is not None:
             self._update_membership(subscription)
             return
         partitions = subscription.partitions(self.metadata.topics)
-        added = [self._add(topic, key[1], self.config.auto_offset_reset) for key, topic in partitions.items()]
+        added = [self._add(topic, key[1], self._default_start) for key, topic in partitions.items()]
         self._queue_rebalance("on_assign", added)
         await self._resolve_resets(added)
 
@@ -293,9 +310,9 @@ class ConsumerCore:
         """Starts `deferred_subscription`, and returns whether that has completed within `timeout` seconds."""
 
         async def subscribe(subscription: Subscription) -> None:
-            await self.look_up_topics(subscription.names, everything=bool(subscription.patterns))
+            missing_topics = await self.look_up_subscription(subscription)
             if self.deferred_subscription is subscription:
-                await self.subscribe(subscription)
+                await self.subscribe(subscription, missing_topics)
 
         if self.deferred_subscription is None:
             return True
@@ -307,7 +324,7 @@ class ConsumerCore:
 
     async def check_assignable(self, partitions: list[TopicPartition]) -> None:
         """Raises `UnknownTopicOrPartition` unless all partitions exist."""
-        await self.look_up_topics(list(dict.fromkeys(partition.topic for partition in partitions)))
+        await self._look_up_topics(list(dict.fromkeys(partition.topic for partition in partitions)))
         self._topics_of(partitions)
 
     def _topics_of(self, partitions: list[TopicPartition]) -> list[TopicInfo]:
@@ -328,7 +345,7 @@ class ConsumerCore:
         kept = {(partition.topic, partition.partition, topic.topic_id) for partition, topic in wanted.items()}
         self._release([state for state in assignment.values() if (*state.key, state.topic_id) not in kept])
         self._start(list({partition.topic for partition in partitions}))
-        default = self.config.auto_offset_reset if self.membership is None else COMMITTED
+        default = self._default_start if self.membership is None else COMMITTED
         for partition in partitions:
             start = requested_offset(partition)
             if (state := assignment.get((partition.topic, partition.partition))) is None:
@@ -408,7 +425,7 @@ class ConsumerCore:
     def _update_membership(self, subscription: Subscription) -> None:
         assert self.membership is not None
         topics = self.metadata.topics
-        self.membership.subscribe(subscription.names, subscription.pattern_matches(topics))
+        self.membership.subscribe(subscription.names, subscription.pattern_matches(topics), self._missing_topics)
         missing = {name for name in subscription.names if name not in topics}
         for name in sorted(missing - self._missing_topics):
             log.warning("Topic %r does not exist. The consumer will read it when it is created.", name)
@@ -659,9 +676,14 @@ class ConsumerCore:
 
         Partitions that the group assigns later also stop at the offsets that are their ends now. A topic that is
         deleted and created again contributes no further records, because it may never reach the old offsets.
+
+        Raises:
+            UnknownTopicOrPartition: The member is waiting for a topic.
         """
         subscription = self.subscriptions.subscription
         if self.is_member and subscription is not None:
+            for name in sorted(self._missing_topics):
+                await self.metadata.with_default_timeout(self.metadata.topic(name, refresh=True))
             keys = list(subscription.partitions(self.metadata.topics))
         else:
             keys = sorted(self.subscriptions.assignment)
@@ -749,7 +771,7 @@ class ConsumerCore:
         no position. If the cluster is unavailable, the lookups continue in the background.
         """
         states = list(states)
-        may_be_latest = ("latest", COMMITTED) if self.config.auto_offset_reset == "latest" else ("latest",)
+        may_be_latest = ("latest", COMMITTED) if self._default_start == "latest" else ("latest",)
         await self._wait_for_resets(states, may_be_latest, self.metadata.network.request_timeout)
         if self.membership is not None:
             await self._wait_for_resets(states, ("earliest",), SLOW_RESPONSE_S)
@@ -804,7 +826,7 @@ class ConsumerCore:
             if found.offset is None and state.first_read is not None:
                 self.fetcher.seek(state, state.first_read)  # The end of the log would skip the records to read again.
             elif found.offset is None:
-                start = self._start_of_new_partitions() if found.is_new else self.config.auto_offset_reset
+                start = self._start_of_new_partitions() if found.is_new else self._default_start
                 self.fetcher.seek(state, start)
             else:
                 state.leader_epoch = max(state.leader_epoch, found.leader_epoch)

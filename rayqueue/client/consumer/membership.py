@@ -38,7 +38,7 @@ import math
 import os
 import socket
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from typing import Any
 
@@ -224,7 +224,12 @@ class GroupMembership:
 
     # The subscription
 
-    def subscribe(self, names: Iterable[str], patterns: Mapping[str, Iterable[str]] | None = None) -> None:
+    def subscribe(
+        self,
+        names: Iterable[str],
+        patterns: Mapping[str, Iterable[str]] | None = None,
+        new_topics: Set[str] = frozenset(),
+    ) -> None:
         """Joins the group, or changes the subscription. Topics that remain subscribed are read without a pause.
 
         Call it after the metadata of the topics has been refreshed, and again whenever the matches of a pattern may
@@ -234,12 +239,13 @@ class GroupMembership:
         Args:
             names: The topics that are subscribed by name. They need not exist.
             patterns: The names of the matching topics, by the text of each pattern.
+            new_topics: The topics that were missing when the application subscribed, even if the cache has them now.
         """
         matches = {name: [name] for name in names}
         matches.update((_pattern_key(pattern), list(topics)) for pattern, topics in (patterns or {}).items())
         topics = frozenset(name for matching in matches.values() for name in matching)
         if topics != self.topics or matches.keys() != self._subscriptions.keys():
-            self._subscriptions = self._subscriptions_for(matches)
+            self._subscriptions = self._subscriptions_for(matches, self._metadata.topics.keys() - new_topics)
             self.topics = topics
             self._settled_epoch = -1
             self._must_send_subscription = True
@@ -250,7 +256,7 @@ class GroupMembership:
             self._monitors = [self._scheduler.spawn(self._monitor()), self._scheduler.spawn(self._explain_waiting())]
             self._join_if_wanted()
 
-    def _subscriptions_for(self, matches: dict[str, list[str]]) -> dict[str, SubscribedExpression]:
+    def _subscriptions_for(self, matches: dict[str, list[str]], existing: Set[str]) -> dict[str, SubscribedExpression]:
         previous = {
             topic.topic_id: topic.partitions for entry in self._subscriptions.values() for topic in entry.initial_topics
         }
@@ -263,9 +269,7 @@ class GroupMembership:
 
         return {
             expression: self._subscriptions.get(expression)
-            or SubscribedExpression(
-                expression, [initial_topic(name) for name in names if name in self._metadata.topics]
-            )
+            or SubscribedExpression(expression, [initial_topic(name) for name in names if name in existing])
             for expression, names in matches.items()
         }
 

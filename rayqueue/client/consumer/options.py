@@ -10,7 +10,7 @@ from rayqueue.client.conversion.tables import TopicLayout
 
 @dataclass(frozen=True)
 class ConsumerOptions:
-    """The internal arguments of a `ConsumerCore`. The public consumers set only `columns`.
+    """The internal arguments of a `ConsumerCore`. The public consumers set only the last three.
 
     Attributes:
         create_layout: Returns the columns of a topic. It receives the `TopicInfo`, and `schema_version` or
@@ -19,16 +19,20 @@ class ConsumerOptions:
         watermarks_only: Whether to follow the high watermarks without fetching records.
         is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then
             keeps its partitions until the coordinator rejects it, so it must write only in transactions.
-        columns: The only columns that the consumer can return, or None for all.
         on_deleted: Called with a partition's number and the deleted offsets that a reset of its position skips.
+        columns: The only columns that the consumer can return, or None for all.
+        is_bounded: Whether the consumer was created with `stop_at`. It then starts at the beginning by default.
+        waits_for_topics: Whether a group member may subscribe to a missing topic.
     """
 
     create_layout: Callable[..., TopicLayout] | None = None
     out_of_range_reset: str | None = None
     watermarks_only: bool = False
     is_supervised: bool = False
-    columns: tuple[str, ...] | None = None
     on_deleted: Callable[[int, range], None] | None = None
+    columns: tuple[str, ...] | None = None
+    is_bounded: bool = False
+    waits_for_topics: bool = False
 
 
 DEFAULT_OPTIONS = ConsumerOptions()
