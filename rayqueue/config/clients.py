@@ -734,7 +734,7 @@ class ShareConsumerConfig(DeserializingConfig, kind="share consumer"):
         8 << 20,
         byte_size(1, INT32_MAX),
         "Size of the records at which one call stops acquiring more, in bytes. A call returns at least one record. The "
-        "consumer does not prefetch, so this also bounds its memory for any number of partitions.",
+        "consumer does not prefetch, so with one call at a time this also bounds its memory.",
     )
     enable_auto_renew: bool = setting(
         False,

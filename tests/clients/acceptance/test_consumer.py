@@ -501,7 +501,7 @@ def test_invalid_arguments_are_rejected(env: Env):
         (errors.ConfigError, consumer.committed),
         (errors.ConfigError, lambda: consumer.subscribe("^(")),
         (errors.UnknownTopicOrPartition, lambda: consumer.subscribe("no-such-topic")),
-        (errors.UnknownTopicOrPartition, lambda: env.consumer("no-such-topic", group_id="g")),
+        (errors.UnknownTopicOrPartition, lambda: env.consumer("no-such-topic", group_id="g", stop_at="latest")),
         (errors.UnknownTopicOrPartition, lambda: consumer.assign([TopicPartition(topic, 5)])),
         (errors.OffsetOutOfRange, lambda: consumer.assign([TopicPartition(topic, 0, -7)])),
     ]:
