@@ -86,7 +86,7 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import Subscription
-from rayqueue.client.conversion.batch_formats import BatchFormat, optional_converter
+from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional_converter
 from rayqueue.client.conversion.exports import is_pandas, open_stream
 from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.schema_arguments import SchemaLike
@@ -586,7 +586,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
-            loop started. With `None`, the loop waits for new records.
+            loop started. A partition without a committed offset then starts at its beginning, unless you set
+            `auto.offset.reset`. With `None`, the loop waits for new records.
         columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
             saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments.
@@ -604,7 +605,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     ) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
-        options = ConsumerOptions(columns=column_names(columns))
+        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at)
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
@@ -640,11 +641,11 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         subscription = Subscription(topic_list(topics), self._config.exclude_internal_topics)
         callbacks = parse_callbacks(on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
         self._core.check_open()
-        await self._driver.run(self._core.look_up_topics(subscription.names, everything=bool(subscription.patterns)))
+        missing_topics = await self._driver.run(self._core.look_up_subscription(subscription))
         if not self._core.is_member:
             await self.unsubscribe()
         self._callbacks = callbacks
-        await self._driver.run(self._core.subscribe(subscription))
+        await self._driver.run(self._core.subscribe(subscription, missing_topics))
 
     async def unsubscribe(self) -> None:
         """Stops reading all partitions, runs `on_revoke` and leaves the group. See `rayqueue.Consumer.unsubscribe`."""
@@ -708,7 +709,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
 
     def iter_batches(
         self,
-        batch_format: BatchFormat = "pyarrow",
+        batch_format: ReaderBatchFormat = "pyarrow",
         columns: Sequence[str] | None = None,
         max_records: int | None = None,
         stop_at: Literal["latest", "end"] | PartitionMap[int] | None = None,
@@ -716,8 +717,9 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         batch_size: int | None = None,
     ) -> AsyncIterator[Any]:
         """Yields non-empty batches for `async for`. See `rayqueue.Consumer.iter_batches`."""
+        columns = self._core.select_columns(columns)
         take = self._core.table_taker(max_records, columns, batch_size)
-        convert = optional_converter(batch_format)
+        convert = optional_converter(batch_format, columns)
         return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
 
     async def _read(
