@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
 from rayqueue.client.conversion.tables import PartitionRows
 from rayqueue.errors import OffsetOutOfRange
+from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.log.mapped import MappedLog
 from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
 
@@ -41,7 +42,9 @@ class FetchBuffer:
         current: The fetch that contains `next_offset`, or None until `load` has found it.
         decoded: The run of `current` that contains `next_offset`, if the collector has left it here.
         size: The decompressed size of the received batches from `current` on, in bytes. Mapped ones do not count.
+        turn_bytes: The amount that the collector has last wanted to decode at once, or 0.
         mapped_end: The offset up to which the mapped files can be read, or -1.
+        mapped_batch_bytes: The average size of the batches in the latest read from those files, or 0.
     """
 
     def __init__(self, check_crcs: bool) -> None:
@@ -52,7 +55,9 @@ class FetchBuffer:
         self.current: CompletedFetch | None = None
         self.decoded: DecodedBatches | None = None
         self.size = 0
+        self.turn_bytes = 0
         self.mapped_end = -1
+        self.mapped_batch_bytes = 0
         self._check_crcs = check_crcs
         self.consumed: list[CompletedFetch] = []
         self._fetches: deque[CompletedFetch] = deque()  # These follow `current`.
@@ -168,6 +173,7 @@ class FetchBuffer:
         if is_deleted or (found := self._mapped_log.read(offset, max_bytes, limit)) is None:
             raise OffsetOutOfRange(f"The mapped files do not have offset {offset}.")
         fetch = CompletedFetch(found.data, found.entries, found.decompressed_size, self._check_crcs, True)
+        self.mapped_batch_bytes = fetch.size * ENTRY_SIZE // len(found.entries)
         if self._aborted is not None:
             fetch.skip_aborted(self._aborted)
         return fetch

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 RUN_BYTES = 256 << 10
 TABLE_BYTES = 8 << 20  # The approximate limit for one table.
 MIN_TABLE_SHARE_BYTES = 1 << 20  # The smallest amount of one partition in such a table, if it has that much.
+MIN_MAPPED_BATCHES = 32  # Every partition may keep the index entries of this many mapped batches.
 MAX_TURN_S = 1.0  # A slow application must not leave the other partitions waiting for a whole run.
 # A pause or `MAX_TURN_S` can end a turn in the middle of its run. The collector keeps this many of those runs.
 MAX_DECODED_RUNS = 8
@@ -126,8 +127,8 @@ class FetchCollector:
     def take_message(self) -> Message | None:
         """Returns the next record, or None if there is none. It leaves the following ones in `messages`."""
         prepared = self._prepared
-        if prepared is not None and length_hint(self.messages):
-            self._subscriptions.returned[prepared.state] = prepared.position
+        if prepared is not None and (remaining := length_hint(self.messages)):
+            self._subscriptions.returned[prepared.state] = int(prepared.offsets[-remaining])
             return next(self.messages)
         if prepared is not None or self._waiting:
             self._take_back()
@@ -183,11 +184,11 @@ class FetchCollector:
         pieces: list[PartitionRows] = []
         rows_left = max_rows or 2**63
         bytes_left = TABLE_BYTES
-        share = max(MIN_TABLE_SHARE_BYTES, TABLE_BYTES // max(1, len(self.ready)))
+        share = min(self._run_bytes(rows_left), max(MIN_TABLE_SHARE_BYTES, TABLE_BYTES // max(1, len(self.ready))))
         schema_key = None
         deadline = None if self._fetcher.decoders is None else self._scheduler.now() + MAX_DECODING_S
         while rows_left and bytes_left > TABLE_BYTES // 8:
-            found = self._next_rows(min(share, bytes_left, self._run_bytes(rows_left)), True, columns, schema_key)
+            found = self._next_rows(min(share, bytes_left), True, columns, schema_key)
             if found is None:
                 break
             state, decoded, start, stop = found
@@ -197,7 +198,7 @@ class FetchCollector:
             rows_left -= stop - start
             bytes_left -= decoded.size * (stop - start) // len(decoded.offsets)
             self._taken_records += stop - start
-            self._fetcher.read_ahead(state, self._mapped_bytes(share))
+            self._fetcher.read_ahead(state, self._mapped_bytes(state, share))
             self._begin_result(state, decoded.leader_epoch)
             self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             if deadline is not None and self._scheduler.now() > deadline:
@@ -225,7 +226,7 @@ class FetchCollector:
         deadline = self._scheduler.now() + MAX_DECODING_S
         while self._scheduler.now() <= deadline:
             try:
-                found = self._next_rows(self._run_bytes(size - counts.total()), True, columns)
+                found = self._next_rows(self._run_bytes(size), True, columns)
             except SchemaMismatch:
                 if counts := self._count_waiting_rows():
                     return self._finish_batch(next(iter(counts)), columns)
@@ -361,14 +362,14 @@ class FetchCollector:
         return None
 
     def _run_bytes(self, rows: int) -> int:
-        """Returns the size of a run for a table that has room for some rows. Rows that do not fit take memory."""
+        """Returns the size of a run for tables with some rows. The rest of a run takes memory until the next call."""
         return min(TABLE_BYTES, max(RUN_BYTES, int(rows * self._bytes_per_row)))
 
-    def _mapped_bytes(self, run_bytes: int) -> int:
-        """Returns the size of a read from mapped files. Its index entries take private memory."""
+    def _mapped_bytes(self, state: TopicPartitionState, run_bytes: int) -> int:
+        """Returns the size of a read from mapped files. Only its index entries take private memory."""
         config = self._config
         share = max(run_bytes, config.fetch_max_bytes // max(1, len(self.ready)))
-        return min(share, config.max_partition_fetch_bytes)
+        return min(max(share, MIN_MAPPED_BATCHES * state.buffer.mapped_batch_bytes), config.max_partition_fetch_bytes)
 
     # Decoding
 
@@ -394,7 +395,7 @@ class FetchCollector:
             fetcher.discard(state)  # Records beyond the end would keep credit that other partitions need.
             return None
         if (fetch := buffer.current) is None:
-            mapped_bytes = self._mapped_bytes(max_bytes) if position < buffer.mapped_end else 0
+            mapped_bytes = self._mapped_bytes(state, max_bytes) if position < buffer.mapped_end else 0
             if (fetch := fetcher.next_fetch(state, mapped_bytes)) is None:
                 return None
             self.taken_bytes += fetch.stored_size
@@ -420,6 +421,7 @@ class FetchCollector:
                 fetcher.on_corrupt_batch(state, error, fetch.offset_after_batch(position))
                 return None
             buffer.decoded = decoded
+            buffer.turn_bytes = max_bytes
             if decoded.size:
                 self._bytes_per_row = decoded.size / (decoded.next_offset - decoded.base_offset)
             self._decoded_runs[state] = None

@@ -51,8 +51,9 @@ from rayqueue.protocol.replica import (
 MAX_IDLE_CHECKS = 32
 
 INITIAL_WINDOW_BYTES = 64 << 10
-# Many partitions take turns with windows of this size, because a smaller read costs its server almost as much.
-MIN_SHARE_BYTES = 256 << 10
+# If the room is scarce, it is still granted in pieces that fill a partition's turn, up to this size. Each read of a
+# server and each piece of a table have a fixed cost.
+MAX_PIECE_BYTES = 1 << 20
 # The reserve of a session. It is also the smallest credit that is worth a request.
 MAX_RESERVE_BYTES = 128 << 10
 # The credit of a session without a backlog. The sessions share a quarter of `fetch.max.bytes` for it.
@@ -163,7 +164,7 @@ class FetchSessions:
         self._max_bytes = config.fetch_max_bytes
         self._reserve = min(MAX_RESERVE_BYTES, self._max_bytes // 4)
         self._max_window = min(config.max_partition_fetch_bytes, self._max_bytes // 2)
-        self._idle_credit = self._reserve
+        self._idle_credit = self._piece_bytes = self._reserve
         self._buffered_bytes = 0  # This includes the buffers of sessions that have closed.
         self._busy: set[FetchSubscription] = set()  # These have buffered batches, or a demand.
         self._blocked: set[FetchSubscription] = set()  # These have buffered batches that cannot be read now.
@@ -274,7 +275,9 @@ class FetchSessions:
         window = subscription.window
         if not subscription.buffered_bytes:  # The application would have read more.
             window = 2 * max(window, window - subscription.credit)
-        share = max(MIN_SHARE_BYTES, self._max_bytes // 2 // max(1, len(self._busy)))
+        turn_bytes = subscription.state.buffer.turn_bytes
+        self._piece_bytes = max(self._reserve, min(turn_bytes, MAX_PIECE_BYTES, self._max_bytes // 8))
+        share = max(self._piece_bytes, self._max_bytes // 2 // max(1, len(self._busy)))
         subscription.window = min(window, share, self._max_window)
         if (credit := subscription.window - subscription.buffered_bytes - subscription.credit) > 0:
             subscription.credit += credit
@@ -300,9 +303,10 @@ class FetchSessions:
             wanted = self._idle_credit + min(session.demand, max_demand) - held
             free_reserve = max(0, reserve - session.buffered_bytes - held)
             credit = min(wanted, free_reserve + max(0, room))
-            if credit >= reserve or wanted < reserve:
+            is_enough = credit >= (min(wanted, self._piece_bytes) if session.buffered_bytes else reserve)
+            if is_enough or wanted < reserve:
                 del self._short[session]
-            if credit >= reserve:
+            if is_enough and wanted >= reserve:
                 room -= credit - free_reserve
                 if wanted - credit >= reserve:
                     self._short[session] = None  # Its next turn comes after those of the other sessions.

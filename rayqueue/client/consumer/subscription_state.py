@@ -180,24 +180,24 @@ class PreparedMessages:
     def __init__(self, state: TopicPartitionState, messages: Iterator[Message], offsets: Sequence[int]) -> None:
         self.state = state
         self._messages = messages
-        self._offsets = offsets
+        self.offsets = offsets
         self._withdrawn: list[Message] = []
 
     @property
     def returned_count(self) -> int:
         """The number of messages that the application has taken."""
-        return len(self._offsets) - (length_hint(self._messages) or len(self._withdrawn))
+        return len(self.offsets) - (length_hint(self._messages) or len(self._withdrawn))
 
     @property
     def position(self) -> int:
         """The offset after the last message that the application has taken."""
         count = self.returned_count
-        return int(self._offsets[count - 1]) + 1 if count else int(self._offsets[0])
+        return int(self.offsets[count - 1]) + 1 if count else int(self.offsets[0])
 
     @property
     def last_offset(self) -> int:
         """The offset of the last message that the application has taken."""
-        return int(self._offsets[max(0, self.returned_count - 1)])
+        return int(self.offsets[max(0, self.returned_count - 1)])
 
     def withdraw(self) -> None:
         """Ends the iterator. This is one step for other threads and for signal handlers, and keeps the position."""
