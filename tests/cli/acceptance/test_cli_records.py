@@ -201,13 +201,13 @@ def test_exported_parquet_file_provides_the_schema(cli, env, tmp_path):
     assert env.admin.describe_topic(copy).schema == schema
 
 
-@pytest.mark.slow
 def test_group_does_not_wait_for_a_mistyped_topic(cli, topic, tmp_path):
     path = tmp_path / "records.txt"
     result = cli("topic", "consume", f"{topic}s", "-g", unique_name("g"), "-e", "--output-file", path, status=FAILURE)
     assert repr(topic) in result.stderr and not path.exists()
 
 
+@pytest.mark.slow
 def test_group_resumes_after_the_printed_records(cli, topic):
     assert cli.lines("topic", "consume", topic, "-g", topic, "-n", 2) == ["0", "1"]
     assert cli.lines("topic", "consume", topic, "-g", topic, "-e") == ["2", "3", "4"]
