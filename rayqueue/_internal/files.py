@@ -82,7 +82,7 @@ class PipedBytes:
 
     def __del__(self) -> None:
         for pipe in self._unsent:
-            self.open_pipes.remove(pipe)
+            self.open_pipes.discard(pipe)
             os.close(pipe)
 
     def extend(self, file: int, position: int, max_length: int) -> int:

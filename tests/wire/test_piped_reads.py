@@ -29,6 +29,7 @@ from tests.support.env import TIMEOUT, Env, numbers
 from tests.wire.client import WireClient, batch_of, produce
 from tests.wire.test_server import (  # noqa: F401 (`run` is a fixture.)
     CLIENT_TOKEN,
+    ECHO,
     MEMBER_TOKEN,
     frame,
     on_both_loops,
@@ -46,7 +47,8 @@ COUNT, SIZE = 6, 300_000
 
 
 @pytest.fixture(autouse=True)
-def no_pipe_stays_open():
+def no_pipe_stays_open(monkeypatch):
+    monkeypatch.setattr(PipedBytes, "open_pipes", set())  # The garbage of an earlier test must not count.
     yield
     wait_until(lambda: not PipedBytes.open_pipes, TIMEOUT, "the pipes to be closed")
 
@@ -108,6 +110,7 @@ async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_
             while (data := (await client.receive())[2]) == FILLER:
                 continue
             assert data == b"head" + CONTENT + b"tail" and (await client.receive())[2] == b"after"
+            assert await client.call(frame(ECHO.key, b"next")) == (0, b"next", b"")
             assert callers[-1].connection.writable and not server.memory.response_bytes
 
 
