@@ -41,6 +41,12 @@ def footprint(pids: Iterable[int]) -> Footprint:
     return Footprint(sum(info.pss for info in memory), sum(info.uss for info in memory), threads)
 
 
+def status_bytes(name: str) -> int:
+    """Returns a size of this process from /proc/self/status, such as "VmHWM"."""
+    line = next(line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(name))
+    return int(line.split()[1]) * 1024
+
+
 def cpu_seconds(pids: Iterable[int]) -> float:
     """Returns the CPU time that the processes have used since they started.
 

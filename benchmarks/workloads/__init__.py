@@ -5,6 +5,7 @@ Workloads that use the same number of brokers are adjacent, because they share t
 
 from benchmarks.workloads import (
     asyncio_client,
+    backlog,
     backup,
     batches,
     calls,
@@ -67,6 +68,8 @@ WORKLOADS: list[Workload] = [
     single_events.NARROW,
     single_events.WIDE,
     single_events.TRANSACTIONS,
+    backlog.WORKLOAD,
+    backlog.LOOP,
     columns.WORKLOAD,
     growth.PARTITIONS,
     decoding.AVRO,
@@ -118,6 +121,8 @@ DEFAULT_WORKLOADS: list[Workload] = [
     # The targets of the present release
     single_events.NARROW,
     single_events.WIDE,
+    backlog.WORKLOAD,
+    backlog.LOOP,
     single_writes.LATENCY,
     single_writes.CPU,
     typed_rows.AGAINST_JSON,

@@ -21,6 +21,7 @@ import numpy as np
 import pyarrow as pa
 
 import rayqueue
+from benchmarks import host
 from benchmarks.metrics import Figure, Metric
 from benchmarks.session import Session
 from benchmarks.systems.base import wait_until
@@ -81,11 +82,6 @@ METRICS = {
 }
 
 
-def _status_bytes(name: str) -> int:
-    line = next(line for line in Path("/proc/self/status").read_text().splitlines() if line.startswith(name))
-    return int(line.split()[1]) * 1024
-
-
 def _fill_buffer(servers: str, name: str) -> float:
     """Returns the peak growth of this process, as a multiple of the buffer."""
     shape = SHAPES[name]
@@ -95,11 +91,11 @@ def _fill_buffer(servers: str, name: str) -> float:
         write(name + _WARM_UP, **shape.arguments(number))
     producer.flush()
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
-    before = _status_bytes("VmRSS")
+    before = host.status_bytes("VmRSS")
     with contextlib.suppress(BufferFull):
         for number in itertools.count():
             write(name, **shape.arguments(number))
-    growth = _status_bytes("VmHWM") - before
+    growth = host.status_bytes("VmHWM") - before
     producer.close(0)
     return growth / BUFFER_BYTES
 

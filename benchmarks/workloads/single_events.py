@@ -161,7 +161,7 @@ def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> Consume
         _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if has_targets else None),
         _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if has_targets else None),
         _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", 1.0 if has_targets else None),
-        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec"),
+        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec", 1.0 if has_targets else None),
         _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
         Metric(f"{key}_typed_cpu", f"{title}: server CPU of a typed read", "µs/record"),
         Metric(f"{key}_untyped_cpu", f"{title}: server CPU of an untyped read", "µs/record"),
