@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from rayqueue.format.codec import plain
 from rayqueue.format.codec.types import RECORD_OVERHEAD, USUAL_TIMESTAMPS
-from tests.codec.twins import NO_LIMIT, check_record_buffer, compiled
+from tests.codec.twins import NO_LIMIT, check_record_buffer, compiled, read_records
 
 NOW = USUAL_TIMESTAMPS.start
 
@@ -154,7 +154,7 @@ def test_another_thread_can_run_at_any_instruction_of_the_plain_append(actions):
         finally:
             sys.settrace(previous)
         buffer.seal()
-        values = plain.read_message(plain.write_buffers([buffer])[0]).values if buffer.count else []
+        values = [row[1] for row in read_records(plain.write_buffers([buffer])[0])] if buffer.count else []
         assert dict(enumerate(values)) == {row: value for value, row in rows.items() if row >= 0}
         assert counts <= {buffer.count}
         if next(remaining) >= 0:
@@ -166,8 +166,9 @@ def test_another_thread_can_run_at_any_instruction_of_the_plain_append(actions):
 @pytest.mark.skipif(compiled is None or sys.platform != "linux", reason="It needs the extension and RLIMIT_AS.")
 def test_memory_error_leaves_the_buffer_unchanged():
     program = """
-import resource
+import pyarrow, resource
 from rayqueue.format.codec import _compiled as codec
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 buffer, large = codec.RecordBuffer(1 << 40), bytes(1 << 28)
 buffer.append(b"first", None, None, None, None, None, 1 << 40)
 with open("/proc/self/statm") as file:
@@ -178,7 +179,8 @@ try:
 except MemoryError:
     buffer.append(b"last", None, None, None, None, None, 1 << 40)
 buffer.seal()
-print(codec.read_message(codec.write_buffers([buffer])[0])[:3], buffer.callbacks(), buffer.partitions())
+rows = pyarrow.ipc.read_record_batch(codec.write_buffers([buffer])[0], DEFAULT_SCHEMA)
+print([column.to_pylist() for column in rows.columns[:3]], buffer.callbacks(), buffer.partitions())
 """
     output = subprocess.check_output([sys.executable, "-c", program], text=True)
-    assert output == "([None, None], [b'first', b'last'], None) None None\n"
+    assert output == "[[None, None], [b'first', b'last'], [None, None]] None None\n"

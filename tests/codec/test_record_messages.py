@@ -11,16 +11,21 @@ from hypothesis import strategies as st
 
 from rayqueue.errors import CorruptRecord
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.batch_header import ENTRY_SIZE, pack_entry
 from rayqueue.format.codec import NAME, plain, wire_crc
 from rayqueue.format.log.batches import encode_batch
+from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from tests.codec.twins import (
+    NO_LIMIT,
     check_message,
     check_record_message,
+    check_run_reader,
     check_stored_batches,
     check_twins,
     header_of,
+    read_records,
+    run_decoder,
     store,
     store_rows,
 )
@@ -33,13 +38,16 @@ SAMPLE = [b"k", None, b"key"], [b"first", b"", None], [[("é", b"1"), ("b", None
 BUFFERS_AT = ipc.NODES_AT + 16 * 7 + 8
 
 
+def entry_for(message: bytes) -> bytes:
+    return pack_entry(header_of(0, 3), 0, len(message), 0)
+
+
+def to_kafka(codec, message: bytes):
+    return codec.to_kafka(message, entry_for(message), 0, NO_LIMIT)
+
+
 def columns_of(rows) -> list[list]:
     return [list(column) for column in zip(*rows, strict=True)]
-
-
-def as_rows(read) -> list[tuple]:
-    lists = [pairs or None for pairs in read.headers or [None] * len(read.times)]
-    return list(zip(read.keys, read.values, lists, read.times, strict=True))
 
 
 @pytest.mark.slow
@@ -50,7 +58,7 @@ def test_pyarrow_and_the_reader_read_the_written_message(codec, rows):
     batch.validate(full=True)
     assert batch == pa.record_batch(columns_of(rows), schema=DEFAULT_SCHEMA)
     assert crc == wire_crc(pa.py_buffer(message))
-    assert as_rows(codec.read_message(message)) == rows
+    assert check_record_message(message)
     keys, _, _, times = columns_of(rows)
     assert NAME == "plain" or check_message(message) == (len(rows), keys.count(None), min(times), max(times))
     assert (message, crc) == plain.write_message(*columns_of(rows))
@@ -61,7 +69,7 @@ def test_late_null_and_omitted_columns_are_written(codec, count):
     values = [b"v" * 100] * (count - 1) + [None]
     message, _ = codec.write_message(None, values, None, range(count))
     assert check_record_message(message)
-    assert codec.read_message(message) == ([None] * count, values, None, list(range(count)))
+    assert read_records(message) == [(None, value, None, row) for row, value in enumerate(values)]
 
 
 @pytest.mark.slow
@@ -69,16 +77,17 @@ def test_late_null_and_omitted_columns_are_written(codec, count):
 def test_slice_that_pyarrow_has_written_is_read(codec, rows, data):
     start = data.draw(st.integers(0, len(rows) - 1))
     message, _ = store_rows(pa.record_batch(columns_of(rows), schema=DEFAULT_SCHEMA).slice(start))
-    assert as_rows(codec.read_message(message)) == rows[start:]
+    assert to_kafka(codec, message) == to_kafka(codec, plain.write_message(*columns_of(rows[start:]))[0])
+    check_record_message(message)
 
 
 def test_other_layouts_are_rejected(codec):
     batch = pa.record_batch(list(SAMPLE), schema=DEFAULT_SCHEMA)
     compressed, _ = store((encode_batch(batch, "zstd"), header_of(0, 3)))
     for message in (b"", batch.serialize(), compressed, store_rows(batch.drop_columns("key"))[0]):
-        assert check_message(message) is None
+        assert not check_record_message(message)
         with pytest.raises(CorruptRecord):
-            codec.read_message(message)
+            to_kafka(codec, message)
 
 
 def changed(message: bytes, at: int, layout: str, value: int) -> bytes:
@@ -91,9 +100,9 @@ def changed(message: bytes, at: int, layout: str, value: int) -> bytes:
 @pytest.mark.parametrize("buffer", [0, 1, 2, 4, 5, 6, 7, 10, 11, 12, 13, 14, 16])
 def test_buffer_outside_the_body_is_rejected(codec, buffer, field, value):
     message = changed(plain.write_message(*SAMPLE)[0], BUFFERS_AT + 16 * buffer + field, "<q", value)
-    assert check_message(message) is None
+    assert not check_record_message(message)
     with pytest.raises(CorruptRecord):
-        codec.read_message(message)
+        to_kafka(codec, message)
 
 
 @pytest.mark.slow
@@ -103,16 +112,17 @@ def test_invalid_offset_is_rejected(codec, buffer, value):
     message, _ = plain.write_message(*SAMPLE)
     (position,) = struct.unpack_from("<q", message, BUFFERS_AT + 16 * buffer)
     message = changed(message, BUFFERS_AT + 16 * 17 + position + 4, "<i", value)
-    assert check_message(message) is None
+    assert not check_record_message(message)
     with pytest.raises(CorruptRecord):
-        codec.read_message(message)
+        to_kafka(codec, message)
 
 
 def test_header_name_with_invalid_utf8_is_rejected(codec):
     message = plain.write_message(*SAMPLE)[0].replace("é".encode(), b"\xc0\x80")
     assert check_message(message) is None
     with pytest.raises(CorruptRecord):
-        codec.read_message(message)
+        run_decoder(codec, UNTYPED_SCHEMA).read(message, entry_for(message), check_crc=False)
+    assert not check_run_reader(UNTYPED_SCHEMA, 0, message, entry_for(message), check_crc=False)
 
 
 @pytest.mark.slow

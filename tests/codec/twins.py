@@ -16,12 +16,12 @@ from unittest import mock
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.decoding import resolve, to_python, to_storage
+from rayqueue.client.conversion.decoding import create_run_reader, resolve, to_python, to_storage
 from rayqueue.client.conversion.rows import RowValidator, to_columns
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge, UnsupportedVersion
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import BatchHeader, pack_entry
+from rayqueue.format.batch_header import ENTRY_SIZE, BatchHeader, pack_entry
 from rayqueue.format.codec import plain, wire_crc
 from rayqueue.format.codec.layouts import describe_message
 from rayqueue.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD, JsonConverter, KafkaRun
@@ -186,6 +186,33 @@ def check_row_reader(schema: LogSchema, attributes: int, message: bytes) -> bool
     return True
 
 
+@functools.lru_cache(maxsize=4096)
+def _run_reader(schema: LogSchema, attributes: int) -> Any:
+    with mock.patch("rayqueue.format.codec.run_reader", (compiled or plain).run_reader):
+        return create_run_reader(schema, resolved_types(schema) if schema.typed else {}, attributes)
+
+
+def check_run_reader(schema: LogSchema, attributes: int, data: bytes, entries: bytes, check_crc: bool) -> int:
+    """Compares the extension's records for the first run with those of Arrow. Returns the number of their batches."""
+    reader = _run_reader(schema, attributes)
+    records = reader and reader.read(data, entries, 0, NO_LIMIT, 1000, check_crc)
+    if records is None:
+        return 0
+    run = run_decoder(plain, schema, attributes).read(data, entries[: records.stop * ENTRY_SIZE], check_crc=check_crc)
+    assert (records.stop, records.next_offset, records.size) == (run.stop, run.next_offset, run.size)
+    names, types, expected = schema.names, resolved_types(schema), []
+    for batch in run.batches:
+        batch.validate(full=True)
+        columns = {name: to_python(batch[name], kind) for name, kind in types.items()}
+        for name in (names.key, names.headers):
+            columns[name] = batch[name].to_pylist() if name in batch.schema.names else [None] * len(batch)
+        for row, time in enumerate(batch[names.timestamp].view(pa.int64()).to_pylist()):
+            value = {name: columns[name][row] for name in types} if schema.typed else columns["value"][row]
+            expected.append((columns[schema.key_column or names.key][row], value, columns[names.headers][row], time))
+    assert repr(list(zip(records.keys, records.values, records.headers, records.times, strict=True))) == repr(expected)
+    return records.stop
+
+
 def check_kafka_records(data: bytes, count: int, base_timestamp: int, uses_append_time: bool = False) -> bool:
     """Checks the conversion of a producer's records in both directions. Returns whether they are valid."""
     converted = check_twins("from_kafka", data, count, base_timestamp, NOW_MS, uses_append_time)
@@ -235,17 +262,23 @@ def check_row_writer(schema: LogSchema, rows: Sequence[Any]) -> int:
     return len(copies)
 
 
+def read_records(message: bytes) -> list[tuple[Any, ...]]:
+    """Returns the key, the value, the headers and the timestamp of each record of an untyped message, with Arrow."""
+    batch = pa.ipc.read_record_batch(pa.py_buffer(message), DEFAULT_SCHEMA)
+    batch.validate(full=True)
+    *columns, times = batch.columns
+    return list(zip(*(column.to_pylist() for column in (*columns, times.view(pa.int64()))), strict=True))
+
+
 def check_record_message(message: bytes) -> bool:
     """Checks the readers of one message. Returns whether the leader would accept it."""
-    records = check_twins("read_message", message)
+    rows = int.from_bytes(message[ipc.ROWS_AT : ipc.ROWS_AT + 8], "little")
+    entry = pack_entry(header_of(0, min(max(1, rows), 2**15)), 0, len(message), 0)
+    run = check_twins("to_kafka", message, entry, 0, NO_LIMIT)
+    check_run_reader(UNTYPED_SCHEMA, 0, message, entry, check_crc=False)
     if UNTYPED_SCHEMA.conversion(create_checker, 0) is None:
-        return not isinstance(records, type)
-    if check_message(message) is None:
-        return False
-    rows = pa.ipc.read_record_batch(message, DEFAULT_SCHEMA)
-    rows.validate(full=True)
-    assert (rows["key"].to_pylist(), rows["value"].to_pylist()) == (records.keys, records.values)
-    return True
+        return not isinstance(run, type)
+    return check_message(message) is not None and len(read_records(message)) == run.count
 
 
 def check_stored_batches(data: bytes, entries: bytes, offset: int, max_bytes: int) -> None:

@@ -383,6 +383,7 @@ def fuzz_joined_batches(data: bytes) -> None:
         batches.append((one, _header_for(one, offset, attributes | flags, stored)))
     messages, entries = twins.store(*batches)
     twins.check_runs(stored, attributes, columns, _exact(messages), entries, bool(options & 1))
+    twins.check_run_reader(stored, attributes, _exact(messages), entries, bool(options & 1))
     twins.check_row_reader(stored, attributes, _exact(twins.store(batches[0])[0]))
 
 
@@ -407,7 +408,7 @@ def fuzz_produced_message(data: bytes) -> bool:
     else:
         expected = plain.to_kafka(*twins.store_rows(batch), 0, NO_LIMIT)
         assert twins.check_twins("to_kafka", _exact(messages), entries, 0, NO_LIMIT) == expected
-        assert twins.check_twins("read_message", _exact(messages)).values == batch["value"].to_pylist()
+    twins.check_run_reader(stored, attributes, _exact(messages), entries, check_crc=True)
     return True
 
 

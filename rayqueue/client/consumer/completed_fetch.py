@@ -1,8 +1,8 @@
 """Batches that a consumer has fetched, and their decoding into messages and Arrow record batches.
 
 A `CompletedFetch` holds batches as the log stores them, unless the server has pruned their columns. The consumer
-decodes about a megabyte at a time into `DecodedBatches`, and converts a column to Python values only when the first
-message needs it.
+decodes one run at a time into `DecodedBatches`. For messages, the extension converts small batches directly to Python
+values. Arrow decodes all other batches, and a column becomes Python values only when the first message needs it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.dependencies import PANDAS
-from rayqueue.client.consumer.message import LazyMessage, Message
+from rayqueue.client.consumer.message import SLICE_ROWS, LazyMessage, Message
 from rayqueue.client.conversion.decoding import DictConverter, to_python
 from rayqueue.client.conversion.serialization import decode_numpy
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
@@ -29,6 +29,7 @@ from rayqueue.format.batch_header import (
     CONTROL_BATCH,
     DEAD_LETTER_BATCH,
     ENTRY_SIZE,
+    LAYOUT_ATTRIBUTES,
     LOG_APPEND_TIME,
     OPTIONAL_COLUMNS,
     IndexEntry,
@@ -36,16 +37,10 @@ from rayqueue.format.batch_header import (
     entry_at,
     find_entry,
 )
-from rayqueue.format.log.batches import (
-    ENTRY,
-    check_crc,
-    place_entries,
-    read_records,
-    unpack_entries,
-)
+from rayqueue.format.log.batches import ENTRY, check_crc, place_entries, unpack_entries
 from rayqueue.format.log.projection import projection
 from rayqueue.format.log.pruning import ALL_COLUMNS
-from rayqueue.format.log.runs import RunDecoder
+from rayqueue.format.log.runs import RunDecoder, row_offsets
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.schema.column_types import ColumnType, validity
 from rayqueue.format.schema.log_schema import key_bytes
@@ -54,8 +49,6 @@ from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 # `verify_ahead` leaves smaller batches to the decoder, because their checksums do not release the GIL.
 _MIN_VERIFIED_AHEAD_BYTES = 64 << 10
-# For the messages of up to this many batches, copying out their records is faster than one call of Arrow.
-_MAX_BATCHES_WITHOUT_ARROW = 4
 # Consecutive fetches up to this size are copied into one, so that the decoder can join their batches.
 _SMALL_FETCH_BYTES = 64 << 10
 
@@ -103,6 +96,26 @@ class CompletedFetch:
         CorruptRecord: An index entry is corrupt.
     """
 
+    # A consumer at the end of a log can hold one of these objects for each record.
+    __slots__ = (
+        "_check_crcs",
+        "_data",
+        "_decoded",
+        "_entries",
+        "_is_small",
+        "_layout_attributes",
+        "_origin",
+        "_to_verify",
+        "_verified",
+        "base_offset",
+        "column_mask",
+        "is_mapped",
+        "next_offset",
+        "schema_version",
+        "size",
+        "stored_size",
+    )
+
     def __init__(
         self,
         data: Buffer,
@@ -117,14 +130,19 @@ class CompletedFetch:
         self._data = data
         self._entries = entries
         self._check_crcs = check_crcs
-        self._to_verify: list[int] = []
-        self._verified: set[int] = set()
+        self._to_verify: list[int] | None = None
+        self._verified: set[int] | None = None
         self._decoded: DecodedBatches | None = None
-        self._first = entry_at(entries, 0)
-        self._last = self._first if len(entries) == ENTRY_SIZE else entry_at(entries, -1)
-        self.base_offset: int = self._first.base_offset
-        self.next_offset: int = self._last.last_offset + 1
-        self.schema_version = self._last.schema_version
+        first = entry_at(entries, 0)
+        last = first if len(entries) == ENTRY_SIZE else entry_at(entries, -1)
+        self._origin = first.position
+        self._layout_attributes = first.attributes & LAYOUT_ATTRIBUTES
+        # A fetch that lacks bytes would take them from its successor in `join`.
+        is_complete = len(data) == last.position + last.length - first.position
+        self._is_small = is_complete and not is_mapped and size <= _SMALL_FETCH_BYTES
+        self.base_offset: int = first.base_offset
+        self.next_offset: int = last.last_offset + 1
+        self.schema_version = last.schema_version
         self.size = size
         self.stored_size = len(data)
         self.is_mapped = is_mapped
@@ -132,13 +150,11 @@ class CompletedFetch:
 
     def can_join(self, other: CompletedFetch) -> bool:
         """Returns whether `join` should combine this fetch with a later one of its partition."""
-        has_same_columns = self.column_mask == other.column_mask and self._first.layout == other._first.layout
-        return has_same_columns and self._is_small() and other._is_small() and self.next_offset <= other.base_offset
-
-    def _is_small(self) -> bool:
-        # A fetch that lacks bytes would take them from its successor.
-        is_complete = self.stored_size == self._last.position + self._last.length - self._first.position
-        return is_complete and not self.is_mapped and self.size <= _SMALL_FETCH_BYTES
+        has_same_layout = (
+            self.schema_version == other.schema_version and self._layout_attributes == other._layout_attributes
+        )
+        has_same_columns = has_same_layout and self.column_mask == other.column_mask
+        return has_same_columns and self._is_small and other._is_small and self.next_offset <= other.base_offset
 
     @staticmethod
     def join(fetches: Sequence[CompletedFetch]) -> CompletedFetch:
@@ -165,18 +181,20 @@ class CompletedFetch:
     def verify_ahead(self, run_in_background: Callable[[Callable[[], None]], None]) -> None:
         """Lets another thread verify the checksums of the large batches, so that `decode` need not."""
         lengths = unpack_entries(self._entries)["length"]
+        self._verified = set()
         self._to_verify = np.flatnonzero(lengths >= _MIN_VERIFIED_AHEAD_BYTES).tolist()
         if self._to_verify:
             run_in_background(self._verify)
 
     def _verify(self) -> None:
         """Verifies the batches that `verify_ahead` has chosen. Two threads can share this work."""
+        assert self._verified is not None
         # The other thread can take the last batch. `decode` raises the error for a corrupt one when it reaches it.
         with suppress(IndexError, CorruptRecord):
             while self._to_verify:
                 row = self._to_verify.pop(0)
                 entry = entry_at(self._entries, row)
-                check_crc(pa.py_buffer(self._data), entry.position - self._first.position, entry)
+                check_crc(pa.py_buffer(self._data), entry.position - self._origin, entry)
                 self._verified.add(row)
 
     def decode(
@@ -215,17 +233,17 @@ class CompletedFetch:
         row = 0 if offset <= self.base_offset else find_entry(self._entries, offset)
         entry = entry_at(self._entries, row)
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
-        records = None
-        wants_few_messages = deserializers and len(self._entries) <= _MAX_BATCHES_WITHOUT_ARROW * ENTRY_SIZE
-        if wants_few_messages and (read := layout.message_reader(entry)):
-            records = read_records(self._data, entry.position - self._first.position, entry, read, self._check_crcs)
+        reader = layout.run_reader(entry) if deserializers else None
+        records = reader and reader.read(self._data, self._entries, row, max_bytes, SLICE_ROWS, self._check_crcs)
         if records is None:
             self._read_run(decoded, row, entry, max_bytes)
         else:
-            decoded.next_offset = entry.last_offset + 1
-            decoded.offsets = range(decoded.base_offset, decoded.next_offset)
+            span = range(entry.base_offset, records.next_offset)
+            decoded.offsets = row_offsets(self._entries, row, records.stop, span, len(records.times))
+            decoded.next_offset = records.next_offset
+            decoded.size = records.size
             decoded.timestamps = records.times
-            decoded.raw_headers = records.headers or [None] * len(decoded.offsets)
+            decoded.raw_headers = records.headers
             if layout.typed:
                 decoded.values = records.values
             else:
@@ -245,16 +263,17 @@ class CompletedFetch:
         decoder = source.conversion(RunDecoder, entry.layout.attributes, selected.decoded, self.column_mask)
         if self._to_verify:
             self._verify()
-        # An idle application still holds its last message, which must not keep a deleted segment on the disk.
-        copies = self.is_mapped and decoded.deserializers is not None
+        is_for_messages = decoded.deserializers is not None
         run = decoder.read(
             self._data,
             self._entries,
             row,
             max_bytes,
             check_crc=self._check_crcs,
-            verified=self._verified,
-            copies=copies,
+            verified=self._verified or (),
+            # An idle application still holds its last message, which must not keep a deleted segment on the disk.
+            copies=self.is_mapped and is_for_messages,
+            validates=is_for_messages,
         )
         decoded.batches = selected.apply_in_slices(run.batches)
         decoded.offsets = run.offsets
@@ -271,8 +290,8 @@ class DecodedBatches:
         base_offset: The first offset of the first batch.
         next_offset: The offset after the last batch.
         offsets: The offset of each row. It is a range, or an array if some offsets have no record.
-        batches: The record batches. Large ones share memory with the fetch. A single small batch can fill the lists
-            of Python values instead.
+        batches: The record batches. Large ones share memory with the fetch. They are empty if the extension has
+            filled the lists of Python values instead, which it does for at most `SLICE_ROWS` rows.
         size: The decompressed size of the stored batches, in bytes.
         has_dead_letters: Whether a broker has written the records as dead letters, which no client can imitate.
         delivery_count: The number of this delivery to a share group, or None.
@@ -301,6 +320,8 @@ class DecodedBatches:
         self.size = 0
         self.delivery_count: int | None = None
         self.latest_values: tuple[object, DecodedBatches] | None = None
+        self._first_entry = first_entry
+        self._latest_slice: tuple[int, DecodedBatches] | None = None
 
     def with_values(self, rows: PartitionRows, deserializers: Deserializers | None) -> DecodedBatches:
         """Returns some of these records in the form in which a `TopicDecoder` has returned them.
@@ -330,9 +351,23 @@ class DecodedBatches:
     def messages(self, start: int, stop: int) -> Iterator[Message]:
         """Returns the rows from `start` up to but excluding `stop`. C code creates each message when it is needed."""
         rows = range(start, stop)
-        if self.layout.typed or self.deserializers != (None, None):
-            return map(LazyMessage, repeat(self), rows)
-        return map(Message, repeat(self), rows, self.raw_keys[start:stop], self.raw_values[start:stop])
+        if not self.layout.typed and self.deserializers == (None, None):
+            return map(Message, repeat(self), rows, self.raw_keys[start:stop], self.raw_values[start:stop])
+        slices: Iterator[DecodedBatches] = repeat(self)
+        if len(self.offsets) > SLICE_ROWS:
+            # A list, because Ctrl-C would end a generator.
+            firsts = range(start - start % SLICE_ROWS, stop, SLICE_ROWS)
+            slices = chain(*[repeat(self._slice(at), at + SLICE_ROWS - max(at, start)) for at in firsts])
+        return map(LazyMessage, repeat(self), rows, repeat(None), repeat(None), slices)
+
+    def _slice(self, start: int) -> DecodedBatches:
+        """Returns up to `SLICE_ROWS` rows. Once a later slice exists, only its messages keep their Python values."""
+        if self._latest_slice is None or self._latest_slice[0] != start:
+            rows = self.rows(start, min(start + SLICE_ROWS, len(self.offsets)))
+            part = DecodedBatches(self.layout, self.partition, self._first_entry, self.columns, self.deserializers)
+            part.batches, part.offsets = rows.batches, rows.offsets
+            self._latest_slice = start, part
+        return self._latest_slice[1]
 
     # The columns as Python values
 

@@ -12,6 +12,8 @@ import msgspec
 
 from rayqueue.errors import SerializationError
 
+# Dicts and deserialized values are created for at most this many rows at a time.
+SLICE_ROWS = 512
 _MAX_REPR_CHARACTERS = 60
 
 
@@ -144,15 +146,18 @@ class Message(msgspec.Struct, frozen=True, eq=False, gc=False):
 class LazyMessage(Message, frozen=True, eq=False, gc=True):
     """A message whose key and value are computed on first access, for typed topics and deserializers."""
 
+    # The rows of `_batches` that start at a multiple of `SLICE_ROWS` and include this one.
+    _slice: Any = None
+
     @property  # type: ignore[misc]
     def key(self) -> Any:
         """The key. Raises `SerializationError` if the deserializer fails."""
-        return self._batches.keys[self._row]
+        return self._slice.keys[self._row % SLICE_ROWS]
 
     @property  # type: ignore[misc]
     def value(self) -> Any:
         """The value. Raises `SerializationError` if the deserializer fails or Python cannot represent the value."""
-        return self._batches.values[self._row]
+        return self._slice.values[self._row % SLICE_ROWS]
 
 
 def _content(message: Message) -> tuple[Any, ...]:

@@ -12,16 +12,19 @@ import pickle
 import pickletools
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice, repeat
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
+from msgspec.structs import replace
 
 from rayqueue.format import codec
+from rayqueue.format.batch_header import HAS_HEADERS, HAS_KEYS
 from rayqueue.format.codec.layouts import describe_message
-from rayqueue.format.codec.types import RowReader
+from rayqueue.format.codec.types import FieldKind, FieldLayout, RowLayout, RowReader, RunReader
 from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.column_types import (
     ColumnType,
@@ -33,12 +36,15 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
+from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import leaf_types
 
 log = logging.getLogger("rayqueue.consumer")
 
 # The extension reads a copy of a batch. For larger values, that copy costs more than the extension saves.
 _MAX_COPIED_BYTES_PER_VALUE = 256
+# The extension creates no reader for an unknown time zone, and `to_python` reports it.
+_UNKNOWN_ZONE_ERRORS = (pa.ArrowException, KeyError, ValueError)
 _NANOSECOND_TIME = pa.time64("ns")
 _PICKLE_OPCODES = frozenset(opcode.code.encode("latin-1") for opcode in pickletools.opcodes)
 # A pickle can refer to a function only with STACK_GLOBAL, with EXT1 to EXT4, or with a name that ends in a newline.
@@ -232,15 +238,44 @@ def to_python(stored: pa.Array, column: ColumnType) -> list[Any]:
     return [next(present) if is_valid else None for is_valid in validity(stored)]
 
 
-def create_row_reader(types: dict[str, ColumnType], system_fields: Sequence[pa.Field] = ()) -> RowReader | None:
+def create_row_reader(types: dict[str, ColumnType]) -> RowReader | None:
     """Returns the extension's reader for messages with some results of `resolve`, or None if they need `to_python`."""
-    layout = describe_message(types.values(), system_fields)
-    if layout is None or any(node.is_opaque for column in types.values() for node in column.walk()):
+    layout = _describe_readable(types)
+    with suppress(*_UNKNOWN_ZONE_ERRORS):
+        return layout and codec.row_reader(layout)
+    return None
+
+
+def create_run_reader(schema: LogSchema, types: dict[str, ColumnType], attributes: int) -> RunReader | None:
+    """Returns the extension's reader for stored batches, or None if they need Arrow.
+
+    Args:
+        schema: The version of the batches.
+        types: The results of `resolve` for its columns. They are empty for an untyped topic.
+        attributes: The `LAYOUT_ATTRIBUTES` of the batches.
+    """
+    if attributes & ~(HAS_KEYS | HAS_HEADERS):
         return None
-    try:
-        return codec.row_reader(layout)
-    except (pa.ArrowException, KeyError, ValueError):  # `to_python` reports an unknown time zone.
+    stored = _describe_readable(types, list(schema.stored(attributes))[len(types) :])
+    if stored is None:
         return None
+    columns = {column.name: column for column in stored.row.children}
+    absent = FieldLayout(kind=FieldKind.NULL)
+    record = {
+        "key": columns.get(schema.key_column or schema.names.key, absent),
+        "value": replace(stored.row, children=stored.row.children[: len(types)]) if types else columns["value"],
+        "headers": columns.get(schema.names.headers, absent),
+        "timestamp": columns[schema.names.timestamp],
+    }
+    row = replace(stored.row, children=tuple(replace(field, name=name) for name, field in record.items()))
+    with suppress(*_UNKNOWN_ZONE_ERRORS):
+        return codec.run_reader(stored, replace(stored, row=row))
+    return None
+
+
+def _describe_readable(types: dict[str, ColumnType], system_fields: Sequence[pa.Field] = ()) -> RowLayout | None:
+    is_opaque = any(node.is_opaque for column in types.values() for node in column.walk())
+    return None if is_opaque else describe_message(types.values(), system_fields)
 
 
 class DictConverter:
@@ -260,7 +295,9 @@ class DictConverter:
         """Returns the rows of a batch that has the columns. It raises the errors of `to_python`."""
         names = list(self.types)
         batch = batch.select(names)
-        has_small_values = batch.get_total_buffer_size() <= _MAX_COPIED_BYTES_PER_VALUE * len(names) * len(batch)
+        limit = _MAX_COPIED_BYTES_PER_VALUE * len(names) * len(batch)
+        # The buffers of a slice include its parent's rows. `nbytes` excludes them, but takes much longer.
+        has_small_values = batch.get_total_buffer_size() <= limit or batch.nbytes <= limit
         if self._reader and has_small_values and (rows := self._reader.read(encode_batch(batch))):
             return rows
         columns = map(to_python, batch.columns, self.types.values())

@@ -11,18 +11,10 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.client.conversion.decoding import DictConverter, create_row_reader, resolve, to_declared
+from rayqueue.client.conversion.decoding import DictConverter, create_run_reader, resolve, to_declared
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format import codec
-from rayqueue.format.batch_header import (
-    HAS_HEADERS,
-    HAS_KEYS,
-    HAS_RESCUED,
-    LAYOUT_ATTRIBUTES,
-    OPTIONAL_COLUMNS,
-    IndexEntry,
-)
-from rayqueue.format.codec.types import Records, RowReader
+from rayqueue.format.batch_header import HAS_RESCUED, LAYOUT_ATTRIBUTES, OPTIONAL_COLUMNS, IndexEntry
+from rayqueue.format.codec.types import RunReader
 from rayqueue.format.log.batches import Offsets
 from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, category_class
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
@@ -136,7 +128,7 @@ class TopicLayout:
         self.stored_columns = tuple(self.stored_schema.names)
         self.has_nested_fixed_lists = any(map(has_nested_fixed_lists, self.stored_schema.types))
         self._selections: dict[tuple[str, ...] | None, ColumnSelection] = {}
-        self._row_readers: dict[int, RowReader | None] = {}
+        self._run_readers: dict[int, RunReader | None] = {}
         self._allow_pickle = allow_pickle
         self._is_lenient = info.configs.get("schema.validation") == "lenient"
         self._is_compacted = "compact" in info.configs.get("cleanup.policy", "")
@@ -182,31 +174,14 @@ class TopicLayout:
             for name in self.value_columns
         }
 
-    def message_reader(self, entry: IndexEntry) -> Callable[[bytes], Records | None] | None:
-        """Returns the function that reads a small batch without Arrow, or None if the batch needs a conversion."""
-        if not self.typed:
-            return codec.read_message
+    def run_reader(self, entry: IndexEntry) -> RunReader | None:
+        """Returns the reader for messages from batches with the layout of an entry, or None if they need Arrow."""
+        if entry.schema_version != self.schema.version:
+            return None
         attributes = entry.attributes & LAYOUT_ATTRIBUTES
-        if entry.schema_version != self.schema.version or attributes & ~(HAS_KEYS | HAS_HEADERS):
-            return None
-        if attributes not in self._row_readers:
-            timestamp, *optional = list(self.schema.stored(attributes))[len(self.types) :]
-            self._row_readers[attributes] = create_row_reader(self.types, [timestamp.with_type(pa.int64()), *optional])
-        reader = self._row_readers[attributes]
-        return None if reader is None else functools.partial(self._read_typed_message, reader)
-
-    def _read_typed_message(self, reader: RowReader, message: bytes) -> Records | None:
-        rows: Any = reader.read(message)
-        if rows is None:
-            return None
-        names = self.metadata_columns
-        records: Any = Records([], rows, [], [])
-        for row in rows:
-            key = row.pop(names.key, None)
-            records.keys.append(row[self.key_column] if self.key_column else key)
-            records.headers.append(row.pop(names.headers, None))
-            records.times.append(row.pop(names.timestamp))
-        return records
+        if attributes not in self._run_readers:
+            self._run_readers[attributes] = create_run_reader(self.schema, self.types if self.typed else {}, attributes)
+        return self._run_readers[attributes]
 
     @functools.cached_property
     def value_converter(self) -> DictConverter:

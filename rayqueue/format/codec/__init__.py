@@ -7,8 +7,9 @@ compiler, and documents the functions. Processes with and without the extension 
   the same bytes and raise the same errors.
 * The two implementations of `TableCopier` return the same values for a valid table, but not the same bytes.
 * The other classes exist only in the extension, and handle only the usual input. General code defines their results:
-  `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`, `RowValidator`
-  for `RowWriter`, `LogValidator` for `BatchChecker`, and the server's general path for `ProduceRequest`.
+  `json_columns` for `JsonConverter`, `runs` for `BatchJoiner`, `decoding.to_python` for `RowReader`, both of those for
+  `RunReader`, `RowValidator` for `RowWriter`, `LogValidator` for `BatchChecker`, and the server's general path for
+  `ProduceRequest`.
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
@@ -25,7 +26,7 @@ import pyarrow as pa
 
 from rayqueue.errors import ConfigError
 from rayqueue.format import ipc
-from rayqueue.format.codec import plain
+from rayqueue.format.codec import plain, types
 
 CODEC_VARIABLE = "RAYQUEUE_CODEC"
 
@@ -58,7 +59,7 @@ def _selected(function: plain.Function) -> plain.Function:
 
 NAME: Literal["compiled", "plain"] = "plain" if _implementation is plain else "compiled"
 SMALL_BATCH_RECORDS: int = _implementation.SMALL_BATCH_RECORDS
-SMALL_BATCH_BYTES = 256 << 10
+SMALL_BATCH_BYTES = types.SMALL_BATCH_BYTES
 
 if TYPE_CHECKING:
     RecordBuffer = plain.RecordBuffer
@@ -66,13 +67,13 @@ else:
     RecordBuffer = _implementation.RecordBuffer
 write_message = _selected(plain.write_message)
 write_buffers = _selected(plain.write_buffers)
-read_message = _selected(plain.read_message)
 batch_checker = _selected(plain.batch_checker)
 row_writer = _selected(plain.row_writer)
 count_intact_batches = _selected(plain.count_intact_batches)
 batch_joiner = _selected(plain.batch_joiner)
 table_copier = _selected(plain.table_copier)
 row_reader = _selected(plain.row_reader)
+run_reader = _selected(plain.run_reader)
 from_kafka = _selected(plain.from_kafka)
 to_kafka = _selected(plain.to_kafka)
 json_converter = _selected(plain.json_converter)

@@ -55,7 +55,7 @@ from numpy import dtype, ndarray
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from rayqueue.format import batch_header, ipc
 from rayqueue.format.codec import layouts, types
-from rayqueue.format.codec.types import ArrowBatch, KafkaBatch, KafkaRun, Records
+from rayqueue.format.codec.types import ArrowBatch, KafkaBatch, KafkaRun, RecordRun
 
 
 cdef extern from "portable.h" nogil:
@@ -71,7 +71,7 @@ cdef extern from "portable.h" nogil:
     int format_float(char* text, float value)
 
 
-# For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
+# For a batch with up to this many records, `write_message` and a `RunReader` are faster than pyarrow.
 SMALL_BATCH_RECORDS = 256
 
 include "memory.pxi"
@@ -87,6 +87,7 @@ include "arrow_checker.pxi"
 include "batch_joiner.pxi"
 include "table_copier.pxi"
 include "row_reader.pxi"
+include "run_reader.pxi"
 include "row_writer.pxi"
 include "record_buffer.pxi"
 include "json_parser.pxi"

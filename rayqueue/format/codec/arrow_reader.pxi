@@ -178,7 +178,7 @@ cdef int open_message(Message* message, Span data, int64_t node_count, int64_t b
     return 0
 
 
-cdef int open_buffer(Span* buffer, const Message* message, int64_t index, int128 min_size) except -1 nogil:
+cdef inline int open_buffer(Span* buffer, const Message* message, int64_t index, int128 min_size) except -1 nogil:
     if not 0 <= index < message.buffer_count:
         fail_corrupt("The batch does not have the columns of its topic.")
     cdef int64_t start = load_int64(message.buffers + 16 * index), size = load_int64(message.buffers + 16 * index + 8)
@@ -200,7 +200,7 @@ cdef struct Column:
     Span values
 
 
-cdef int open_column(
+cdef inline int open_column(
     Column* column,
     const Message* message,
     int64_t node,

@@ -36,6 +36,21 @@ cdef int check_record_offsets(const Message* message, const Entry* entry) except
     return 0
 
 
+cdef int check_stored(
+    MessageChecker checker, Span data, Span entries, const Entry* entry, bint check_crc
+) except -1 nogil:
+    """Checks an uncompressed batch against its index entry, and locates its columns in `checker`."""
+    cdef Span message = message_of(data, entries, entry)
+    if entry.format_version != FORMAT_VERSION or entry.header_length > message.size:
+        decline()
+    if check_crc and not matches_crc(message, entry):
+        decline()
+    checker.check(message)
+    if entry.attributes & SPARSE_BATCH:
+        return check_record_offsets(&checker.message, entry)
+    return 0 if checker.message.rows == entry.record_count else decline()
+
+
 cdef int append_column(ColumnBuilder* builders, const Column* columns, const Field* field) except -1 nogil:
     """Appends the rows of a field that `MessageChecker` has accepted, but not those of its children."""
     cdef ColumnBuilder* builder = &builders[field.node]
@@ -89,17 +104,10 @@ cdef class JoinedMessage:
         declare_fields(self.builder, joiner.table)
 
     cdef int check_next(self, Span data, Span entries, const Entry* entry, bint check_crc) except -1 nogil:
-        cdef Span message = message_of(data, entries, entry)
-        if entry.format_version != FORMAT_VERSION or entry.header_length > message.size:
-            decline()
-        if check_crc and not matches_crc(message, entry):
-            decline()
-        self.checker.check(message)
+        check_stored(self.checker, data, entries, entry, check_crc)
         if self.joiner.timestamp_node >= 0 and self.checker.columns[self.joiner.timestamp_node].validity.size >= 0:
             decline()  # The append time would have to replace these nulls.
-        if entry.attributes & SPARSE_BATCH:
-            return check_record_offsets(&self.checker.message, entry)
-        return 0 if self.checker.message.rows == entry.record_count else decline()
+        return 0
 
     cdef int append_checked(self, const Entry* entry) except -1 nogil:
         cdef int64_t row, rows = self.checker.message.rows

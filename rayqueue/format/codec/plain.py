@@ -65,11 +65,11 @@ from rayqueue.format.codec.types import (
     JsonConverter,
     KafkaRun,
     ProduceRequest,
-    Records,
     RowLayout,
     RowReader,
     Rows,
     RowWriter,
+    RunReader,
     row_array,
     run_key,
 )
@@ -80,7 +80,7 @@ from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-# For a batch with up to this many records, `write_message` and `read_message` are faster than pyarrow.
+# For a batch with up to this many records, `write_message` is faster than pyarrow.
 SMALL_BATCH_RECORDS = 8
 
 _RECORD_NODES = 7
@@ -410,26 +410,6 @@ def write_buffers(buffers: Sequence[RecordBuffer]) -> tuple[bytes, int, int, int
     return message, crc, min(times), max(times), 0
 
 
-# Reading record messages
-
-
-def read_message(message: Bytes) -> Records:
-    """Returns the records of a record message. It does not check the CRC. A record without headers has an empty list.
-
-    Raises:
-        CorruptRecord: The bytes are not a record message.
-    """
-    columns = _RecordColumns(_Message(_view(message)), is_sparse=False)
-    rows = range(columns.rows)
-    try:
-        headers = [[(name.decode(), value) for name, value in columns.headers(row)] for row in rows]
-    except UnicodeDecodeError:
-        raise CorruptRecord("A header name is not valid UTF-8.") from None
-    keys = list(map(columns.keys.value, rows))
-    values = list(map(columns.values.value, rows))
-    return Records(keys, values, headers if any(headers) else None, list(map(columns.timestamps.integer, rows)))
-
-
 def batch_checker(layout: RowLayout, timestamp_column: str) -> BatchChecker | None:
     """Returns the checker for all columns of a message. It is None without the extension, and for `OPAQUE` values."""
     return None
@@ -481,6 +461,17 @@ def batch_joiner(
 
 def row_reader(layout: RowLayout) -> RowReader | None:
     """Returns the reader for a layout. It is None without the extension, and for nanoseconds or `OPAQUE` values."""
+    return None
+
+
+def run_reader(stored: RowLayout, record: RowLayout) -> RunReader | None:
+    """Returns the reader for a layout, or None as `row_reader` does.
+
+    Args:
+        stored: The columns of the stored messages.
+        record: Four fields of those messages, which are the key, the value, the headers and the timestamp. For a typed
+            topic, the value is a struct without a node.
+    """
     return None
 
 

@@ -1,9 +1,8 @@
 # Record messages, which have the default schema. `plain` describes their layout.
 #
-# Uses memory.pxi: Bounds, Input, Span, bytes_or_none, null_span
+# Uses memory.pxi: Bounds, Input, Span, null_span
 # Uses arrow_writer.pxi: ColumnBuilder, MessageBuilder, add_bytes, add_end, add_fixed, add_row, declare_column
-# Uses arrow_reader.pxi: Column, Message, NO_VALUES, VARIABLE_SIZE, int64_at, is_null, open_column, open_message,
-#   read_bounds, read_bytes
+# Uses arrow_reader.pxi: Column, Message, NO_VALUES, VARIABLE_SIZE, is_null, open_column, read_bounds, read_bytes
 
 cdef enum:
     RECORD_NODES = 7
@@ -153,48 +152,3 @@ cdef int open_records(RecordColumns* records, const Message* message) except -1 
     open_column(&records.values, message, VALUE_NODE_AT, VALUE_BUFFER_AT, message.rows, 4, VARIABLE_SIZE)
     open_headers(&records.headers, message, HEADERS_NODE_AT, HEADERS_BUFFER_AT)
     return open_column(&records.timestamps, message, TIMESTAMP_NODE_AT, TIMESTAMP_BUFFER_AT, message.rows, 0, 64)
-
-
-cdef list binary_objects(const Column* column, int64_t rows):
-    cdef list objects = []
-    cdef Span value
-    cdef int64_t row
-    for row in range(rows):
-        read_bytes(&value, column, row)
-        objects.append(bytes_or_none(value))
-    return objects
-
-
-cdef list header_objects(const HeaderColumns* headers, int64_t rows):
-    """Returns the headers of each record, or None if no record has any."""
-    cdef list records = None
-    cdef Bounds pairs
-    cdef Span name, content
-    cdef int64_t row, pair
-    for row in range(rows):
-        read_header_bounds(&pairs, headers, row)
-        for pair in range(pairs.start, pairs.end):
-            read_header(&name, &content, headers, pair)
-            try:
-                text = PyUnicode_DecodeUTF8(<const char*>name.data, name.size, NULL)
-            except UnicodeDecodeError:
-                raise CorruptRecord("A header name is not valid UTF-8.") from None
-            if records is None:
-                records = [[] for _ in range(rows)]
-            (<list>records[row]).append((text, bytes_or_none(content)))
-    return records
-
-
-def read_message(message):
-    cdef Input source = Input(message)
-    cdef Message parsed
-    cdef RecordColumns records
-    cdef int64_t row
-    open_message(&parsed, source.span, RECORD_NODES, RECORD_BUFFERS)
-    open_records(&records, &parsed)
-    return Records(
-        binary_objects(&records.keys, parsed.rows),
-        binary_objects(&records.values, parsed.rows),
-        header_objects(&records.headers, parsed.rows),
-        [int64_at(&records.timestamps, row) for row in range(parsed.rows)],
-    )

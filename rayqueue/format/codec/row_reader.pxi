@@ -36,11 +36,13 @@ cdef class CompiledRowReader:
     cdef FieldTable table
     cdef list empty_rows  # For each field, a dict with the names of its children. A copy of it never has to grow.
     cdef list zones  # For each field, the `tzinfo` of its values or None.
+    cdef list is_utc  # For each field, whether its zone needs no conversion.
 
     def __cinit__(self, layout):
         self.table = FieldTable(layout)
         self.empty_rows = [dict.fromkeys([child.name for child in field.children]) for field in self.table.layouts]
         self.zones = [pyarrow.lib.string_to_tzinfo(field.zone) if field.zone else None for field in self.table.layouts]
+        self.is_utc = [field.zone == "UTC" for field in self.table.layouts]
 
     def read(self, message):
         cdef MessageChecker checker = MessageChecker(self.table)
@@ -138,7 +140,7 @@ cdef class CompiledRowReader:
             return date_new(day.year, day.month, day.day)
         zone = self.zones[field - self.table.fields]
         in_utc = datetime_new(day.year, day.month, day.day, hour, minute, second, moment.microsecond, zone)
-        return in_utc if zone is None else zone.fromutc(in_utc)
+        return in_utc if zone is None or self.is_utc[field - self.table.fields] else zone.fromutc(in_utc)
 
 
 def row_reader(layout):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 import numpy as np
@@ -24,6 +24,9 @@ MAX_OFFSET_DELTA = 2**31 - 1
 # The compression codecs, by their numbers in the attributes of a Kafka batch.
 KAFKA_CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 
+# A small batch has at most this size, and at most `codec.SMALL_BATCH_RECORDS` records.
+SMALL_BATCH_BYTES = 256 << 10
+
 # The bytes that each record adds to its data, for `buffer.memory`, `batch.size` and `max.message.bytes`.
 RECORD_OVERHEAD = 32
 # Each header adds the offsets of its name and its content.
@@ -39,20 +42,26 @@ def row_array(rows: Rows) -> Int64Array:
     return np.asarray(rows, dtype=np.int64)
 
 
-class Records(NamedTuple):
-    """The records of a batch, with one list for each column.
+class RecordRun(msgspec.Struct, gc=False):
+    """The records of consecutive stored batches as Python values, with one list for each column.
 
     Attributes:
         keys: The key of each record, or the value of its key column.
         values: The value of each record, which is a dict for a typed topic.
-        headers: The headers of each record, or None if no record has any.
+        headers: The headers of each record, or None.
         times: The timestamp of each record, in milliseconds since the epoch.
+        stop: The position of the index entry after the batches.
+        next_offset: The offset after the batches.
+        size: The size of the batches with records, in bytes.
     """
 
-    keys: list[bytes | None]
-    values: list[bytes | None]
-    headers: list[list[tuple[str, bytes | None]]] | None
+    keys: list[Any]
+    values: list[Any]
+    headers: list[HeaderPairs | None]
     times: list[int]
+    stop: int
+    next_offset: int
+    size: int
 
 
 class KafkaBatch(msgspec.Struct, gc=False):
@@ -295,6 +304,19 @@ class RowReader(Protocol):
         """Returns a dict for each row of a message in one of the forms of `BatchChecker.check`.
 
         It returns None if the message is unusual or damaged, or has a value that the standard library cannot represent.
+        """
+
+
+class RunReader(Protocol):
+    """Converts the small uncompressed batches of a run to Python values, without Arrow. It is thread-safe."""
+
+    def read(
+        self, data: Bytes, entries: bytes, start: int, max_bytes: int, max_rows: int, check_crc: bool
+    ) -> RecordRun | None:
+        """Reads the run that starts at the entry `start`, with the checks and the arguments of `BatchJoiner.join`.
+
+        It stops before a batch that would exceed `max_rows`, or that is large, compressed, sparse or damaged, or that
+        a `RowReader` would decline. It returns None if that is the first batch. The result does not refer to `data`.
         """
 
 

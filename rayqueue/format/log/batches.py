@@ -10,7 +10,6 @@ that every batch still starts where the previous one ends. It never spans the st
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
 from functools import lru_cache
 
 import google_crc32c
@@ -35,7 +34,6 @@ from rayqueue.format.batch_header import (
     parse_entries,
     parse_valid_entries,
 )
-from rayqueue.format.codec.types import Records
 from rayqueue.format.schema.column_types import with_zero_based_lists
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import deserialize_schema, empty_batch, serialize_schema, timestamp_array
@@ -155,50 +153,6 @@ def message_sizes(data: ipc.Bytes, entries: Entries) -> Offsets:
     compressed = parse_entries(entries[is_compressed].tobytes())
     sizes[is_compressed] = [message_size(data, entry.position - origin, entry) for entry in compressed]
     return sizes
-
-
-def read_records(
-    data: ipc.Bytes, start: int, entry: IndexEntry, read: Callable[[bytes], Records | None], check_crc: bool
-) -> Records | None:
-    """Copies the records out of a small batch, without using Arrow.
-
-    Args:
-        data: Consecutive messages.
-        start: The position of the message in `data`.
-        entry: The message's index entry.
-        read: Works like `codec.read_message` for the batch's layout, or declines the message and returns None.
-        check_crc: Whether to check the message's CRC first.
-
-    Returns:
-        The records, or None if the batch must be read with Arrow.
-
-    Raises:
-        CorruptRecord: The message is corrupt.
-    """
-    length = entry.length
-    header_length = entry.header_length
-    count = entry.record_count
-    attributes = entry.attributes
-    if attributes & (COMPRESSION_MASK | CONTROL_BATCH | SPARSE_BATCH) or entry.format_version != FORMAT_VERSION:
-        return None
-    if count > codec.SMALL_BATCH_RECORDS or length > codec.SMALL_BATCH_BYTES:
-        return None
-    if start < 0 or start + length > len(data) or header_length > length:
-        raise corrupt_batch(entry, "is incomplete")
-    message = bytes(data[start : start + length])
-    if check_crc and not ipc.matches_crc(message[:header_length], codec.crc_of(message[header_length:]), entry.crc):
-        raise corrupt_batch(entry, "does not match its CRC32C")
-    try:
-        records = read(message)
-    except CorruptRecord as error:
-        raise corrupt_batch(entry, f"is corrupt ({error})") from error
-    if records is None:
-        return None
-    if len(records.times) != count:
-        raise corrupt_batch(entry, f"has {len(records.times)} rows instead of {count}")
-    if attributes & LOG_APPEND_TIME:
-        return records._replace(times=[entry.max_timestamp] * count)
-    return records
 
 
 def decode(data: pa.Buffer, entries: Entries, log_schema: LogSchema, check_crc: bool = True) -> list[pa.RecordBatch]:

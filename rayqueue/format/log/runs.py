@@ -7,6 +7,8 @@ such batches. Large batches are decoded without a copy.
 A *run* consists of consecutive batches whose records have the same leader epoch, layout, timestamp type and dead-letter
 flag. Markers, aborted batches and gaps have no records, and do not end a run.
 
+A consumer of messages first tries the extension's `RunReader`, which needs no record batch.
+
 Code that rewrites or forwards stored batches must keep their boundaries, and uses `batches.decode` instead.
 """
 
@@ -140,6 +142,7 @@ class RunDecoder:
         check_crc: bool = True,
         verified: Container[int] = (),
         copies: bool = False,
+        validates: bool = False,
     ) -> Run:
         """Decodes one run. It ends before a corrupt batch, so that the records before that batch are returned first.
 
@@ -154,6 +157,7 @@ class RunDecoder:
             check_crc: Whether to check the CRC of each message.
             verified: The positions of the entries whose messages are already known to match their CRCs.
             copies: Whether large batches are also copied, so that the result does not refer to `data`.
+            validates: Whether the offsets and the values of large batches are also checked.
 
         Raises:
             CorruptRecord: The first batch is corrupt.
@@ -185,7 +189,8 @@ class RunDecoder:
             if not entry.attributes & CONTROL_BATCH:
                 position = entry.position - origin
                 try:
-                    pieces.append(self._decode(buffer, position, entry, check_crc and stop not in verified, copies))
+                    needs_crc = check_crc and stop not in verified
+                    pieces.append(self._decode(buffer, position, entry, needs_crc, copies, validates))
                 except CorruptRecord:
                     if stop == start:
                         raise
@@ -201,14 +206,17 @@ class RunDecoder:
     def _is_stored_small(self, entry: IndexEntry) -> bool:
         return entry.length <= self._small_bytes and not entry.attributes & COMPRESSION_MASK
 
-    def _decode(self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, copies: bool) -> _Piece:
+    def _decode(
+        self, data: pa.Buffer, position: int, entry: IndexEntry, check_crc: bool, copies: bool, validates: bool
+    ) -> _Piece:
         """Decodes one batch with Arrow."""
         if copies and position >= 0:
             data, position = _copy(memoryview(data)[position : position + entry.length]), 0
         batch = decode_batch(data, position, entry, self._stored, self._timestamp_column, self._indices, check_crc)
-        if is_small := self._is_stored_small(entry) or batch.get_total_buffer_size() <= self._small_bytes:
+        is_small = self._is_stored_small(entry) or batch.get_total_buffer_size() <= self._small_bytes
+        if is_small or validates:
             try:
-                batch.validate(full=True)  # Arrow trusts the offsets when it concatenates.
+                batch.validate(full=True)  # Arrow trusts the offsets when it concatenates or converts.
             except pa.ArrowException as error:
                 raise corrupt_batch(entry, f"is corrupt ({error})") from error
         if self._is_sparse and batch.num_rows:
@@ -221,18 +229,24 @@ class RunDecoder:
 
     def _finish(self, batches: list[pa.RecordBatch], entries: bytes, start: int, stop: int, size: int) -> Run:
         """Finds the offsets of the decoded rows."""
-        base_offset = entry_at(entries, start).base_offset
         next_offset = entry_at(entries, stop - 1).last_offset + 1
-        rows = sum(map(len, batches))
-        offsets: range | Offsets = range(base_offset, base_offset + rows)
-        if rows and self._is_sparse:
+        offsets: range | Offsets
+        if batches and self._is_sparse:
             offsets = np.concatenate([offsets_of(batch) for batch in batches])
             batches = [batch.remove_column(batch.num_columns - 1) for batch in batches]
-        elif 0 < rows < next_offset - base_offset:
-            fields = unpack_entries(entries)[start:stop]
-            counts = np.where(fields["attributes"] & CONTROL_BATCH, 0, fields["record_count"])
-            offsets = np.repeat(fields["base_offset"] - (np.cumsum(counts) - counts), counts) + np.arange(rows)
+        else:
+            span = range(entry_at(entries, start).base_offset, next_offset)
+            offsets = row_offsets(entries, start, stop, span, sum(map(len, batches)))
         return Run(batches, offsets, stop, next_offset, size)
+
+
+def row_offsets(entries: bytes, start: int, stop: int, span: range, rows: int) -> range | Offsets:
+    """Returns the offsets of the rows in the batches from `start` to `stop`, which cover `span` and are not sparse."""
+    if not 0 < rows < span.stop - span.start:
+        return range(span.start, span.start + rows)
+    fields = unpack_entries(entries)[start:stop]
+    counts = np.where(fields["attributes"] & CONTROL_BATCH, 0, fields["record_count"])
+    return np.repeat(fields["base_offset"] - (np.cumsum(counts) - counts), counts) + np.arange(rows)
 
 
 def read_runs(data: Bytes, entries: bytes, schema: LogSchema, columns: tuple[str, ...] | None = None) -> Iterator[Run]:

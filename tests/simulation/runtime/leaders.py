@@ -28,9 +28,10 @@ from rayqueue.errors import (
 )
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, BatchHeader, pack_entry
-from rayqueue.format.codec import read_message, write_message
+from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import with_offsets
 from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.metadata.records import BrokerRecord, PartitionRecord, ReplicaActorRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol import replica as rpc
@@ -97,10 +98,10 @@ class InternalPartition:
         producer, count = (batch.producer_id, batch.producer_epoch, batch.base_sequence), batch.record_count
         if (original := self.producers.check(*producer, count)) is not None:
             return original.base_offset
-        offset, decoded = self.end_offset, read_message(message)
+        offset, decoded = self.end_offset, pa.ipc.read_record_batch(pa.py_buffer(message), DEFAULT_SCHEMA)
         header = BatchHeader(offset, offset + count - 1, count, self.leader_epoch, *producer, 0, 0, 0, 0)
         self.producers.append(header, 0, offset + count)
-        self.add(list(zip(decoded.keys, decoded.values, strict=True)))
+        self.add(list(zip(decoded["key"].to_pylist(), decoded["value"].to_pylist(), strict=True)))
         return offset
 
     def add(self, records: list[EncodedRecord]) -> None:
