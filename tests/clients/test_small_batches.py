@@ -160,7 +160,7 @@ def test_no_python_code_runs_for_each_batch(shared_cluster, mapped_reads: bool):
                 rows += consumer.consume_arrow(timeout=TIMEOUT).num_rows
         finally:
             sys.settrace(tracer)
-    assert lines < batches
+    assert lines < 3 * batches  # Each fetch takes several hundred lines, and the first fetches are small.
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])

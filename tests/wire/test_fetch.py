@@ -82,6 +82,30 @@ def test_credit_counts_decompressed_bytes(wire: WireClient, topic: TopicInfo, su
         reader.connection.send(FETCH, FetchRequest([], [], size))
 
 
+@pytest.mark.parametrize("subscribe_first", [False, True], ids=["from disk", "from memory"])
+def test_subscription_stops_at_its_credit_while_the_session_has_more(
+    wire: WireClient, topic: TopicInfo, subscribe_first
+):
+    def write() -> None:
+        for _ in range(5):
+            assert not produce(wire.connect(topic), batch_of(topic, [bytes(10_000)])).error
+
+    reader = Reader(wire.connect(topic))
+    if not subscribe_first:
+        write()
+    wanted = FetchPartition(1, topic.topic_id, 0, 0, -1, False, credit=15_000)
+    reader.connection.send(FETCH, FetchRequest([wanted], [], 1 << 30))
+    if subscribe_first:
+        write()
+    for expected in (2, 4):
+        reader.receive_values(expected)
+        reader.connection.send(FETCH, FetchRequest([], [], 0))
+        while PING not in [part.subscription for part in reader.receive()]:
+            continue
+        assert len(reader.values) == expected
+        reader.connection.send(FETCH, FetchRequest([], [], 0, subscription_credits=[(1, 20_000), (2, 1)]))
+
+
 def test_only_a_directory_with_the_nonce_file_counts_as_local(wire: WireClient, topic: TopicInfo, tmp_path):
     directory = wire.connect(topic).call(LOCATE_DATA, Empty(), TIMEOUT_S)
     (tmp_path / "nonce-").mkdir()

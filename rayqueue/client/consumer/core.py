@@ -642,7 +642,7 @@ class ConsumerCore:
             if max_records is not None:
                 raise ConfigError("Pass either batch_size for exact batches or max_records for a limit, not both.")
             return partial(
-                self.collector.take_batch, positive_int(batch_size, "batch_size"), self._select_columns(columns)
+                self.collector.take_batch, positive_int(batch_size, "batch_size"), self.select_columns(columns)
             )
         count = None if max_records is None else positive_int(max_records, "max_records")
         return partial(self.collector.take_table, count, self.select_columns(columns))

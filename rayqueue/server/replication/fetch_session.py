@@ -72,6 +72,7 @@ class PartitionSubscription(ABC):
         sent_state: The watermarks in the last part, so that a part without batches is sent only after a change.
         column_mask: The columns that the reader needs.
         credit: The number of bytes that the subscription may still send.
+        batch_bytes: The average size of a batch in the latest read from disk, or 1.
     """
 
     def __init__(self, session: FetchSession[Any], subscription_id: int, partition: Partition, offset: int) -> None:
@@ -84,6 +85,7 @@ class PartitionSubscription(ABC):
         self.sent_state: tuple[int, ...] = ()
         self.column_mask = ALL_COLUMNS
         self.credit = UNLIMITED_CREDIT
+        self.batch_bytes = 1
 
     def wake(self) -> None:
         """Sends the new batches and watermarks at the end of this loop iteration."""
@@ -164,6 +166,7 @@ class FetchSession(Generic[S]):
         self._reading: PartitionSubscription | None = None
         self._is_client = connection.peer.principal is not Principal.MEMBER
         self._waits_for_turn = False
+        self._reserved_credit = 0  # For a consumer's read from disk. Batches at the tail must not use it again.
         self._charged_bytes = 0  # For the batches that are being read from disk, until they are sent.
         connection.on_close(self._close)
 
@@ -281,8 +284,8 @@ class FetchSession(Generic[S]):
         if subscription is self._reading or subscription.credit <= 0:
             return None
         batches = subscription.partition.recent_batches.get(subscription.offset)
-        if batches is not None and batches.next_offset <= limit and self.credit > 0:
-            room = min(self.credit, subscription.credit, self.context.config.fetch_max_bytes)
+        if batches is not None and batches.next_offset <= limit and (credit := self.credit - self._reserved_credit) > 0:
+            room = min(credit, subscription.credit, self.context.config.fetch_max_bytes)
             fits = batches.decompressed_size <= room
             is_throttled = self.context.throttle is not None and self.is_throttled(subscription)
             is_large = self._is_client and batches.decompressed_size > SMALL_FRAME_BYTES
@@ -326,11 +329,14 @@ class FetchSession(Generic[S]):
             self._charged_bytes, max_bytes = max_bytes, charges.account.read_limit(max_bytes)
             charges.add_response(self._charged_bytes)
         throttle = self.context.throttle if self.is_throttled(subscription) else None
-        max_bytes = min(self.credit, subscription.credit, max_bytes)
+        # The read includes the batch that uses up the credit, which would otherwise need another read.
+        credit = min(self.credit, subscription.credit)
+        max_bytes = min(max_bytes, credit + subscription.batch_bytes - 1 if credit > 0 else 0)
         if (quotas := self._connection.throttle.quotas) is not None:
             max_bytes = quotas.fetch_limit(max_bytes)
         if throttle is not None:
             max_bytes = min(max_bytes, throttle.available())
+        self._reserved_credit = max_bytes if self._is_client else 0
         try:
             if subscription.active and max_bytes > 0:
                 batches = await subscription.read(max_bytes, self._connection.can_send_pipes)
@@ -338,11 +344,13 @@ class FetchSession(Generic[S]):
         except RayQueueError as error:
             subscription.close(error)
         self._reading = None
+        self._reserved_credit = 0
         if self._connection.closed:
             self._release_memory()
-        if subscription.from_disk is not None:
+        if (batches := subscription.from_disk) is not None:
+            subscription.batch_bytes = max(1, batches.decompressed_size * ENTRY_SIZE // len(batches.entries))
             if throttle is not None:
-                throttle.take(len(subscription.from_disk.data))
+                throttle.take(len(batches.data))
             subscription.wake()
         elif subscription.active:
             # The throttle is exhausted, or the batch at this offset is not wholly below the limit yet.
