@@ -234,7 +234,9 @@ class CompletedFetch:
         entry = entry_at(self._entries, row)
         decoded = DecodedBatches(layout, partition, entry, columns, deserializers)
         reader = layout.run_reader(entry) if deserializers else None
-        records = reader and reader.read(self._data, self._entries, row, max_bytes, SLICE_ROWS, self._check_crcs)
+        records = (
+            reader.read(self._data, self._entries, row, max_bytes, SLICE_ROWS, self._check_crcs) if reader else None
+        )
         if records is None:
             self._read_run(decoded, row, entry, max_bytes)
         else:

@@ -242,7 +242,7 @@ def create_row_reader(types: dict[str, ColumnType]) -> RowReader | None:
     """Returns the extension's reader for messages with some results of `resolve`, or None if they need `to_python`."""
     layout = _describe_readable(types)
     with suppress(*_UNKNOWN_ZONE_ERRORS):
-        return layout and codec.row_reader(layout)
+        return codec.row_reader(layout) if layout else None
     return None
 
 
