@@ -54,7 +54,7 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.errors import ClientClosed, GroupNotFound, RayQueueError
+from rayqueue.errors import GroupNotFound, RayQueueError
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import SourceFile, StageDescription, StageStatus
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
@@ -124,7 +124,6 @@ class AdminClient:
     def __init__(self, config: Mapping[str, Any] | str | Sequence[str] | None = None, /, **settings: Any) -> None:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
-        self._closed = False
         self._operations = OperationRunner(self._settings)
         self._session = self._open()
 
@@ -134,15 +133,11 @@ class AdminClient:
         return driver, AdminCore(driver.metadata)
 
     def _run(self, method: Callable[Concatenate[AdminCore, P], Operation[T]], *args: P.args, **kwargs: P.kwargs) -> T:
-        self._check_open()
+        self._operations.check_open()
         if self._session[0].forked:
             self._session = self._open()
         driver, core = self._session
         return driver.run(method(core, *args, **kwargs))
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ClientClosed("The client is closed. Create a new one.")
 
     def __repr__(self) -> str:
         return f"AdminClient({self._config.bootstrap_servers!r})"
@@ -158,7 +153,6 @@ class AdminClient:
 
     def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
-        self._closed = True
         self._operations.close()
         self._session[0].close()
 
@@ -956,7 +950,6 @@ class AdminClient:
             StageNotFound: There is no such stage.
             ConfigError: The stage does not read files, or a state is unknown.
         """
-        self._check_open()
         return self._operations.run(ledgers.list_files, name, states)
 
     def retry_files(
@@ -992,7 +985,6 @@ class AdminClient:
             ConfigError: The stage does not read files, or does not know one of the paths.
             RequestTimeout: A document of `failed_in` was not written again. The letters remain.
         """
-        self._check_open()
         return self._operations.run(ledgers.retry_files, name, paths, rows, failed_in)
 
     # Queues and dead letters
@@ -1061,7 +1053,6 @@ class AdminClient:
             ConfigError: The name belongs to no queue, and to no share group or stage with a dead-letter topic.
             UnknownTopicOrPartition: The dead-letter topic was deleted.
         """
-        self._check_open()
         return self._operations.run(dead_letters.list_dead_letters, name, limit)
 
     def discard_dead_letters(self, name: str) -> int:
@@ -1071,7 +1062,6 @@ class AdminClient:
             StageNotFound: There is no such stage.
             ConfigError: The stage has no dead-letter topic, has not finished a resend, or is a source of files.
         """
-        self._check_open()
         return self._operations.run(dead_letters.discard_dead_letters, name)
 
     def resend_dead_letters(
@@ -1103,7 +1093,6 @@ class AdminClient:
                 newer records, so an old upsert can undo a newer one. Without `force`, the call raises `ConfigError`
                 and resends nothing.
         """
-        self._check_open()
         return self._operations.run(dead_letters.resend_dead_letters, name, limit, on_progress, force)
 
 

@@ -153,7 +153,6 @@ class AdminClient:
     def __init__(self, config: Mapping[str, Any] | str | Sequence[str] | None = None, /, **settings: Any) -> None:
         self._settings = admin_settings(config, settings)
         self._config = AdminConfig.parse(self._settings)
-        self._closed = False
         self._operations = OperationRunner(self._settings)
         self._open()
 
@@ -165,14 +164,10 @@ class AdminClient:
     async def _run(
         self, method: Callable[Concatenate[AdminCore, P], Operation[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        self._check_open()
+        self._operations.check_open()
         if self._driver.forked:
             self._open()
         return await self._driver.run(method(self._core, *args, **kwargs))
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ClientClosed("The client is closed. Create a new one.")
 
     def __repr__(self) -> str:
         return f"aio.AdminClient({self._config.bootstrap_servers!r})"
@@ -188,7 +183,6 @@ class AdminClient:
 
     async def close(self) -> None:
         """Closes the connections. Calls that are in progress raise `ClientClosed`. Closing twice has no effect."""
-        self._closed = True
         self._operations.close()
         self._driver.close()
         await asyncio.sleep(0)  # The driver closes its sockets in the next iteration of the loop.
@@ -490,7 +484,6 @@ class AdminClient:
 
     async def list_files(self, name: str, states: Iterable[str] | None = None) -> list[SourceFile]:
         """Returns the files that a source has found. See `rayqueue.AdminClient.list_files`."""
-        self._check_open()
         return await self._operations.run_async(ledgers.list_files, name, states)
 
     async def retry_files(
@@ -502,7 +495,6 @@ class AdminClient:
         failed_in: str | None = None,
     ) -> list[str]:
         """Makes a source read files again. See `rayqueue.AdminClient.retry_files`."""
-        self._check_open()
         return await self._operations.run_async(ledgers.retry_files, name, paths, rows, failed_in)
 
     # Queues and dead letters
@@ -543,12 +535,10 @@ class AdminClient:
 
     async def list_dead_letters(self, name: str, limit: int | None = 100) -> list[DeadLetter]:
         """Returns dead letters without removing them. See `rayqueue.AdminClient.list_dead_letters`."""
-        self._check_open()
         return await self._operations.run_async(dead_letters.list_dead_letters, name, limit)
 
     async def discard_dead_letters(self, name: str) -> int:
         """Gives up the waiting dead letters of a stage. See `rayqueue.AdminClient.discard_dead_letters`."""
-        self._check_open()
         return await self._operations.run_async(dead_letters.discard_dead_letters, name)
 
     async def resend_dead_letters(
@@ -563,7 +553,6 @@ class AdminClient:
 
         `on_progress` runs on the event loop. After a cancellation, the current batch may still be resent.
         """
-        self._check_open()
         loop = asyncio.get_running_loop()
 
         def report(count: int) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.config.clients import AdminConfig
+from rayqueue.errors import ClientClosed
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -40,6 +41,7 @@ class OperationRunner:
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self._settings = settings
         self._sessions: set[Session] = set()
+        self._closed = False
 
     def run(self, operation: Callable[Concatenate[Session, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Runs an operation on the calling thread."""
@@ -52,12 +54,19 @@ class OperationRunner:
             return await asyncio.to_thread(operation, session, *args, **kwargs)
 
     def close(self) -> None:
-        """Makes the operations that are in progress raise `ClientClosed`."""
+        """Makes the operations that are in progress, and all later ones, raise `ClientClosed`."""
+        self._closed = True
         for session in list(self._sessions):
             session.close()
 
+    def check_open(self) -> None:
+        """Raises `ClientClosed` after `close`."""
+        if self._closed:
+            raise ClientClosed("The client is closed. Create a new one.")
+
     @contextmanager
     def _session(self) -> Iterator[Session]:
+        self.check_open()
         self._sessions.add(session := Session(self._settings))
         try:
             yield session
