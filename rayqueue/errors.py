@@ -704,3 +704,9 @@ def from_code(code: int, message: str) -> RayQueueError:
     """Rebuilds an exception that a peer sent. An unknown code becomes a plain `RayQueueError`."""
     error_class = _BY_CODE.get(code)
     return error_class(message) if error_class else RayQueueError(f"Error {code}: {message}")
+
+
+def check_code(code: int, message: str) -> None:
+    """Raises the exception that a peer sent, unless the code is 0."""
+    if code:
+        raise from_code(code, message)

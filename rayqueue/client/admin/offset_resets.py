@@ -13,7 +13,14 @@ from rayqueue.client.admin.leader_queries import list_offsets
 from rayqueue.client.admin.stages import metadata_after_reset
 from rayqueue.client.arguments import PartitionMap, as_int64, partition_key, timestamp_ms, topic_names
 from rayqueue.config.clients import canonical_position
-from rayqueue.errors import ConfigError, GroupNotEmpty, GroupNotFound, InvalidGroup, OffsetOutOfRange, from_code
+from rayqueue.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    GroupNotFound,
+    InvalidGroup,
+    OffsetOutOfRange,
+    check_code,
+)
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.groups import (
@@ -70,8 +77,7 @@ async def reset_group_offsets(
             offsets.append(CommittedOffset(topic_id, number, offset, metadata=marks.get((topic_id, number), "")))
         response = await core.call_group(group, OFFSET_COMMIT, OffsetCommitRequest(group, "", 0, offsets))
         for code, message in zip(response.errors, response.messages, strict=True):
-            if code:
-                raise from_code(code, message)
+            check_code(code, message)
     previous = {key: offset for key, offset in before.items() if offset >= 0}
     return [OffsetReset(*key, previous.get(key), offset) for key, offset in sorted(after.items())]
 

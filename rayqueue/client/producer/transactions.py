@@ -40,7 +40,7 @@ from rayqueue.errors import (
     RequestTimeout,
     TransactionAbortable,
     TransactionAborted,
-    from_code,
+    check_code,
 )
 from rayqueue.protocol.groups import CommittedOffset
 from rayqueue.protocol.transactions import (
@@ -267,8 +267,7 @@ class TransactionManager:
             self._group_coordinators[group.group_id] = CoordinatorConnection(self._metadata, group.group_id)
         response = await self._group_coordinators[group.group_id].call(TRANSACTIONAL_COMMIT, request)
         for code, message in zip(response.errors, response.messages, strict=True):
-            if code:
-                raise from_code(code, message)
+            check_code(code, message)
 
     async def _topic_id(self, topic: str, offset: CommittedOffset, group: ConsumerGroupMetadata) -> bytes:
         assigned_id = group.topic_ids.get((topic, offset.partition))

@@ -49,6 +49,7 @@ from rayqueue.errors import (
     RequestTimeout,
     UnknownTopicOrPartition,
     UnsupportedVersion,
+    check_code,
     from_code,
 )
 from rayqueue.format.batch_header import SEQUENCE_MODULUS
@@ -224,8 +225,7 @@ class QueueCore:
             response = await self._scheduler.with_timeout(
                 metadata.call_coordinator(OPEN_QUEUE, request, timeout), timeout
             )
-            if (result := response.results[0]).error:
-                raise from_code(result.error, result.message)
+            check_code(response.results[0].error, response.results[0].message)
             index = response.index
         await metadata.with_default_timeout(self._refresh(index))
         topic = metadata.topics.get(self.name)

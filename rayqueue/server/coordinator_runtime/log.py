@@ -43,7 +43,7 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     RayQueueError,
     RequestTimeout,
-    from_code,
+    check_code,
 )
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import unpack_entries
@@ -141,8 +141,7 @@ class ShardLog:
                 self._position = part.log_start
                 self._send_fetch(self._next_subscription(0))
                 continue
-            if part.error:
-                raise from_code(part.error, part.message)
+            check_code(part.error, part.message)
             if end_offset is None:
                 end_offset = part.readable_end
             if not part.entries:
@@ -221,8 +220,7 @@ class ShardLog:
             query = rpc.ProducerQuery(self._leader.topic_id, self._leader.partition, rpc.GROUP_PRODUCER_BASE + index)
             request = rpc.DescribeProducersRequest([query])
             (result,) = (await self._connection.call(rpc.DESCRIBE_PRODUCERS, request, TIMEOUT_S)).results
-            if result.error:
-                raise from_code(result.error, result.message)
+            check_code(result.error, result.message)
             if result.producer_epoch < GENERATIONS_PER_PRODUCER_ID:
                 return max(at_least, index * GENERATIONS_PER_PRODUCER_ID + result.producer_epoch)
             index += 1  # This producer id has been closed.
@@ -303,8 +301,7 @@ class ShardLog:
         )
         request = rpc.ProduceRequest(-1, int(timeout_s * 1000), [batch])
         (result,) = (await self._connection.call(rpc.PRODUCE, request, timeout_s, [message])).results
-        if result.error:
-            raise from_code(result.error, result.message)
+        check_code(result.error, result.message)
         return result.base_offset
 
     def _check_open(self) -> None:

@@ -9,7 +9,7 @@ import logging
 from functools import partial
 
 from rayqueue.config.group import SOURCES_SETTING
-from rayqueue.errors import InvalidGroup, NotLeaderOrFollower, RecordTooLarge, from_code
+from rayqueue.errors import InvalidGroup, NotLeaderOrFollower, RecordTooLarge, check_code
 from rayqueue.format.batch_header import NO_PRODUCER, entry_at
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.runs import read_all
@@ -105,8 +105,7 @@ class DeadLetterWriter:
         )
         request = rpc.ProduceRequest(-1, int(TIMEOUT_S * 1000), [batch])
         (result,) = (await self._peers.call(leader, rpc.PRODUCE, request, TIMEOUT_S, [message])).results
-        if result.error:
-            raise from_code(result.error, result.message)
+        check_code(result.error, result.message)
 
 
 def _build(

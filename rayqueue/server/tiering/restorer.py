@@ -29,7 +29,7 @@ from rayqueue.errors import (
     RemoteStorageError,
     SchemaRegistryError,
     UnknownTopicOrPartition,
-    from_code,
+    check_code,
 )
 from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
 from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable, retrying
@@ -177,8 +177,7 @@ class TopicRestorer:
             has_schemas=request.schemas,
         )
         for result in (await self._change(rpc.ATTACH_TOPIC, attach)).results:
-            if result.error:
-                raise from_code(result.error, result.message)
+            check_code(result.error, result.message)
 
     def _describe(self, topic_id: bytes, stored_groups: Sequence[GroupOffsets] = ()) -> rpc.RestoreTopicResponse:
         state = self._metadata.state

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from rayqueue.errors import from_code
+from rayqueue.errors import check_code
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import (
     NO_TRANSACTION,
@@ -65,6 +65,5 @@ class LeaderTransactions:
             marker = Marker(transaction.producer_id, transaction.producer_epoch, NO_TRANSACTION, is_commit=False)
             markers.append(PartitionMarker(transaction.partition.topic_id, transaction.partition.partition, marker))
         for result in await self._manager.write_markers(markers, MARKER_TIMEOUT_MS):
-            if result.error:
-                raise from_code(result.error, result.message)
+            check_code(result.error, result.message)
         return still_open
