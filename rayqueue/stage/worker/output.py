@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any
@@ -97,7 +97,12 @@ class OutputProducer(InternalProducer):
     def convert_result(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch:
         """Returns a result in its stored form, or raises the error with which the target would reject it."""
         rows = self.call_core(self.core.convert_table, target, table, None, inherited)
-        self._check_current(target, partial(check_rows, target, rows))
+        with suppress(*_REJECTIONS):
+            check_rows(target, rows)
+            return rows
+        # The user may have changed the setting since the producer looked the topic up.
+        self.refresh_topic(target.name)
+        check_rows(target, rows)
         return rows
 
     def check_letter(self, letter: RecordContent) -> None:
@@ -107,14 +112,6 @@ class OutputProducer(InternalProducer):
         arguments = letter.value, letter.key, None, letter.headers, None, None
         *_, size = self.call_core(self.core.prepare_record, topic, *arguments)
         self.call_core(self.core.check_size, topic, size)
-
-    def _check_current(self, topic: ProducerTopic, check: Callable[[], object]) -> None:
-        with suppress(*_REJECTIONS):
-            check()
-            return
-        # The user may have changed the setting since the producer looked the topic up.
-        self.refresh_topic(topic.name)
-        check()
 
     def accepts(self, checkpoint: Checkpoint) -> bool:
         """Fetches the metadata of the topics, and returns whether the records of a checkpoint still pass the checks."""
