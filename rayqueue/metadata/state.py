@@ -632,6 +632,10 @@ class ClusterState:
         """Returns the directories to which this cluster uploads."""
         return [remote for remote in self.remote_logs.values() if not remote.is_read_only]
 
+    def owned_tiered_topics(self) -> list[tuple[Topic, RemoteLogRecord]]:
+        """Returns each topic that this cluster uploads, with its directory."""
+        return [(self.topics_by_id[remote.topic_id], remote) for remote in self.owned_remote_logs()]
+
     def is_queue(self, name: str) -> bool:
         """Returns whether a topic with this name exists and is a queue. Its share group has the same name."""
         return name in self.topics and self.topics[name].overrides.get("queue.enable") == "true"

@@ -277,7 +277,7 @@ class InProcessCluster:
 
         def tiered_topics() -> list[str]:
             state = running[0].metadata.state
-            return [state.topics_by_id[remote.topic_id].name for remote in state.owned_remote_logs()]
+            return [topic.name for topic, _ in state.owned_tiered_topics()]
 
         def finish_backup(wait_s: float) -> bool:
             return self._active_coordinator().finish_backup(wait_s)

@@ -156,8 +156,7 @@ def _required_directories(
 ) -> dict[str, str]:
     """Returns the new URIs of all topics that the owner of a moved backup writes to, or raises `ConfigError`."""
     new_uris = {}
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         if store_uri is None or store_uri in state.restore.original_stores:
             raise ConfigError(
                 f"The backup in {backup_uri} was copied or moved from {state.config.backup_uri}, so the new cluster "

@@ -135,8 +135,7 @@ def check_history(chosen: ChosenBackup, store_uri: str | None) -> None:
     state = chosen.state()
     if store_uri is not None and store_uri not in state.restore.original_stores:
         topic_directories(open_store(store_uri))
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         directory = RemoteTopic.open(remote.uri)
         try:
             if _is_still_owned(state, remote, directory):
@@ -156,8 +155,7 @@ def history_problems(state: ClusterState) -> set[str]:
         RemoteStorageError: A store has failed, or it is not mounted.
     """
     problems = set()
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         directory = RemoteTopic.open(remote.uri)
         try:
             loss = _describe_loss(directory, topic) if _is_still_owned(state, remote, directory) else ""
@@ -193,8 +191,7 @@ def damaged_histories(chosen: ChosenBackup) -> set[PartitionKey]:
     """Returns the tiered partitions that lack an object. Raises `RemoteStorageError` if a store has failed."""
     state = chosen.state()
     damaged = set()
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         directory = RemoteTopic.open(remote.uri)
         for partition in topic.remote_pointers:
             try:
@@ -215,8 +212,7 @@ def verify_tiered(state: ClusterState, intact: Container[str] = ()) -> Iterator[
     Yields:
         The URI of an object, its size in bytes or 0 if it is unreadable, and its problem or "".
     """
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         try:
             directory = RemoteTopic.open(remote.uri)
             is_needed = _is_still_owned(state, remote, directory)
@@ -333,8 +329,7 @@ def take_history(
     records: list[Record] = []
     warnings = []
     rewinds = {}
-    for remote in state.owned_remote_logs():
-        topic = state.topics_by_id[remote.topic_id]
+    for topic, remote in state.owned_tiered_topics():
         takeover = _Takeover(state, remote, partial(check_claim, store, claimed.entry))
         taken = takeover.run(restore.epoch)
         if taken is None:

@@ -109,7 +109,7 @@ class ShutdownUploader:
         assert task is not None
         self._rounds.add(task)
         task.add_done_callback(self._rounds.discard)
-        remotes = [(state.topics_by_id[remote.topic_id], remote) for remote in state.owned_remote_logs()]
+        remotes = state.owned_tiered_topics()
         if (remotes or state.backup.uri) and not (is_last or self._has_cleaned_up or state.backup.write_error):
             await self._clean_up(timeout_s * CLEANUP_SHARE)
         if not remotes or state.backup.fenced:
