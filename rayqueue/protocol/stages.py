@@ -243,7 +243,7 @@ class UpdateStageRequest(ApiMessage):
             already has an offset keeps it.
         has_failed_to_start: Whether `deployment_id` has failed before a worker could join the group. Its first offsets
             are then deleted.
-        follows_control: Whether the supervisor of `deployment_id` reads the `StageControl`.
+        follows_control: Whether the supervisor of `deployment` reads the `StageControl`.
         function: The name of the function of `deployment_id`. It records the deployment with the group's offsets.
         change: A change of the `StageControl`.
         working_version: The digest of the code of `deployment_id`, if one of its calls has succeeded.

@@ -820,7 +820,7 @@ def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_
         page.get_by_role("link", name="Overview").click()
         reminders = page.locator(".reminder")
         expect(reminders).to_have_text(["Waiting dead letters: 3 in stage embed"])
-        split.update(report=StageReport("paused"), follows_control=True)
+        split.follow_control(report=StageReport("paused"))
         split.update(change=ControlChange("pages", is_paused=True))
         queue = rayqueue.Queue(name="jobs", **settings)
         queue.put("a")

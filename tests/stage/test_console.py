@@ -193,7 +193,7 @@ def test_stream_that_cannot_continue_is_deleted_as_advised(env: Env, cli: Cli, d
 
 def test_paused_stage_without_its_code_is_not_advised_to_resume(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch):
     stage = deploy(env)
-    stage.update(follows_control=True, report=StageReport("paused"), change=ControlChange(stage.source, True))
+    stage.follow_control(report=StageReport("paused"), change=ControlChange(stage.source, True))
     assert "resume" in advised(cli("stage", "describe", "embed").stdout)
     lose_supervisors(monkeypatch)
     assert not advised(cli("stage", "describe", "embed").stdout + cli("status").stdout)
@@ -365,7 +365,7 @@ def test_sink_differs_from_a_stage_with_several_targets_and_from_a_restored_one(
 def test_any_compacted_target_rejects_resending_and_gets_other_advice(env: Env, cli: Cli, remedy: str):
     stage = deploy(env, targets=[env.topic(), env.topic(config={"cleanup.policy": "compact"})])
     stage.give_up(1)
-    stage.update(follows_control=True)
+    stage.follow_control()
     with pytest.raises(errors.ConfigError) as refusal:
         env.admin.resend_dead_letters("embed", force=True)
     assert stage.update().letters == []
@@ -391,7 +391,7 @@ def test_kafka_source_with_a_compacted_target_is_advised_neither_a_resend_nor_a_
 def test_advised_replay_ends_the_dead_letters_of_a_sink(env: Env, cli: Cli):
     stage = deploy(env, group_id="my sink", targets=[])
     stage.give_up(1)
-    stage.update(follows_control=True)
+    stage.follow_control()
     cli.follow(cli("status").stdout, "replay")
     assert env.admin.describe_stage("embed").lag == 3 and not advised(cli("status").stdout)
 
@@ -645,7 +645,7 @@ def test_user_who_cannot_see_the_target_cannot_resend_into_a_compacted_one(secur
 
 def test_pause_and_replay_need_the_permissions_of_a_seek(secure: SecureEnv):
     stage = deploy_securely(secure)
-    stage.update(follows_control=True)
+    stage.follow_control()
     own_topic = secure.topic()
     user = secure.user(f"read group {stage.group_id}", f"describe topic {stage.source}", f"read topic {own_topic}")
     with rayqueue.AdminClient(**secure.login(user)) as admin:

@@ -40,8 +40,14 @@ class StoredStage:
 
     def deploy(self) -> None:
         self.deployment_id = unique_name("deployment")
-        deployment = Deployment(self.deployment_id, self.name, self.source, self.target, self.dead_letter_topic, 1, 1)
-        self.update(deployment=deployment)
+        self.deployment = Deployment(
+            self.deployment_id, self.name, self.source, self.target, self.dead_letter_topic, 1, 1
+        )
+        self.update(deployment=self.deployment)
+
+    def follow_control(self, **fields: Any) -> None:
+        """Registers the deployment again, as a supervisor that reads the `StageControl`."""
+        self.update(deployment=self.deployment, follows_control=True, **fields)
 
     def update(self, **fields: Any) -> StageEntry:
         entry = update_stage(

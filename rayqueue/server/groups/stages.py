@@ -94,8 +94,6 @@ def updated_control(
     deployment = entry.deployment
     if request.deployment is not None:
         control = replace(control, is_followed=request.follows_control)
-    elif request.follows_control and request.deployment_id == deployment.deployment_id:
-        control = replace(control, is_followed=True)  # The upgrade was finalized after the deployment.
     if entry.report.state == "failed":  # A person now deploys the stage, and should learn promptly whether that helps.
         control = replace(control, working_version="")
     elif request.working_version and request.deployment_id == deployment.deployment_id:

@@ -192,7 +192,7 @@ def control(shard: Shard) -> StageControl:
 def test_pause_outlasts_a_deployment_and_a_failover_and_keeps_workers_out(shard: Shard):
     with pytest.raises(UnsupportedVersion):  # A supervisor of release 0.4 would ignore it.
         change(shard, is_paused=True)
-    update(shard, "first", follows_control=True)
+    deploy(shard, "first", follows_control=True)
     change(shard, is_paused=True)
     deploy(shard, "second", follows_control=True)
     successor = shard.successor(TOPICS)
@@ -213,7 +213,7 @@ def test_working_version_outlasts_a_deployment_and_a_failover_but_not_a_failure(
 
 
 def test_workers_wait_for_a_count_that_began_after_the_last_seek(shard: Shard):
-    update(shard, "first", follows_control=True)
+    deploy(shard, "first", follows_control=True)
     shard.set_offsets({"t": 5})
     outdated = LetterAccount(control(shard).account.revision)
     shard.set_offsets({"t": 0})
@@ -236,7 +236,7 @@ def test_resend_invalidates_a_concurrent_discard(shard: Shard):
 
 
 def test_workers_of_the_previous_release_join_after_a_seek(shard: Shard):
-    update(shard, "first", follows_control=True)
+    deploy(shard, "first", follows_control=True)
     shard.set_offsets({"t": 0})
     deploy(shard, "old release")
     assert not Member(shard, "worker", "t").join().error
@@ -244,7 +244,7 @@ def test_workers_of_the_previous_release_join_after_a_seek(shard: Shard):
 
 @pytest.mark.parametrize("is_interrupted", [True, False])
 def test_drain_ends_with_its_seek_or_its_lease(shard: Shard, is_interrupted: bool):
-    update(shard, "first", follows_control=True)
+    deploy(shard, "first", follows_control=True)
     change(shard, drains=True)
     assert shard.call(UpdateStageRequest("g")).is_draining
     if is_interrupted:
