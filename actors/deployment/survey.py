@@ -92,9 +92,7 @@ class Survey:
     def broker_nodes(self) -> list[NodeReport]:
         """Returns the nodes that are eligible for brokers, and the workers that have a broker on their own disk."""
         eligible = eligible_nodes(self.reports, self.settings.node_selector)
-        holders: Counter[str] = Counter()
-        for node in self.reports:
-            holders.update(node.brokers.values())
+        holders = Counter(directory for node in self.reports for directory in node.brokers.values())
         found = []
         for node in self.reports:
             # The head joins first, so it can be the only node that sees a shared file system.

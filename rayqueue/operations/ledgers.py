@@ -184,9 +184,7 @@ def request_poll(settings: Mapping[str, Any], ledger: str, partitions: int, time
 def _read_files(session: Session, stage: StageStatus) -> dict[str, _StoredFile]:
     if stage.kind != "files":
         raise ConfigError(f"The stage {stage.label!r} reads {stage.source}, not files. Pass a stage of ingest_files.")
-    latest: dict[bytes, tuple[int, bytes]] = {}
-    for shard, key, value in _read_records(session, stage.ledger):
-        latest[key] = shard, value
+    latest = {key: (shard, value) for shard, key, value in _read_records(session, stage.ledger)}
     files = {}
     for key, (shard, value) in latest.items():
         # The entry of a deleted document is a tombstone.

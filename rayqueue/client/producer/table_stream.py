@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import chain
 from typing import TypeVar
 
 import pyarrow as pa
@@ -97,9 +98,7 @@ class TableStream:
 
     def future(self, future_type: type[FutureT]) -> FutureT:
         """Returns the future for all rows that were passed to `add`."""
-        acknowledged: list[Run] = []
-        for runs in self._acknowledged.values():
-            acknowledged += runs
+        acknowledged = chain.from_iterable(self._acknowledged.values())
         return future_type(self._topic.name, list(self._pending), tuple(acknowledged))
 
     def fail(self, error: RayQueueError) -> RayQueueError:

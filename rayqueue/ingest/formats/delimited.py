@@ -73,10 +73,7 @@ class CsvReader(FileReader):
     def sample_rows(self, raw: pa.Table, inference: SchemaInference) -> None:
         if not self._names:
             return
-        records = []
-        for record in records_of(raw).to_pylist():
-            if _is_utf8(record):
-                records.append(record)
+        records = list(filter(_is_utf8, records_of(raw).to_pylist()))
         parse_options = _parse_options(self._options)
         parse_options.invalid_row_handler = lambda row: "skip"
         fields = self._read_fields(_join_lines(pa.array(records, pa.binary())), parse_options)

@@ -73,10 +73,8 @@ class FileReader(ABC):
             table = table.append_column(PATH_COLUMN, pa.repeat(_path_text(self._path_column_value), len(table)))
         if new_fields := find_new_fields(table.schema, schema):
             raise UnknownFields(new_fields)
-        unused = []
-        for name in table.schema.names:
-            if name not in schema.declared and name not in schema.root.former_names:
-                unused.append(name)
+        known = {*schema.declared, *schema.root.former_names}
+        unused = [name for name in table.schema.names if name not in known]
         return table.drop_columns(unused) if unused else table
 
     def describe_row(self, raw: pa.Table) -> bytes:

@@ -391,7 +391,4 @@ def _are_equal(first: BackupIndex, second: BackupIndex) -> bool:
 
 
 def _total_size(index: BackupIndex) -> int:
-    size = 0
-    for stored in index.logs:
-        size += sum(extent.size for extent in stored.extents())
-    return size
+    return sum(extent.size for stored in index.logs for extent in stored.extents())

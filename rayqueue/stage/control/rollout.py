@@ -284,10 +284,7 @@ class Successors:
             return f"A new deployment has failed, so the previous one continues. {reason}"
         if self.worker_limit(now_s) is not None:
             return "It stops one worker, because a new deployment needs the resources to start."
-        for candidate in self._alive(now_s):
-            if candidate.note:
-                return candidate.note
-        return ""
+        return next((candidate.note for candidate in self._alive(now_s) if candidate.note), "")
 
     def _alive(self, now_s: float) -> list[_Successor]:
         self._candidates = {key: value for key, value in self._candidates.items() if now_s < value.expires_s}
