@@ -592,7 +592,7 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
     fetch_min_bytes: int = setting(
         1,
         byte_size(1, 1 << 30),
-        "Amount of data that a broker collects before it sends records to the consumer, in bytes.",
+        "Amount of data that the consumer collects before it returns records, in bytes. A full buffer is enough too.",
     )
     fetch_max_wait_ms: int = setting(
         500,
@@ -610,7 +610,8 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         8 << 20,
         byte_size(1024),
         "Maximum amount of data to prefetch for one partition, in bytes. Prefetching starts small, and grows up to "
-        "this amount or half of `fetch.max.bytes` while the application waits for records.",
+        "this amount while the application waits for records. The partitions with a backlog share half of "
+        "`fetch.max.bytes`.",
         aliases=["fetch.message.max.bytes"],
     )
     exclude_internal_topics: bool = setting(

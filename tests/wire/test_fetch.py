@@ -83,9 +83,7 @@ def test_credit_counts_decompressed_bytes(wire: WireClient, topic: TopicInfo, su
 
 
 @pytest.mark.parametrize("subscribe_first", [False, True], ids=["from disk", "from memory"])
-def test_subscription_stops_at_its_own_credit(
-    wire: WireClient, topic: TopicInfo, subscribe_first
-):
+def test_subscription_stops_at_its_own_credit(wire: WireClient, topic: TopicInfo, subscribe_first):
     def write() -> None:
         for _ in range(5):
             assert not produce(wire.connect(topic), batch_of(topic, [bytes(10_000)])).error

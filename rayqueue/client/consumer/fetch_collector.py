@@ -1,7 +1,7 @@
 """Decides whose turn it is among a consumer's partitions, and decodes their batches into messages or tables.
 
 The partitions take turns in round-robin order. A turn lasts for one *run* of decoded batches, which is small, and at
-most for a second or two. The consumer therefore needs only a few decoded runs, however many partitions it has.
+most for about a second. The consumer therefore needs only a few decoded runs, however many partitions it has.
 
 The collector takes stored batches from the `FetchBuffer` of each partition, and knows nothing of the network. It passes
 every problem to the `Fetcher`. Its methods run on the caller's thread, so an interrupt can end them anywhere. They
@@ -43,7 +43,7 @@ RUN_BYTES = 256 << 10
 TABLE_BYTES = 8 << 20  # The approximate limit for one table.
 MIN_TABLE_SHARE_BYTES = 1 << 20  # The smallest amount of one partition in such a table, if it has that much.
 MIN_MAPPED_BATCHES = 32  # Every partition may keep the index entries of this many mapped batches.
-MAX_TURN_S = 1.0  # A slow application must not leave the other partitions waiting for a whole run.
+MAX_TURN_S = 0.5  # A slow application must not leave the other partitions waiting for a whole run.
 # A pause or `MAX_TURN_S` can end a turn in the middle of its run. The collector keeps this many of those runs.
 MAX_DECODED_RUNS = 8
 # A call blocks the client or its event loop, so it stops decoding `value.format` or an exact batch after this time.
@@ -106,6 +106,7 @@ class FetchCollector:
 
         self._batch_shape: tuple[int, tuple[str, ...] | None] | None = None  # The size and the columns.
         self._waiting: dict[TopicPartitionState, None] = {}  # The partitions that may have rows for an exact batch.
+        self._kept_bytes = 0  # The stored size of the rows for which `_keep_for_seek` keeps batches.
         self._ends_batch = False
 
     @property
@@ -141,6 +142,7 @@ class FetchCollector:
             self._taken_records += 1
             self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             return next(decoded.messages(start, stop))
+        self._has_time(state)
         self.messages = iter(list(decoded.messages(start, stop)))
         self._prepared = self._subscriptions.prepare(state, self.messages, decoded.offsets[start:stop])
         return next(self.messages)
@@ -240,7 +242,7 @@ class FetchCollector:
             if (has_other_rows or key not in counts) and (outdated := self._outdated_schema_key()) is not None:
                 return self._finish_batch(outdated, columns)
             stop = min(stop, start + size - counts[key])
-            state.buffer.consumed.clear()  # The stored batches can be many times as large as the waiting rows.
+            self._keep_for_seek(state, decoded.size * (stop - start) // len(decoded.offsets))
             state.buffer.last_epoch = decoded.leader_epoch
             self._waiting[state] = None
             _append(waiting, decoded.rows(start, stop))
@@ -251,6 +253,15 @@ class FetchCollector:
                 return self._finish_batch(key, columns)
         self._on_change()
         return None
+
+    def _keep_for_seek(self, state: TopicPartitionState, size: int) -> None:
+        """Keeps the stored batches of an exact batch, up to a limit. They can be many times as large as its rows."""
+        if not self._waiting or self._kept_bytes > self._config.fetch_max_bytes // 2:
+            self._kept_bytes = 0
+            while self._served:
+                self._served.pop().buffer.consumed.clear()
+        self._served.add(state)
+        self._kept_bytes += size
 
     def end_batch(self) -> bool:
         """Lets `take_batch` return the rows that wait, because no more will follow. Returns whether there are any."""
@@ -293,7 +304,7 @@ class FetchCollector:
         returned = self._subscriptions.returned
         position = state.buffer.position
         assert position is not None
-        while self._served and not returned:  # A seek can no longer return to the previous result without a fetch.
+        while self._served and not (returned or self._waiting):  # A seek to the previous result must now fetch it.
             self._served.pop().buffer.consumed.clear()
         self._served.add(state)
         returned.setdefault(state, position)

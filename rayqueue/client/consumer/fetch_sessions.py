@@ -166,7 +166,7 @@ class FetchSessions:
         self._max_window = min(config.max_partition_fetch_bytes, self._max_bytes // 2)
         self._idle_credit = self._piece_bytes = self._reserve
         self._buffered_bytes = 0  # This includes the buffers of sessions that have closed.
-        self._busy: set[FetchSubscription] = set()  # These have buffered batches, or a demand.
+        self._busy: set[FetchSubscription] = set()  # These have buffered batches that can be read, or a demand.
         self._blocked: set[FetchSubscription] = set()  # These have buffered batches that cannot be read now.
         self._short: dict[FetchSessionHandler, None] = {}  # These wait for room, in the order of their turns.
 
@@ -176,6 +176,15 @@ class FetchSessions:
         """Returns the replica at which a partition is subscribed, or None."""
         subscription = self._subscriptions.get(state)
         return subscription.session.endpoint if subscription is not None and subscription.is_active else None
+
+    def has_credit(self, state: TopicPartitionState) -> bool:
+        """Returns whether a partition is subscribed, and its server may send more before the application reads."""
+        subscription = self._subscriptions.get(state)
+        return (
+            subscription is not None
+            and subscription.is_active
+            and min(subscription.credit, subscription.session.credit) > 0
+        )
 
     def may_be_local(self, endpoint: Endpoint) -> bool:
         """Returns whether this process may be able to map the files of a replica."""
@@ -258,7 +267,7 @@ class FetchSessions:
                 demand = state.buffer.missing_bytes(end, subscription.credit)
         session.demand += demand - subscription.demand
         subscription.demand = demand
-        (self._busy.add if size or demand else self._busy.discard)(subscription)
+        (self._busy.add if demand or (size and is_readable) else self._busy.discard)(subscription)
         (self._blocked.add if size and not is_readable else self._blocked.discard)(subscription)
         if not (size or subscription.is_active):
             del self._subscriptions[state]

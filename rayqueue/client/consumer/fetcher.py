@@ -325,7 +325,7 @@ class Fetcher:
     def available_bytes(self, state: TopicPartitionState, wanted: int) -> int:
         """Returns the size of the batches that a partition can return now, or `wanted` if it need not wait for more."""
         buffer = state.buffer
-        if self._sessions.replica_of(state) is None or state.at_end or buffer.current is not None:
+        if not self._sessions.has_credit(state) or state.at_end or buffer.current is not None:
             return wanted  # The partition will receive nothing more, or some of these records were already returned.
         if buffer.next_offset >= buffer.mapped_end:
             return buffer.size

@@ -246,7 +246,7 @@ def _to_numbers(column: pa.ChunkedArray, kind: ColumnType, nan_is_null: bool) ->
     For example, the rows [1, 2] and [3] of a list column become [array([1, 2]), array([3])].
     """
     name = kind.field.name
-    if column.null_count and not nan_is_null:
+    if column.null_count and not nan_is_null and not is_text_or_bytes(kind.storage):
         raise SchemaMismatch(
             f"Column {name!r} has {column.null_count} nulls, which a tensor of {kind} cannot represent. {_NO_TENSOR}",
             field=name,

@@ -220,6 +220,19 @@ def test_link_with_a_round_trip_of_100_ms_gives_60_megabytes_per_second(start, i
     assert servers.take_for(0.5) * RECORD_BYTES / 0.5 > 60e6
 
 
+def test_paused_partitions_do_not_narrow_the_window_of_a_readable_one(start):
+    servers = start([BACKLOG] * 9, round_trip_s=0.1)
+    servers.set_paused(range(1, 9), True)
+    servers.take_for(0.8)
+    assert servers.take_for(0.2) * RECORD_BYTES / 0.2 > 60e6
+
+
+def test_full_window_counts_as_fetch_min_bytes(start):
+    servers = start([BACKLOG], fetch_min_bytes=MIB, fetch_max_bytes=MIB)
+    for _ in range(10):
+        assert servers.take(10_000)
+
+
 def test_idle_and_frozen_servers_leave_the_credit_to_the_busy_one(start):
     servers = start([0] * 800, 4, round_trip_s=0.1, fetch_max_bytes=8 * MIB)
     servers.withholding.add(FIRST_PORT + 1)
@@ -315,6 +328,17 @@ def test_paused_partitions_lose_their_buffers_when_a_readable_one_needs_the_room
     while servers.take(500):
         pass
     assert servers.returned == dict(enumerate(servers.ends))
+
+
+def test_seek_to_the_start_of_an_exact_batch_fetches_nothing_again(start):
+    servers = start([20 * BATCH_RECORDS])
+    for first in range(0, 900, 180):
+        for _ in range(2):
+            servers.seek(0, first)
+            while (table := servers.core.collector.take_batch(180, ("offset",))) is None:
+                servers.network.advance()
+            assert table["offset"].to_pylist() == list(range(first, first + 180))
+    assert servers.sent[0] <= 20
 
 
 def test_exact_batch_may_exceed_fetch_max_bytes(start):
