@@ -604,7 +604,8 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
         32 << 20,
         byte_size(1024),
         "Maximum amount of data that the consumer prefetches for all of its partitions, in bytes after decompression. "
-        "Each connection can exceed it by 128 KiB and by one batch.",
+        "Each connection can exceed it by 128 KiB and by one batch. The stored batches of the latest result stay in "
+        "memory too, so that a seek can return to them.",
     )
     max_partition_fetch_bytes: int = setting(
         8 << 20,

@@ -108,7 +108,7 @@ class RangeReader(InternalConsumer):
         options: ConsumerOptions = DEFAULT_OPTIONS,
     ) -> None:
         # An automatic reset could move the position out of the range, or into a new topic with the same name.
-        super().__init__(options, settings, auto_offset_reset="none")
+        super().__init__(replace(options, reads_ranges=True), settings, auto_offset_reset="none")
         self._on_missing = on_missing
         self._reads_store = reads_store
         self._is_stopped = False

@@ -14,6 +14,7 @@ from rayqueue import errors
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.network.quotas import BURST_S
+from rayqueue.server.replication.fetch_session import ConsumerSubscription
 from rayqueue.testing import wait_until
 from tests.kafka.support import PRODUCE_VERSION, build_batch, produce_request, request_frame
 from tests.security.support import PASSWORD, TOKEN, SecureEnv, connect
@@ -110,6 +111,25 @@ def test_consumer_is_throttled(env: SecureEnv, kind: str):
             consumer = env.open(closing(confluent_kafka.Consumer(env.kafka_login(user, group_id=group))))
             consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
             assert len(consumer.consume(RECORDS, TIMEOUT)) == RECORDS
+
+
+@pytest.mark.slow
+def test_reads_that_wait_for_the_quota_do_not_share_their_credit(env: SecureEnv, monkeypatch):
+    partitions, read, held = 20, ConsumerSubscription.read, []
+
+    async def count_held_reads(subscription, *arguments):
+        held.append(sum(one.from_disk is not None for one in subscription.session.subscriptions.values()))
+        return await read(subscription, *arguments)
+
+    monkeypatch.setattr(ConsumerSubscription, "read", count_held_reads)
+    topic = unique_name("t")
+    env.admin.create_topic(topic, partitions=partitions)
+    with rayqueue.Producer(**env.superuser) as producer:
+        for partition in range(partitions):
+            producer.produce(topic, bytes(int(SECONDS * RATE) // partitions), partition=partition).result(TIMEOUT)
+    settings = env.login(limited_user(env, consumer_byte_rate=RATE), auto_offset_reset="earliest")
+    take(env.open(rayqueue.Consumer(topic, **settings)), partitions)
+    assert held and not any(held)
 
 
 @pytest.mark.slow

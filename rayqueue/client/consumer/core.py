@@ -602,9 +602,7 @@ class ConsumerCore:
             self.scheduler.wake()
 
     def _rewind(self) -> None:
-        self.subscriptions.settle_messages()
-        for state, offset in self.undelivered.items():
-            state.buffer.position = offset
+        self.subscriptions.restore_positions(self.undelivered)
         self.undelivered = {}
 
     def _recover(self) -> None:
@@ -758,6 +756,7 @@ class ConsumerCore:
     def _move(self, state: TopicPartitionState, start: int | str) -> None:
         """Seeks at the user's request. The stored offset must not cover records that will be read again."""
         self.fetcher.seek(state, start)
+        self._notify()  # The buffer can already have the records, and then no response wakes a waiting poll.
         state.committed_on_revoke = state.has_new_results = self.fetcher.has_lost_results = False
         if start == "earliest":
             state.stored = None

@@ -38,6 +38,7 @@ class FetchBuffer:
         next_offset: The offset of the next record to decode, or -1. A new subscription starts at this offset.
         last_epoch: The leader epoch of the record before `next_offset`, or -1 if it is unknown.
         waiting: The decoded rows between the two offsets.
+        waiting_count: The number of those rows.
         consumed: The fetches before `current`, which a seek can return to. The collector clears this list.
         current: The fetch that contains `next_offset`, or None until `load` has found it.
         decoded: The run of `current` that contains `next_offset`, if the collector has left it here.
@@ -52,6 +53,7 @@ class FetchBuffer:
         self.next_offset = -1
         self.last_epoch = -1
         self.waiting: list[PartitionRows] = []
+        self.waiting_count = 0
         self.current: CompletedFetch | None = None
         self.decoded: DecodedBatches | None = None
         self.size = 0
@@ -100,6 +102,7 @@ class FetchBuffer:
         self.next_offset = -1 if offset is None else offset
         self.last_epoch = last_epoch
         self.waiting = []
+        self.waiting_count = 0
         if self.current is not None:
             self._fetches.appendleft(self.current)
         self._fetches.extendleft(reversed(self.consumed))
@@ -224,13 +227,23 @@ class FetchBuffer:
             self.decoded = None
         if (fetch := self.current) is not None and offset >= fetch.next_offset:
             self.current = None
-            self.consumed.append(fetch)
             self.size -= 0 if fetch.is_mapped else fetch.size
+            self.consumed.append(fetch)
         return self.current is not None or bool(self._fetches) or offset < self.mapped_end
+
+    def add_waiting(self, rows: PartitionRows, leader_epoch: int) -> None:
+        """Lets rows wait for an exact batch. The caller then advances the buffer behind them."""
+        self.waiting_count += len(rows.offsets)
+        self.last_epoch = leader_epoch
+        if self.waiting and self.waiting[-1].try_extend(rows):
+            self.waiting[-1].join_small_batches()
+        else:
+            self.waiting.append(rows)
 
     def take_waiting(self) -> list[PartitionRows]:
         """Returns the waiting rows, and moves the position behind them."""
         rows, self.waiting = self.waiting, []
+        self.waiting_count = 0
         self.position = self.next_offset
         return rows
 

@@ -17,7 +17,9 @@ from collections.abc import Callable
 from operator import length_hint
 from typing import TYPE_CHECKING
 
+import msgspec
 import pyarrow as pa
+from msgspec.structs import astuple
 
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.fetcher import Fetcher
@@ -49,8 +51,14 @@ MAX_DECODED_RUNS = 8
 # A call blocks the client or its event loop, so it stops decoding `value.format` or an exact batch after this time.
 MAX_DECODING_S = 0.05
 
-# A partition, its decoded batches, and the range of their rows that the application may receive next.
-_Rows = tuple[TopicPartitionState, DecodedBatches, int, int]
+
+class _Rows(msgspec.Struct):
+    """The range of rows in a partition's decoded run that the application may receive next."""
+
+    state: TopicPartitionState
+    decoded: DecodedBatches
+    start: int
+    stop: int
 
 
 class FetchCollector:
@@ -135,14 +143,14 @@ class FetchCollector:
             self._take_back()
         if (found := self._next_rows(RUN_BYTES)) is None:
             return None
-        state, decoded, start, stop = found
+        state, decoded, start, stop = astuple(found)
         stop = min(stop, start + self._config.max_poll_records)
         self._begin_result(state, decoded.leader_epoch)
         if stop - start == 1:
             self._taken_records += 1
             self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             return next(decoded.messages(start, stop))
-        self._has_time(state)
+        self._start_turn(state)
         self.messages = iter(list(decoded.messages(start, stop)))
         self._prepared = self._subscriptions.prepare(state, self.messages, decoded.offsets[start:stop])
         return next(self.messages)
@@ -152,7 +160,7 @@ class FetchCollector:
         self._take_back()
         messages: list[Message] = []
         while len(messages) < count and (found := self._next_rows(RUN_BYTES)):
-            state, decoded, start, stop = found
+            state, decoded, start, stop = astuple(found)
             stop = min(stop, start + count - len(messages))
             messages += decoded.messages(start, stop)
             self._begin_result(state, decoded.leader_epoch)
@@ -193,9 +201,11 @@ class FetchCollector:
             found = self._next_rows(min(share, bytes_left), True, columns, schema_key)
             if found is None:
                 break
-            state, decoded, start, stop = found
+            state, decoded, start, stop = astuple(found)
             stop = min(stop, start + rows_left)
-            _append(pieces, decoded.rows(start, stop))
+            rows = decoded.rows(start, stop)
+            if not (pieces and pieces[-1].try_extend(rows)):
+                pieces.append(rows)
             schema_key = decoded.layout.schema_key
             rows_left -= stop - start
             bytes_left -= decoded.size * (stop - start) // len(decoded.offsets)
@@ -235,7 +245,7 @@ class FetchCollector:
                 raise
             if found is None:
                 return None
-            state, decoded, start, stop = found
+            state, decoded, start, stop = astuple(found)
             key = decoded.layout.schema_key
             waiting = state.buffer.waiting
             has_other_rows = bool(waiting) and _schema_key_of(waiting) != key
@@ -243,9 +253,11 @@ class FetchCollector:
                 return self._finish_batch(outdated, columns)
             stop = min(stop, start + size - counts[key])
             self._keep_for_seek(state, decoded.size * (stop - start) // len(decoded.offsets))
-            state.buffer.last_epoch = decoded.leader_epoch
+            rows = decoded.rows(start, stop)
+            if columns is not None and counts[key] + stop - start < size:
+                rows.detach()
             self._waiting[state] = None
-            _append(waiting, decoded.rows(start, stop))
+            state.buffer.add_waiting(rows, decoded.leader_epoch)
             self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             counts[key] += stop - start
             # `_next_rows` can rewind a partition, so the count is confirmed.
@@ -273,7 +285,7 @@ class FetchCollector:
         self._waiting = {state: None for state in self._waiting if state.buffer.waiting}
         counts: Counter[bytes] = Counter()
         for state in self._waiting:
-            counts[_schema_key_of(state.buffer.waiting)] += sum(len(rows.offsets) for rows in state.buffer.waiting)
+            counts[_schema_key_of(state.buffer.waiting)] += state.buffer.waiting_count
         return counts
 
     def _outdated_schema_key(self) -> bytes | None:
@@ -320,19 +332,18 @@ class FetchCollector:
         # A partition without a subscription keeps its place, because `Fetcher.next_fetch` lets it subscribe again.
         if is_subscribed and not has_batches:
             self.ready.pop(state, None)
-        elif state.buffer.decoded is not None and self._has_time(state):
+        elif state.buffer.decoded is not None and self._scheduler.now() < self._start_turn(state):
             return
         elif state in self.ready:
             self.ready.move_to_end(state)
         self._turn = None
 
-    def _has_time(self, state: TopicPartitionState) -> bool:
-        """Returns whether a partition's turn may continue. The first call of a turn starts its time."""
-        now = self._scheduler.now()
+    def _start_turn(self, state: TopicPartitionState) -> float:
+        """Starts a partition's turn unless it is running, and returns the time at which it ends."""
         if self._turn is not state:
             self._turn = state
-            self._turn_deadline = now + MAX_TURN_S
-        return now < self._turn_deadline
+            self._turn_deadline = self._scheduler.now() + MAX_TURN_S
+        return self._turn_deadline
 
     def _next_rows(
         self,
@@ -367,9 +378,9 @@ class FetchCollector:
                 skipped += 1
             elif (found := self._decode(state, decoder, max_bytes, as_table, columns)) is None:
                 del ready[state]  # The fetcher adds the partition again when it has something new.
-            elif found[2] < found[3]:
+            elif found.start < found.stop:
                 # If the columns of decoded values have grown, these records start the next table.
-                return found if schema_key is None or schema_key == found[1].layout.schema_key else None
+                return found if schema_key is None or schema_key == found.decoded.layout.schema_key else None
         return None
 
     def _run_bytes(self, rows: int) -> int:
@@ -451,7 +462,7 @@ class FetchCollector:
             decoded = values
             start = bisect_left(values.offsets, position)
             stop = len(values.offsets) if end is None else bisect_left(values.offsets, end)
-        return state, decoded, start, stop
+        return _Rows(state, decoded, start, stop)
 
     def _drop_oldest_run(self) -> None:
         """Limits the number of decoded runs. The stored batches stay in their buffer."""
@@ -503,11 +514,6 @@ class FetchCollector:
             timer = self._scheduler.call_later(config.fetch_max_wait_ms / 1000, self._on_change)
             self._min_bytes_deadline = timer.deadline
         return now >= self._min_bytes_deadline
-
-
-def _append(pieces: list[PartitionRows], rows: PartitionRows) -> None:
-    if not (pieces and pieces[-1].try_extend(rows)):
-        pieces.append(rows)
 
 
 def _schema_key_of(pieces: list[PartitionRows]) -> bytes:

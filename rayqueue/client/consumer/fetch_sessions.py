@@ -58,8 +58,8 @@ MAX_PIECE_BYTES = 1 << 20
 MAX_RESERVE_BYTES = 128 << 10
 # The credit of a session without a backlog. The sessions share a quarter of `fetch.max.bytes` for it.
 MAX_IDLE_CREDIT_BYTES = 1 << 20
-# A small part is copied out of a response with several parts, so that it does not keep all of them in memory.
-MAX_COPIED_PART_BYTES = 64 << 10
+# A part is copied if its response is this many times as large, so that it does not keep that response in memory.
+MAX_RESPONSE_RATIO = 8
 
 
 class FetchSessionHandler:
@@ -164,7 +164,8 @@ class FetchSessions:
         self._max_bytes = config.fetch_max_bytes
         self._reserve = min(MAX_RESERVE_BYTES, self._max_bytes // 4)
         self._max_window = min(config.max_partition_fetch_bytes, self._max_bytes // 2)
-        self._idle_credit = self._piece_bytes = self._reserve
+        self._idle_credit = self._reserve  # It depends on the number of sessions.
+        self._piece_bytes = self._reserve  # It follows the size of the application's latest reads.
         self._buffered_bytes = 0  # This includes the buffers of sessions that have closed.
         self._busy: set[FetchSubscription] = set()  # These have buffered batches that can be read, or a demand.
         self._blocked: set[FetchSubscription] = set()  # These have buffered batches that cannot be read now.
@@ -196,7 +197,7 @@ class FetchSessions:
         return info is not None and endpoint in info.followers
 
     def subscribe(self, state: TopicPartitionState, endpoint: Endpoint, request: FetchPartition) -> None:
-        """Gives a subscription an id, and queues it for `send_changes`.
+        """Gives a subscription an id, and queues it for `send_changes`. Without a credit, its window starts small.
 
         If the session is not open yet, the listener's `on_open` receives the partition later instead.
         """
@@ -207,7 +208,8 @@ class FetchSessions:
         self.update_credit(state)  # This ends the account of the previous subscription.
         request.subscription = next(self._subscription_ids)
         request.mapped = request.mapped and bool(session.data_directory)
-        request.credit = min(max(INITIAL_WINDOW_BYTES, self._config.fetch_min_bytes), self._max_window)
+        wanted = max(request.credit or INITIAL_WINDOW_BYTES, self._config.fetch_min_bytes)
+        request.credit = min(wanted, self._max_window)
         subscription = FetchSubscription(state, session, request)
         self._subscriptions[state] = session.subscriptions[request.subscription] = subscription
         session.to_add.append(request)
@@ -267,8 +269,12 @@ class FetchSessions:
                 demand = state.buffer.missing_bytes(end, subscription.credit)
         session.demand += demand - subscription.demand
         subscription.demand = demand
-        (self._busy.add if demand or (size and is_readable) else self._busy.discard)(subscription)
-        (self._blocked.add if size and not is_readable else self._blocked.discard)(subscription)
+        self._busy.discard(subscription)
+        self._blocked.discard(subscription)
+        if size and not is_readable:
+            self._blocked.add(subscription)
+        elif size or demand:
+            self._busy.add(subscription)
         if not (size or subscription.is_active):
             del self._subscriptions[state]
 
@@ -294,7 +300,11 @@ class FetchSessions:
             to_grant[subscription.request.subscription] = to_grant.get(subscription.request.subscription, 0) + credit
 
     def _grant_credit(self) -> None:
-        """Divides the free room among the sessions that wait for it, and sends their changes."""
+        """Divides the free room among the sessions that wait for it, and sends their changes.
+
+        For example, the limit is 32 MiB, and two sessions each have 14 MiB buffered and 1 MiB of credit. Their reserves
+        do not count, so the room is 2.25 MiB. The first session that waits gets all of it, and the other one is next.
+        """
         sessions = self._sessions.values()
         reserve = self._reserve
         self._idle_credit = max(reserve, min(MAX_IDLE_CREDIT_BYTES, self._max_bytes // 4 // max(1, len(sessions))))
@@ -312,15 +322,18 @@ class FetchSessions:
             wanted = self._idle_credit + min(session.demand, max_demand) - held
             free_reserve = max(0, reserve - session.buffered_bytes - held)
             credit = min(wanted, free_reserve + max(0, room))
-            is_enough = credit >= (min(wanted, self._piece_bytes) if session.buffered_bytes else reserve)
-            if is_enough or wanted < reserve:
-                del self._short[session]
-            if is_enough and wanted >= reserve:
+            smallest_grant = min(wanted, self._piece_bytes) if session.buffered_bytes else reserve
+            has_enough = wanted < reserve
+            if not has_enough and credit >= smallest_grant:
                 room -= credit - free_reserve
+                del self._short[session]
                 if wanted - credit >= reserve:
                     self._short[session] = None  # Its next turn comes after those of the other sessions.
-                self._send_changes(session, held + credit - session.credit)
-            elif session.to_grant or session.to_add or session.to_remove:
+                self._send_changes(session, held + credit - session.credit)  # This includes the debt of a large batch.
+                continue
+            if has_enough:
+                del self._short[session]
+            if session.to_grant or session.to_add or session.to_remove:
                 self._send_changes(session, 0)
         if self._blocked and self.partition_to_evict() is not None:
             self._listener.on_crowded()
@@ -351,6 +364,7 @@ class FetchSessions:
 
     def _on_response(self, session: FetchSessionHandler, response: FetchResponse, buffers: Sequence[Buffer]) -> None:
         session.awaits_response = False
+        response_bytes = sum(map(len, buffers))
         for index, part in enumerate(response.parts):
             session.credit -= part.cost
             subscription = session.subscriptions.get(part.subscription)
@@ -365,7 +379,7 @@ class FetchSessions:
             if part.entries:
                 if index >= len(buffers):
                     raise ProtocolError("A fetch response has fewer buffers than parts with batches.")
-                is_small_share = len(buffers) > 1 and part.cost <= MAX_COPIED_PART_BYTES
+                is_small_share = MAX_RESPONSE_RATIO * len(buffers[index]) < response_bytes
                 data = bytes(buffers[index]) if is_small_share else buffers[index]
             self._listener.on_part(subscription, part, data)
             self.update_credit(subscription.state)

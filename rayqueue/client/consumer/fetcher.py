@@ -133,6 +133,7 @@ class Fetcher:
         self._config = config
         self._out_of_range_reset = options.out_of_range_reset or config.auto_offset_reset
         self._on_deleted = options.on_deleted
+        self._reads_ranges = options.reads_ranges
         self._subscriptions = subscriptions
         self._watermarks_only = options.watermarks_only
         # Without records, a new watermark is what the caller waits for.
@@ -224,10 +225,10 @@ class Fetcher:
         """Sets the offset at which the partition stops returning records, or None for no limit."""
         previous, state.end = state.end, end
         self.rewind(state)
-        if previous is None:
+        if previous is None and not self._reads_ranges:
             self._refresh(state)
         else:
-            self.restart(state)  # The subscription may end at the previous limit.
+            self.restart(state)  # The subscription may end at the previous limit, or have a small window.
 
     def restart(self, state: TopicPartitionState) -> None:
         """Ends a partition's subscription. If it is still fetchable, it subscribes again when its buffer is empty."""
@@ -463,6 +464,8 @@ class Fetcher:
             state.buffer.last_epoch,
             self._expected_mask(state.layout),
         )
+        if self._reads_ranges and state.end is not None:
+            request.credit = self._config.max_partition_fetch_bytes
         self._sessions.subscribe(state, replica, request)
 
     def _expected_mask(self, layout: TopicLayout) -> bytes:

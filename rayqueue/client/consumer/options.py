@@ -17,6 +17,7 @@ class ConsumerOptions:
             `decoding` as a keyword argument. The default is a `TopicLayout` that follows `allow.pickle`.
         out_of_range_reset: Replaces `auto.offset.reset` for a position that is outside its log.
         watermarks_only: Whether to follow the high watermarks without fetching records.
+        reads_ranges: Whether the consumer wants all records up to each end at once. Prefetching then starts large.
         is_supervised: Whether another process renews the member's session while a call holds the GIL. The member then
             keeps its partitions until the coordinator rejects it, so it must write only in transactions.
         on_deleted: Called with a partition's number and the deleted offsets that a reset of its position skips.
@@ -28,6 +29,7 @@ class ConsumerOptions:
     create_layout: Callable[..., TopicLayout] | None = None
     out_of_range_reset: str | None = None
     watermarks_only: bool = False
+    reads_ranges: bool = False
     is_supervised: bool = False
     on_deleted: Callable[[int, range], None] | None = None
     columns: tuple[str, ...] | None = None

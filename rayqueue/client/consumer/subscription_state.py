@@ -306,6 +306,12 @@ class SubscriptionState:
             prepared.state.buffer.advance(prepared.position)
             prepared.state.prepared = self._prepared = None
 
+    def restore_positions(self, positions: Mapping[TopicPartitionState, int]) -> None:
+        """Moves positions back after an interrupt. The buffers are invalid until `Fetcher.recover` has run."""
+        self.settle_messages()
+        for state, offset in positions.items():
+            state.buffer.position = offset
+
     def record_explicit_commit(self, state: TopicPartitionState, offset: int, result: object) -> None:
         """Notes that the user has committed `offset` while `result` was the value of `returned`."""
         state.explicit_commit = offset

@@ -37,6 +37,8 @@ DEFAULT_TABLE_SCHEMA = pa.schema(
 CONVERSION_ERRORS = (pa.ArrowException, ArithmeticError, ValueError, KeyError, TypeError)
 
 _MIN_CACHED_ROWS = 1024
+_JOINED_BATCHES = 32
+_MAX_JOINED_BYTES = 1 << 20
 _MAX_UNORDERED_CATEGORIES_BYTES = 16 * 1024
 
 
@@ -306,6 +308,17 @@ class PartitionRows:
         """Returns the rows that follow the first `count`."""
         batches = pa.Table.from_batches(self.batches).slice(count).to_batches()
         return PartitionRows(self.layout, self.partition, self.timestamp_type, batches, self.offsets[count:])
+
+    def detach(self) -> None:
+        """Copies the rows, so that they no longer keep the other columns of their stored batches in memory."""
+        # Arrow would return a single batch without a copy.
+        self.batches = [pa.concat_batches([batch, batch.slice(0, 0)]) for batch in self.batches]
+
+    def join_small_batches(self) -> None:
+        """Joins the last batches if they are many and small, as they are after records have arrived one at a time."""
+        last = self.batches[-_JOINED_BATCHES:]
+        if not len(self.batches) % _JOINED_BATCHES and sum(batch.nbytes for batch in last) <= _MAX_JOINED_BYTES:
+            self.batches[-_JOINED_BATCHES:] = [pa.concat_batches(last)]
 
     def try_extend(self, other: PartitionRows) -> bool:
         """Appends rows that directly follow these, so that the computed columns are built only once."""

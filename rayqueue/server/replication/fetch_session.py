@@ -125,7 +125,10 @@ class PartitionSubscription(ABC):
 
     @abstractmethod
     def part(self, batches: LogSlice | None) -> Any:
-        """Returns the part for these batches. Without batches, returns None if the watermarks have not changed."""
+        """Returns the part for these batches. Without batches, returns None if the watermarks have not changed.
+
+        The caller must send the part. One that lets a consumer read the files also moves the subscription behind them.
+        """
 
     @abstractmethod
     def error_part(self, error: RayQueueError) -> Any:
@@ -258,7 +261,9 @@ class FetchSession(Generic[S]):
         if self.ready or not connection.writable:
             self.context.defer(self.context.sends, self.send)
         # The socket has enough bytes for the duration of a read, so a slow reader need not hold a second response.
-        if self._behind and self._reading is None and self.credit > 0 and connection.writable:
+        # A read whose batches wait for the quota has not used its credit yet, so the next read must wait too.
+        may_read = self._reading is None and not self._over_quota
+        if self._behind and may_read and self.credit > 0 and connection.writable:
             self._reading = next(iter(self._behind))
             del self._behind[self._reading]
             self.context.spawn(self._read_from_disk(self._reading))
@@ -351,6 +356,7 @@ class FetchSession(Generic[S]):
             subscription.batch_bytes = max(1, batches.decompressed_size * ENTRY_SIZE // len(batches.entries))
             if throttle is not None:
                 throttle.take(len(batches.data))
+            self.ready = {subscription: None} | self.ready  # It comes first, so that no other one uses its credit.
             subscription.wake()
         elif subscription.active:
             # The throttle is exhausted, or the batch at this offset is not wholly below the limit yet.

@@ -118,11 +118,12 @@ class Model:
     def take_exact_batch(self) -> None:
         """Takes a batch. If there are too few records, it leaves the rows waiting for the next step."""
         size = self.rng.choice([1, 7, 64, 500])
+        columns = self.rng.choice([None, None, ["partition", "offset", "n"]])
         if size > self.readable_count():
-            take = self.consumer._core.table_taker(None, None, size)
+            take = self.consumer._core.table_taker(None, columns, size)
             table = self.consumer._read(take, 0.02)
         else:
-            table = next(self.consumer.iter_batches(batch_size=size))
+            table = next(self.consumer.iter_batches(columns=columns, batch_size=size))
         if table is not None:
             precedes_change = f"column_{self.columns}" not in table.column_names and self.columns
             assert table.num_rows == size or precedes_change

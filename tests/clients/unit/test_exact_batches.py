@@ -29,7 +29,7 @@ def wait_for_waiting_rows(consumer: Consumer | aio.Consumer, count: int) -> None
 
     def waiting() -> int:
         states = list(consumer._core.subscriptions.assignment.values())
-        return sum(len(rows.offsets) for state in states for rows in state.buffer.waiting)
+        return sum(state.buffer.waiting_count for state in states)
 
     wait_until(lambda: waiting() == count, TIMEOUT, f"{count} waiting rows")
 
@@ -122,6 +122,34 @@ def test_topic_with_too_few_rows_does_not_block_one_with_another_schema(env: Env
     assert [next(batches)["text"].to_pylist() for _ in range(2)] == [["a", "b"], ["c", "d"]]
     env.write_table(quiet, pa.table({"n": [1]}))
     assert next(batches)["n"].to_pylist() == [0, 1]
+
+
+def test_waiting_rows_of_selected_columns_do_not_keep_the_other_columns(env: Env):
+    topic = env.topic(schema={"label": int, "image": bytes})
+    for label in range(60):
+        env.write_table(topic, pa.table({"label": [label], "image": [bytes(200_000)]}))
+    consumer = env.consumer(topic, mapped_reads=False, fetch_max_bytes=1 << 20)
+    before = pa.total_allocated_bytes()
+    with ThreadPoolExecutor(1) as pool:
+        batch = pool.submit(next, consumer.iter_batches(columns=["label"], batch_size=61))
+        wait_for_waiting_rows(consumer, 60)
+        held = pa.total_allocated_bytes() - before
+        env.write_table(topic, pa.table({"label": [60], "image": [b""]}))
+        assert batch.result(TIMEOUT)["label"].to_pylist() == list(range(61))
+    assert held < 4 << 20
+
+
+def test_records_that_arrive_one_at_a_time_are_joined(env: Env):
+    topic = env.topic()
+    consumer = env.consumer(topic)
+    with ThreadPoolExecutor(1) as pool:
+        batch = pool.submit(next, consumer.iter_batches(batch_size=70))
+        for number in range(70):
+            wait_for_waiting_rows(consumer, number)
+            env.fill(topic, 1, start=number, **({"key": "k"} if number % 9 == 8 else {}))
+        table = batch.result(TIMEOUT)
+    assert table["value"].to_pylist() == [b"%d" % number for number in range(70)]
+    assert table["value"].num_chunks < 32
 
 
 def test_decoded_values_come_in_exact_batches(env: Env):

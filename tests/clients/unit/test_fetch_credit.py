@@ -15,6 +15,7 @@ from rayqueue.client.consumer.completed_fetch import DecodedBatches
 from rayqueue.client.consumer.core import ConsumerCore
 from rayqueue.client.consumer.fetch_collector import MAX_DECODED_RUNS
 from rayqueue.client.consumer.fetch_sessions import INITIAL_WINDOW_BYTES, MAX_RESERVE_BYTES
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.config.clients import ConsumerConfig
 from rayqueue.format.batch_header import pack_entry
 from rayqueue.format.schema.schema_changes import UNTYPED
@@ -65,7 +66,13 @@ class Servers:
     """
 
     def __init__(
-        self, ends: list[int], servers: int = 1, is_old: bool = False, round_trip_s: float = 0.0, **settings: Any
+        self,
+        ends: list[int],
+        servers: int = 1,
+        is_old: bool = False,
+        round_trip_s: float = 0.0,
+        options: ConsumerOptions = DEFAULT_OPTIONS,
+        **settings: Any,
     ) -> None:
         self.ends = ends
         self.sent: Counter[int] = Counter()
@@ -78,7 +85,7 @@ class Servers:
         config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
         self.network = FakeNetwork(config)
         self.network.servers = {1: self._describe} | {FIRST_PORT + one: self._receive for one in range(servers)}
-        self.core = ConsumerCore(self.network.metadata, config, lambda: None)
+        self.core = ConsumerCore(self.network.metadata, config, lambda: None, options=options)
 
     def start(self) -> Servers:
         partitions = [TopicPartition("t", number, 0) for number in range(len(self.ends))]
@@ -204,6 +211,13 @@ def test_fetch_max_bytes_bounds_all_connections_together(start, is_old: bool, pa
 
 def test_prefetching_starts_small(start):
     assert start([BACKLOG]).unread_bytes < INITIAL_WINDOW_BYTES + BATCH_BYTES
+
+
+def test_reader_of_ranges_starts_with_its_whole_window(start):
+    servers = start([BACKLOG], options=ConsumerOptions(reads_ranges=True))
+    servers.network.run(servers.core.set_ends({("t", 0): BACKLOG}, "token"))
+    servers.take(2 * BATCH_RECORDS + 1)
+    assert servers.unread_bytes > 7 * MIB
 
 
 def test_window_stops_growing_when_the_application_does_not_wait(start):
