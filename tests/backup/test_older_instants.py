@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from datetime import UTC, datetime, timedelta
@@ -44,6 +45,11 @@ def replace_newest_backups(cluster: InProcessCluster) -> None:
     for _ in range(3):
         write(cluster, b"later", topic="other")
         back_up(cluster)
+
+
+def count_parquet_files(site: TieredSite) -> int:
+    """Counts the tiered files. Unlike `Path.rglob`, `os.walk` skips a directory that the cluster has just deleted."""
+    return sum(name.endswith(".parquet") for _, _, names in os.walk(site.history) for name in names)
 
 
 def damage(site: TieredSite, topic: str) -> None:
@@ -175,7 +181,7 @@ def test_older_instant_keeps_only_its_tiered_files(site: TieredSite, monkeypatch
             tuesday.admin.delete_records({(TOPIC, 0): value})
             upload(tuesday, value)
             tuesday.admin.create_backup()
-        wait_until(lambda: len(list(site.history.rglob("*.parquet"))) <= 7, TIMEOUT)
+        wait_until(lambda: count_parquet_files(site) <= 7, TIMEOUT)
         tuesday.admin.delete_topic(TOPIC)
         replace_newest_backups(tuesday.cluster)
 
@@ -184,7 +190,7 @@ def test_older_instant_keeps_only_its_tiered_files(site: TieredSite, monkeypatch
             assert copy.read_numbers(TOPIC) == [0, 1]
 
         tuesday.admin.alter_cluster_config({"backup.retention.ms": 0, "backup.interval.ms": 100})
-        wait_until(lambda: not list(site.history.rglob("*.parquet")), TIMEOUT)
+        wait_until(lambda: not count_parquet_files(site), TIMEOUT)
 
 
 @pytest.mark.slow
