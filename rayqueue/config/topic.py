@@ -29,6 +29,8 @@ PARTITIONERS = ("default", "round_robin", "hash", "sticky")
 BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
+# The feature level from which replicas compress their segments, and the backup compresses its slices.
+SEGMENT_COMPRESSION_LEVEL = 5
 QUEUE_FORMAT = "queue.format"
 WAIT_FOR_STAGES = "retention.wait.for.stages"
 ITEM_FORMATS = ("pickle", "json", "bytes")
@@ -39,7 +41,7 @@ QUEUE_SETTINGS = frozenset({"queue.enable", "queue.max.size", "queue.expiration.
 # The topic settings that Kafka does not have.
 NATIVE_SETTINGS = frozenset(
     {"retention.records", "partitioner", "partition.by", "schema.validation", "remote.upload.interval.ms"}
-    | {"iceberg.enable", "iceberg.snapshot.retention.ms"}
+    | {"iceberg.enable", "iceberg.snapshot.retention.ms", "segment.compression"}
     | QUEUE_SETTINGS
 )
 # The value with which a limit of the local retention equals that of the total retention.
@@ -151,6 +153,14 @@ class TopicConfig(Config, kind="topic"):
     )
     segment_ms: int = setting(
         7 * 24 * 3600 * 1000, milliseconds(1), "Age at which the log starts a new segment, in milliseconds."
+    )
+    segment_compression: str = setting(
+        "zstd",
+        one_of("zstd", "none"),
+        "Whether each replica compresses its closed segments of small batches in the background, and whether the "
+        "backup compresses such batches. The values are zstd and none. With none, segments that are already "
+        "compressed stay compressed. Compression starts at feature level 5.",
+        level=SEGMENT_COMPRESSION_LEVEL,
     )
     min_insync_replicas: int = setting(
         1,

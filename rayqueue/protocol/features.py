@@ -5,7 +5,8 @@ higher level, so every release that supports the cluster's level can read everyt
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
 This release needs level 4, which release 0.5 has added. A metadata log can still begin at a lower level, and everything
-that was written at that level stays readable. This release adds no level.
+that was written at that level stays readable. This release adds level 5, at which replicas compress their closed
+segments and the backup compresses its slices.
 """
 
 # Decision: A start and a recovery of the quorum check the level in the most advanced metadata log before they change
@@ -67,4 +68,4 @@ class Release(FrozenApiMessage, frozen=True):
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=4, max_level=4)
+THIS_RELEASE = Release(__version__, min_level=4, max_level=5)
