@@ -35,15 +35,16 @@ T = TypeVar("T")
 _PARTITION_DIRECTORY = re.compile(r"(?P<topic>.+)-[0-9a-f]{32}-(?P<partition>\d+)")
 # A quarantine, the original files of a salvaged log, or a log that is being deleted.
 _SET_ASIDE_DIRECTORY = re.compile(_PARTITION_DIRECTORY.pattern + r"\.[a-z0-9.-]+")
-_SEGMENT_FILE = re.compile(r"\d+\.arrow")
+_SEGMENT_FILE = re.compile(r"\d+\.arrow(\.zst)?")
 
 
 @click.group("log")
 def log_commands() -> None:
     """Inspect, verify and salvage log files on disk.
 
-    These commands do not need a running cluster. For dump and verify, PATH is a segment file (.arrow), the directory of
-    a partition, or any directory above it, such as the data directory.
+    These commands do not need a running cluster. For dump and verify, PATH is a segment file (.arrow or .arrow.zst),
+    the directory of a partition, or any directory above it, such as the data directory. Positions in a compressed file
+    count its plain bytes.
     """
 
 
@@ -244,7 +245,7 @@ def verify(path: Path, as_json: bool) -> None:
     with progress_bar("Verifying bytes", total_bytes) as advance:
         for report in _read_logs(logs, verify_log):
             reports.append(report)
-            advance(report.size)
+            advance(report.stored_size)
     problems = sum(len(report.problems) for report in reports)
     records = sum(report.records for report in reports)
     if as_json:
@@ -263,10 +264,11 @@ def verify(path: Path, as_json: bool) -> None:
 
 def _print_segment(report: SegmentReport) -> None:
     result = click.style("fail", fg="red") if report.problems else click.style("ok  ", fg="green")
+    on_disk = "" if report.stored_size == report.size else f" ({output.size_text(report.stored_size)} on disk)"
     output.write(
         f"{result}  {report.path}: start offset {report.base_offset}, end offset {report.next_offset}, "
         f"{output.count_text(report.records, 'record')} in {output.count_text(report.batches, 'batch')}, "
-        f"{output.size_text(report.size)}, {'closed' if report.closed else 'open'}"
+        f"{output.size_text(report.size)}{on_disk}, {'closed' if report.closed else 'open'}"
         + (f", schema version {report.schema_version}" if report.schema_version else "")
     )
     for problem in report.problems:
@@ -274,8 +276,7 @@ def _print_segment(report: SegmentReport) -> None:
 
 
 def _segment_json(report: SegmentReport) -> dict[str, Any]:
-    fields = ("path", "base_offset", "next_offset", "batches", "records", "size", "closed", "schema_version")
-    return {**{name: getattr(report, name) for name in fields}, "problems": [p._asdict() for p in report.problems]}
+    return {**vars(report), "problems": [p._asdict() for p in report.problems]}
 
 
 @log_commands.command()
@@ -386,11 +387,11 @@ def _find_logs(path: Path) -> list[Path]:
 
 
 def _segments(log: Path) -> list[Path]:
-    return [log] if log.is_file() else sorted(log.glob("[0-9]*.arrow"))
+    return [log] if log.is_file() else sorted(path for path in log.glob("[0-9]*") if _SEGMENT_FILE.fullmatch(path.name))
 
 
 def _file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except FileNotFoundError:
-        return 0  # Retention deleted the segment after it was listed.
+        return 0  # The broker has deleted or compressed the segment since it was listed.

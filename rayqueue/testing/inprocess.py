@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import errno
-import glob
 import re
 import shutil
 import threading
@@ -33,6 +32,9 @@ from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.config.settings import to_text
 from rayqueue.errors import NotController, RequestTimeout
 from rayqueue.format.ipc import PREFIX
+from rayqueue.format.log.checkpoint import offset_path
+from rayqueue.format.log.segment import DATA_SUFFIX
+from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
 from rayqueue.format.tiered.retries import retrying
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
@@ -450,16 +452,22 @@ class InProcessCluster:
     def segment_files(self, broker_id: int, topic: str, partition: int = 0) -> list[Path]:
         """Returns the segment files of a broker's replica, oldest first.
 
-        Each file is an Arrow IPC stream. The list is empty if the broker stores nothing for the partition.
+        Each file is an Arrow IPC stream. A name that ends with `.zst` is that of a compressed segment, which
+        `pyarrow.input_stream` can read. The list is empty if the broker stores nothing for the partition.
         """
         directories = self._partition_directories(broker_id, topic, partition)
-        # `Path.glob` would fail if the broker deleted a directory in the meantime.
-        return sorted(
-            directory / name for directory in directories for name in glob.glob("*.arrow", root_dir=directory)
-        )
+        files = OsFiles()
+        return [
+            Path(SegmentFile.find(files, offset_path(str(directory), base, DATA_SUFFIX)).path)
+            for directory in sorted(directories)
+            for base in segment_offsets(files.list_directory(str(directory)) or [], DATA_SUFFIX)
+        ]
 
     def corrupt_record(self, broker_id: int, topic: str, partition: int = 0, *, offset: int) -> None:
         """Flips one bit on a broker's disk, in the batch that contains the record at `offset`.
+
+        A compressed segment has no bit that belongs to one batch. Its frame that contains the batch becomes unreadable
+        instead, which affects the neighbouring batches too.
 
         Raises:
             ValueError: The broker does not store that offset.
@@ -471,10 +479,13 @@ class InProcessCluster:
                 if isinstance(batch, inspection.Problem):
                     continue
                 if batch.header.base_offset <= offset <= batch.header.last_offset:
-                    _, metadata_length = PREFIX.unpack(files.read(path, batch.position, PREFIX.size))
-                    middle_of_body = batch.position + (PREFIX.size + metadata_length + batch.length) // 2
-                    (byte,) = files.read(path, middle_of_body, 1)
-                    files.overwrite(path, middle_of_body, bytes([byte ^ 1]))
+                    file = SegmentFile.find(files, path.removesuffix(COMPRESSED_SUFFIX))
+                    _, metadata_length = PREFIX.unpack(file.read(batch.position, PREFIX.size))
+                    position = batch.position + (PREFIX.size + metadata_length + batch.length) // 2
+                    if file.compressed is not None:
+                        position = file.compressed.frame_start(position)
+                    (byte,) = files.read(file.path, position, 1)
+                    files.overwrite(file.path, position, bytes([byte ^ 1]))
                     return
         raise ValueError(f"Broker {broker_id} does not store offset {offset} of {topic}-{partition}.")
 

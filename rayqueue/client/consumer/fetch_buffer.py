@@ -153,6 +153,16 @@ class FetchBuffer:
         self._mapped_log = self._aborted = None
         self.mapped_end = -1
 
+    @property
+    def _is_copying(self) -> bool:
+        return self._mapped_log is not None and self._mapped_log.is_copying
+
+    def drop_run(self) -> None:
+        """Frees the decoded run, and its batches if they were decompressed from the files."""
+        self.decoded = None
+        if self._is_copying and self.current is not None and self.current.is_mapped:
+            self.current = None
+
     def release_files(self) -> None:
         """Releases the mapping until the next read, so that a deleted segment frees its disk space."""
         if any(fetch.is_mapped for fetch in self.consumed):
@@ -162,6 +172,8 @@ class FetchBuffer:
 
     def read_mapped(self, offset: int, max_bytes: int, log_start: int) -> CompletedFetch:
         """Returns mapped batches from an offset below `mapped_end`, up to the next batches that are in memory.
+
+        The batches of a compressed segment take private memory. They are therefore read for one run at a time.
 
         Raises:
             OffsetOutOfRange: The files do not have the offset.
@@ -173,7 +185,7 @@ class FetchBuffer:
         if self._fetches and self._fetches[0].base_offset > offset:
             limit = min(limit, self._fetches[0].base_offset)
         is_deleted = offset < log_start  # The files may still contain records that were deleted.
-        if is_deleted or (found := self._mapped_log.read(offset, max_bytes, limit)) is None:
+        if is_deleted or (found := self._mapped_log.read(offset, max_bytes, limit, self.turn_bytes)) is None:
             raise OffsetOutOfRange(f"The mapped files do not have offset {offset}.")
         fetch = CompletedFetch(found.data, found.entries, found.decompressed_size, self._check_crcs, True)
         self.mapped_batch_bytes = fetch.size * ENTRY_SIZE // len(found.entries)
@@ -189,7 +201,7 @@ class FetchBuffer:
         It raises the errors of `read_mapped`.
         """
         limit = self.mapped_end if end is None else min(self.mapped_end, end)
-        if not self._fetches and fetch.next_offset < limit:
+        if not self._fetches and fetch.next_offset < limit and not self._is_copying:
             following = self.read_mapped(fetch.next_offset, max_bytes, 0)
             self._fetches.append(following)
             following.verify_ahead(run)

@@ -417,7 +417,10 @@ class FetchCollector:
             fetcher.discard(state)  # Records beyond the end would keep credit that other partitions need.
             return None
         if (fetch := buffer.current) is None:
-            mapped_bytes = self._mapped_bytes(state, max_bytes) if position < buffer.mapped_end else 0
+            mapped_bytes = 0
+            if position < buffer.mapped_end:
+                mapped_bytes = self._mapped_bytes(state, max_bytes)
+                buffer.turn_bytes = max_bytes
             if (fetch := fetcher.next_fetch(state, mapped_bytes)) is None:
                 return None
             self.taken_bytes += fetch.stored_size
@@ -465,12 +468,12 @@ class FetchCollector:
         return _Rows(state, decoded, start, stop)
 
     def _drop_oldest_run(self) -> None:
-        """Limits the number of decoded runs. The stored batches stay in their buffer."""
+        """Limits the number of decoded runs. The received batches stay in their buffer."""
         self._decoded_runs = {state: None for state in self._decoded_runs if state.buffer.decoded is not None}
         if len(self._decoded_runs) > MAX_DECODED_RUNS:
             oldest = next(iter(self._decoded_runs))
             del self._decoded_runs[oldest]
-            oldest.buffer.decoded = None
+            oldest.buffer.drop_run()
 
     def _decode_values(
         self,

@@ -3,6 +3,8 @@
 The consumer maps the data files and reads the index files. The replica sends it the directory, the log's generation and
 the high watermark. The replica writes each batch before its index entry and never shortens a data file below a
 published batch, so the consumer can safely access every batch that it finds in the index.
+
+The batches of a compressed segment are decompressed into the consumer's own memory instead.
 """
 
 # Decision: While the application works on a table from a mapped segment, the consumer's callback thread verifies the
@@ -12,18 +14,21 @@ published batch, so the consumer can safely access every batch that it finds in 
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import mmap
 import os
+import sys
 from bisect import bisect_right
 
 import pyarrow as pa
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError, UnsupportedVersion
-from rayqueue.format.batch_header import ENTRY_SIZE, BatchLayout
-from rayqueue.format.log.checkpoint import named_offsets, read_checkpoint
+from rayqueue.format.batch_header import ENTRY_SIZE
+from rayqueue.format.log.checkpoint import read_checkpoint
 from rayqueue.format.log.segment import DATA_SUFFIX, CorruptIndex, LogSlice, Segment
+from rayqueue.format.log.segment_file import segment_offsets
 
 _MIN_MAPPING_BYTES = 16 << 20
 
@@ -86,8 +91,15 @@ class MappedLog:
         self._data = pa.py_buffer(b"")
         self._inode = 0
 
-    def read(self, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
+    @property
+    def is_copying(self) -> bool:
+        """Whether the latest read has returned decompressed bytes, which take the memory of this process."""
+        return self._segment is not None and self._segment.data_file.is_compressed
+
+    def read(self, offset: int, max_bytes: int, limit: int, max_copied_bytes: int = sys.maxsize) -> LogSlice | None:
         """Returns batches like `Log.read`. Their data is a buffer in the mapping, which it keeps alive.
+
+        The data of a compressed segment is a copy, to which `max_copied_bytes` applies in addition to `max_bytes`.
 
         Raises:
             OffsetOutOfRange: The records were deleted.
@@ -96,24 +108,33 @@ class MappedLog:
         """
         if offset >= limit:
             return None
+
+        def read_from(segment: Segment) -> LogSlice | None:
+            segment.index = (segment.index_file.size() // ENTRY_SIZE, b"")
+            size = min(max_bytes, max_copied_bytes) if self.is_copying else max_bytes
+            return segment.read(offset, size, limit, self._slice)
+
         if self._segment is not None and offset >= self._segment.base_offset:
             try:
-                return self._read(self._segment, offset, max_bytes, limit)
+                return read_from(self._segment)
             except (CorruptIndex, _SegmentChanged, OSError):
-                self._segment = None  # The offset is in the next segment, or this one was compacted or deleted.
+                self._segment = None  # The offset is in the next segment, or this one was replaced or deleted.
         try:
-            return self._read(self._open_segment(offset), offset, max_bytes, limit)
+            # The replica may compress the segment between two steps of the first attempt.
+            with contextlib.suppress(CorruptIndex, _SegmentChanged, FileNotFoundError):
+                return read_from(self._open_segment(offset))
+            return read_from(self._open_segment(offset))
         except CorruptIndex as error:
             raise CorruptRecord(f"{error.segment.index_path} has no valid entry for offset {offset}.") from None
         except (OSError, _SegmentChanged, UnsupportedVersion) as error:
             raise StorageError(f"Failed to map the log in {self._directory}: {error!r}") from error
 
     def _open_segment(self, offset: int) -> Segment:
-        bases = named_offsets(os.listdir(self._directory), DATA_SUFFIX)
+        bases = segment_offsets(os.listdir(self._directory), DATA_SUFFIX)
         if not bases or offset < bases[0]:
             raise OffsetOutOfRange(f"Offset {offset} is no longer in {self._directory}.")
         # The layout of a segment matters only to its writer. A reader takes it from each index entry.
-        segment = Segment(self._files, self._directory, bases[bisect_right(bases, offset) - 1], BatchLayout())
+        segment = Segment.find(self._files, self._directory, bases[bisect_right(bases, offset) - 1])
         self._data, self._inode = _map_file(segment.data_path)
         # A truncation writes the checkpoint first. If the generation is unchanged, this file is from before any
         # truncation, and the caller's high watermark applies to it.
@@ -123,19 +144,17 @@ class MappedLog:
         self._segment = segment
         return segment
 
-    def _read(self, segment: Segment, offset: int, max_bytes: int, limit: int) -> LogSlice | None:
-        segment.index = (os.stat(segment.index_path).st_size // ENTRY_SIZE, b"")
-        return segment.read(offset, max_bytes, limit, self._slice)
-
     def _slice(self, position: int, length: int) -> pa.Buffer:
-        # This runs after the index was read. An unchanged inode proves that the entries describe the mapped file,
-        # because the mapping prevents the reuse of its inode number.
         assert self._segment is not None
-        status = os.stat(self._segment.data_path)
+        file = self._segment.data_file
+        copy = pa.py_buffer(file.read(position, length)) if file.is_compressed else None
+        # The index and the copy were read before this check. An unchanged inode proves that they belong to the mapped
+        # file, because the mapping prevents the reuse of its inode number.
+        status = os.stat(file.path)
         end = min(position + length, status.st_size)
         if status.st_ino != self._inode or end > self._data.size:
-            raise _SegmentChanged(self._segment.data_path)
-        return self._data.slice(min(position, end), max(0, end - position))
+            raise _SegmentChanged(file.path)
+        return self._data.slice(min(position, end), max(0, end - position)) if copy is None else copy
 
     def release(self) -> None:
         """Releases the mapping until the next read, so that a deleted segment frees its disk space.

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import enum
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -31,6 +32,7 @@ from rayqueue.format.batch_header import (
 from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import Entries, message_sizes, unpack_entries
 from rayqueue.format.log.checkpoint import offset_path
+from rayqueue.format.log.segment_file import SegmentFile
 from rayqueue.format.schema.column_types import read_opaque_schema
 from rayqueue.format.schema.schemas import serialize_schema
 
@@ -96,6 +98,20 @@ class Timestamps(NamedTuple):
     delete_horizon: int = NEVER_MS
 
 
+class CompressionState(enum.Enum):
+    """Whether a thread may start to compress a segment. The state is not stored, so each process decides again.
+
+    Attributes:
+        POSSIBLE: It may, if the segment has a plain file.
+        RUNNING: Another thread is compressing the segment.
+        DECLINED: An attempt has shown that the segment should stay plain.
+    """
+
+    POSSIBLE = enum.auto()
+    RUNNING = enum.auto()
+    DECLINED = enum.auto()
+
+
 class CorruptIndex(Exception):
     """A segment's index is missing or corrupt. The data file may be intact. This error does not leave the package."""
 
@@ -113,7 +129,9 @@ class Segment:
     Attributes:
         base_offset: The first offset.
         next_offset: The offset after the last batch.
-        size: The position after the last batch in the data file.
+        size: The position after the last batch in the data file. Like all positions, it counts plain bytes.
+        data_file: The data file.
+        index_file: The index file.
         layout: The layout of all batches.
         created_ms: The time of the first append. After a restart it can be the time of the last append instead.
         appended_ms: The time of the last append. After a restart it can be the time of a later rewrite instead.
@@ -125,17 +143,18 @@ class Segment:
     """
 
     __slots__ = (
-        "_data_file",
+        "_data_writer",
         "_files",
-        "_index_file",
+        "_index_writer",
         "_next_read",
         "appended_ms",
         "base_offset",
         "checkpointed",
+        "compression",
         "created_ms",
-        "data_path",
+        "data_file",
         "index",
-        "index_path",
+        "index_file",
         "layout",
         "next_offset",
         "size",
@@ -146,11 +165,11 @@ class Segment:
 
     def __init__(self, files: FileSystem, directory: str, base_offset: int, layout: BatchLayout) -> None:
         self._files = files
-        self._data_file: AppendFile | None = None
-        self._index_file: AppendFile | None = None
+        self._data_writer: AppendFile | None = None
+        self._index_writer: AppendFile | None = None
         self._next_read = (base_offset, 0)  # The offset and the index row at which a sequential reader continues.
-        self.data_path = offset_path(directory, base_offset, DATA_SUFFIX)
-        self.index_path = offset_path(directory, base_offset, INDEX_SUFFIX)
+        self.data_file = SegmentFile(files, offset_path(directory, base_offset, DATA_SUFFIX))
+        self.index_file = SegmentFile(files, offset_path(directory, base_offset, INDEX_SUFFIX))
         self.base_offset = self.next_offset = base_offset
         self.size = self.synced_size = 0
         self.layout = layout
@@ -160,6 +179,35 @@ class Segment:
         self.checkpointed = False
         self.timestamps = Timestamps()
         self.skipped_counts: dict[tuple[int, bool], tuple[list[int], int]] = {}
+        self.compression = CompressionState.POSSIBLE
+
+    @classmethod
+    def find(cls, files: FileSystem, directory: str, base_offset: int) -> Segment:
+        """Returns a segment whose files have the forms that they have on the disk. The caller sets its content."""
+        segment = cls(files, directory, base_offset, BatchLayout())
+        segment.data_file = SegmentFile.find(files, segment.data_path)
+        segment.index_file = SegmentFile.find(files, segment.index_path)
+        return segment
+
+    @property
+    def data_path(self) -> str:
+        """The path of the data file in its current form."""
+        return self.data_file.path
+
+    @property
+    def index_path(self) -> str:
+        """The path of the index in its current form."""
+        return self.index_file.path
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether both files are compressed."""
+        return self.data_file.is_compressed and self.index_file.is_compressed
+
+    @property
+    def stored_size(self) -> int:
+        """The bytes that both files take on the disk."""
+        return self.data_file.stored_size(self.size) + self.index_file.stored_size(self.batch_count * ENTRY_SIZE)
 
     @property
     def sparse(self) -> bool:
@@ -175,50 +223,50 @@ class Segment:
 
     def write(self, pieces: Sequence[Piece], end: int) -> None:
         """Appends to the data file, which then ends at `end`. The caller publishes the batches or undoes the write."""
-        file = self._data_file
+        file = self._data_writer
         if file is None:
             # A missing file must not be created again, because it would be shorter than `size`.
-            file = self._data_file = self._files.open_append(self.data_path, create=not self.size)
+            file = self._data_writer = self.data_file.open_append(create=not self.size)
         self._files.append(file, pieces, end - self.size)
 
     def undo_write(self) -> None:
         """Removes the bytes after `size`. No reader can have accessed them, because they were never published."""
         if not self.size:
             self.delete()
-        elif self._data_file is not None:
-            self._files.truncate(self._data_file, self.size)
+        elif self._data_writer is not None:
+            self._files.truncate(self._data_writer, self.size)
 
     def write_index(self) -> None:
         """Writes the buffered index entries. After an error, they remain buffered."""
         written, buffered = self.index
         if not buffered:
             return
-        file = self._index_file
+        file = self._index_writer
         if file is None:
-            file = self._files.open_append(self.index_path)
-            if self._files.size(self.index_path) != written * ENTRY_SIZE:  # A write failed, or the index was rebuilt.
+            file = self.index_file.open_append()
+            if self.index_file.size() != written * ENTRY_SIZE:  # A write failed, or the index was rebuilt.
                 self._files.truncate(file, written * ENTRY_SIZE)
-        self._index_file = None
+        self._index_writer = None
         self._files.append(file, [buffered], len(buffered))
-        self._index_file = file
+        self._index_writer = file
         self.index = (written + len(buffered) // ENTRY_SIZE, b"")
 
     def replace_index(self, entries: bytes) -> None:
         """Replaces the index by rebuilt entries. They remain buffered until `write_index` succeeds."""
         self.index = (0, entries)
-        self._index_file = None
+        self._index_writer = None
         self.checkpointed = False
 
     def sync(self) -> None:
         """Makes the published batches durable. Another thread may append in the meantime."""
         size = self.size
         if size != self.synced_size:
-            sync_file(self._files, self._data_file or self._files.open_append(self.data_path, create=False))
+            self.data_file.sync(self._data_writer, create=False)
             self.synced_size = size
 
     def sync_index(self) -> None:
         """Makes the index file durable, so that recovery does not have to rebuild it."""
-        sync_file(self._files, self._index_file or self._files.open_append(self.index_path))
+        self.index_file.sync(self._index_writer)
 
     def truncate(self, batch_count: int, size: int, next_offset: int) -> None:
         """Durably ends the segment after its first `batch_count` batches. It cannot be appended to afterwards.
@@ -231,8 +279,8 @@ class Segment:
         kept = min(written, batch_count)
         self.skipped_counts = {}
         self.drop_files()
-        data_file = self._files.open_append(self.data_path, create=False)
-        index_file = self._files.open_append(self.index_path)
+        data_file = self.data_file.open_append(create=False)
+        index_file = self.index_file.open_append()
         self._files.truncate(index_file, kept * ENTRY_SIZE)
         sync_file(self._files, index_file)
         self._files.overwrite(self.data_path, size, ipc.END_OF_STREAM)
@@ -245,19 +293,19 @@ class Segment:
 
     def drop_files(self) -> None:
         """Releases the file descriptors. The next write opens the files again."""
-        self._data_file = self._index_file = None
+        self._data_writer = self._index_writer = None
 
     def delete(self) -> None:
         """Removes the files. The index goes first, since recovery treats an index without a data file as lost data."""
         self.drop_files()
-        self._files.remove(self.index_path)
-        self._files.remove(self.data_path)
+        self.index_file.remove()
+        self.data_file.remove()
 
     # Reading
 
-    def read_file(self, path: str, position: int, length: int) -> bytes:
+    def read_file(self, file: SegmentFile, position: int, length: int) -> bytes:
         """Returns bytes of the data file or of the index."""
-        return self._files.read(path, position, length)
+        return file.read(position, length)
 
     def _read_index(self, first: int, count: int) -> bytes:
         """Returns up to `count` index entries from row `first`, without checking their CRCs."""
@@ -266,7 +314,7 @@ class Segment:
         if first < written:
             length = min(count, written - first) * ENTRY_SIZE
             try:
-                data = self.read_file(self.index_path, first * ENTRY_SIZE, length)
+                data = self.read_file(self.index_file, first * ENTRY_SIZE, length)
             except FileNotFoundError:
                 raise CorruptIndex(self) from None
             if len(data) < length:
@@ -354,13 +402,14 @@ class Segment:
         is_compressed = np.bitwise_or.reduce(entries["attributes"]) & COMPRESSION_MASK
         # Only the bytes of a compressed batch show its decompressed size.
         may_use_pipes = next_offset <= pipe_limit and length >= MIN_PIPED_BYTES and not is_compressed
-        if may_use_pipes and (piped := self._files.read_to_pipes(self.data_path, start, length)):
+        if may_use_pipes and (piped := self.data_file.read_to_pipes(start, length)):
             self._next_read = (next_offset, row + len(entries))
             return LogSlice(entries.tobytes(), piped, base_offset, next_offset, length)
-        data = read_data(start, length) if read_data else self.read_file(self.data_path, start, length)
+        data = read_data(start, length) if read_data else self.read_file(self.data_file, start, length)
         complete = bisect_right(ends, len(data))
         if not complete:
-            raise CorruptRecord(f"{self.data_path} ends within the batch at offset {offset}.", offset=base_offset)
+            message = f"{self.data_path} ends or is damaged within the batch at offset {offset}."
+            raise CorruptRecord(message, offset=base_offset)
         sizes = np.cumsum(message_sizes(data, entries[:complete])) if is_compressed else ends[:complete]
         last = max(0, bisect_right(sizes, max_bytes) - 1)
         next_offset = int(entries["last_offset"][last]) + 1
@@ -377,7 +426,7 @@ class Segment:
             block = self._read_index(row, min(wanted, limit - offset))
             entries = unpack_entries(block[: count_valid_entries(block) * ENTRY_SIZE])
             sizes = entries["length"].cumsum(dtype=np.int64)
-            if len(entries) < wanted or sizes[-1] > max_bytes:
+            if len(entries) < wanted or sizes[-1] > max_bytes or wanted > _BLOCK_ENTRIES:
                 break
             estimate = wanted * max_bytes // int(sizes[-1])
             wanted = max(2 * wanted, min(_BLOCK_ENTRIES, estimate + estimate // 8))  # The margin saves a third read.
@@ -405,11 +454,11 @@ class Segment:
 
     def last_write_ms(self) -> int:
         """Returns the modification time of the data file, in milliseconds since the epoch."""
-        return self._files.modified_ms(self.data_path)
+        return self.data_file.modified_ms()
 
     def scanner(self, size: int) -> SegmentScanner:
         """Returns a scanner for the first `size` bytes of the data file."""
-        return SegmentScanner(lambda position, length: self._files.read(self.data_path, position, length), size)
+        return SegmentScanner(self.data_file.read, size)
 
 
 class SegmentWriter:

@@ -175,6 +175,8 @@ class ReplicaContext:
         self.deletion_slots = asyncio.Semaphore(WRITE_THREADS - 1)  # So do the deletions that clients request.
         self.copy_slot = asyncio.Lock()  # A full disk has room for the copy of only one segment.
         self.cleaner_pool = ThreadPoolExecutor(1, "log-cleaner", initializer=lower_thread_priority)
+        self.compression_pool = ThreadPoolExecutor(1, "log-compressor", initializer=lower_thread_priority)
+        self.urgent_compression_pool = ThreadPoolExecutor(1, "urgent-log-compressor")
         self._clock = clock
         self._deferred_work_scheduled = False
         self._ticking: dict[Callable[[float], bool], None] = {}
@@ -259,7 +261,7 @@ class ReplicaContext:
             self._tick_timer.cancel()
         self.client_reads.close()
         pools = self.write_pool, self.read_pool, self.validation_pool, self.conversion_pool, self.cleaner_pool
-        for pool in (*pools, self.remote_pool, self.backup_pool):
+        for pool in (*pools, self.remote_pool, self.backup_pool, self.compression_pool, self.urgent_compression_pool):
             pool.shutdown(wait=False, cancel_futures=True)
 
 

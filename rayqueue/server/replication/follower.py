@@ -8,6 +8,10 @@ fsync.
 
 A follower never truncates below its high watermark, unless the metadata records an event that explains the loss. It
 keeps its log and reports the leader as suspect instead, and the controller elects another leader.
+
+The leader sends plain batches, and the plain log can be twenty times as large as the follower's disk. A follower
+outside the ISR therefore pauses when the compression of its new segments falls behind. A follower in the ISR never
+does, because producers wait for it.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.isr import UNKNOWN_OFFSET
+from rayqueue.server.replication.log_compression import LogCompression
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
@@ -52,6 +57,8 @@ MIN_FETCH_BACKOFF_S = 0.005  # A new leader usually learns of its election withi
 MAX_DISK_BACKOFF_S = 5.0
 # A follower's errors are reported in `status` only after this time, because a few are normal during an election.
 FETCH_ERROR_REPORT_DELAY_S = 2.0
+# A follower outside the ISR pauses when more of its new segments than this wait for their compression.
+MAX_WAITING_SEGMENTS = 1
 
 
 class FollowerTransport(Protocol):
@@ -83,6 +90,7 @@ class Follower:
         unified: The replica's log, which must be open.
         health: Handles the failures of the log.
         retention: Deletes the records that the leader has deleted.
+        compression: Compresses the closed segments.
         on_rewritten: Called when a truncation or a reset of the log has finished.
 
     Attributes:
@@ -102,6 +110,7 @@ class Follower:
         unified: UnifiedLog,
         health: LogHealth,
         retention: LogRetention,
+        compression: LogCompression,
         on_rewritten: Callable[[], None],
     ) -> None:
         assert unified.log is not None
@@ -118,6 +127,7 @@ class Follower:
         self._log = unified.log
         self._health = health
         self._retention = retention
+        self._compression = compression
         self._on_rewritten = on_rewritten
         self._active = True
         # The follower acknowledges only after the leader has compared the logs and sent a first response.
@@ -129,6 +139,8 @@ class Follower:
         self._fetch_failures = 0
         self._fetch_failing_since_s = 0.0
         self._fetch_error = ""
+        self._is_paused = False  # The follower waits for the compression.
+        self._catch_up_offset = self._log.end_offset  # It has copied the records from here on while outside the ISR.
 
     def __repr__(self) -> str:
         return repr(self._partition)
@@ -160,6 +172,7 @@ class Follower:
     def stop_fetching(self) -> None:
         """Ends the subscription, and cancels a planned retry."""
         self._fetcher.unsubscribe(self)
+        self._is_paused = False
         self._logs_match = False
         self._acked_offset = UNKNOWN_OFFSET
         self._leader_high_watermark = 0
@@ -223,6 +236,17 @@ class Follower:
             self._fetch_failures = 0
             self._fetch_error = ""
         self._adopt_watermarks(log, part)
+        if self._context.broker_id in self._partition.record.isr:
+            self._catch_up_offset = log.end_offset
+        elif self._compression.backlog(self._catch_up_offset) > MAX_WAITING_SEGMENTS:
+            self.stop_fetching()
+            self._is_paused = True
+            self._compression.schedule()
+
+    def resume_after_compression(self) -> None:
+        """Fetches again if the follower has paused, and the compression has caught up or is failing."""
+        if self._is_paused and not self._compression.backlog(self._catch_up_offset):
+            self.start_fetching()
 
     def _waits_for_schema(self, batches: list[LogBatch]) -> bool:
         """Fetches again later if the leader has used a schema version that this replica does not know yet."""
@@ -355,6 +379,7 @@ class Follower:
             failure = error
             self._unified.producers.truncate(log.end_offset)  # The operation may have removed records before it failed.
         self._unified.busy = False
+        self._catch_up_offset = min(self._catch_up_offset, log.end_offset)
         self._unified.adopt_offsets(log, self._unified.high_watermark)
         if failure is None:
             logger.info("Truncated partition %s to offsets %d to %d", self, log.start_offset, log.end_offset)

@@ -55,7 +55,7 @@ from rayqueue.protocol.replica import (
 from rayqueue.protocol.transactions import NO_TRANSACTION
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
-from rayqueue.server.replication.isr import FollowerState, FollowerSubscription, IsrTracker
+from rayqueue.server.replication.isr import UNKNOWN_OFFSET, FollowerState, FollowerSubscription, IsrTracker
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.log_validator import ValidatedBatch
@@ -549,7 +549,9 @@ class Leader:
         """Returns the offset from which compaction must keep tombstones, because a follower is still copying them."""
         since_s = self._context.loop.time() - self._context.config.replica_lag_time_max_ms / 1000
         followers = self.tracker.followers.values()
-        copying = [one.end_offset for one in followers if one.subscription and one.last_contact_s >= since_s]
+        # A follower has no subscription while it pauses for its compression.
+        known = [one for one in followers if one.subscription or one.end_offset != UNKNOWN_OFFSET]
+        copying = [one.end_offset for one in known if one.last_contact_s >= since_s]
         return min([self._unified.high_watermark, *copying])
 
     def free_finished(self, ranges: FinishedRanges) -> None:

@@ -176,6 +176,16 @@ class LogRetention:
             deletions.append(self._expired_and_not_held(log, config.total_retention._replace(bytes=-1), is_disk_low))
         return max(deletions, key=attrgetter("offset"))
 
+    def expiring_offset(self, log: Log, window_ms: int) -> int:
+        """Returns the offset below which the leader's retention will empty the disk within some time. It can block."""
+        config = self._partition.config
+        remote = self._partition.remote
+        if config.remote_storage_enable:
+            limit = 0 if remote is None else remote.pointer.end_offset
+        else:
+            limit = self._context.metadata.retention_limit(*self._partition.key)
+        return find_expired(log, self._context.wall_ms() + window_ms, min(limit, self._unified.high_watermark)).offset
+
     def _expired_and_not_held(self, log: Log, limits: RetentionLimits, by_batch: bool) -> Deletion:
         expiry = self._exceeding(log, limits, self._unified.high_watermark, by_batch)
         self._expired_offset = expiry.offset

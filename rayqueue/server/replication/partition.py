@@ -9,6 +9,7 @@ The parts of a replica are listed from the bottom up. Each uses only earlier one
 * `UnifiedLog` appends and flushes, and has the producer states and the high watermark.
 * `LogHealth` opens and closes the log, and handles full disks, suspect logs and the quarantine.
 * `LogRetention` deletes records from the start of the log, and frees the finished segments of a queue.
+* `LogCompression` compresses the closed segments.
 * `RemoteLog` reads the records that a tiered topic has in the object store.
 * `Leader` and `Follower` are the roles. Each object lives for one leader epoch, so no state leaks into the next.
 
@@ -53,6 +54,7 @@ from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.follower import Follower, FollowerTransport
 from rayqueue.server.replication.leader import DELETION_POLL_INTERVAL_S, Leader
+from rayqueue.server.replication.log_compression import LogCompression
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, SubscribedConsumer, TopicMetadata
@@ -133,6 +135,7 @@ class Partition:
         unified_log: The log with its producer states and its offsets.
         health: Opens the log and handles its failures.
         retention: Deletes old records.
+        compression: Compresses closed segments.
         remote_log: Reads from the object store.
         pending: The batches that wait to be appended, in the order of their arrival.
         recent_batches: Uncommitted writes by their first offset, which subscribers at the tail receive from memory.
@@ -177,7 +180,7 @@ class Partition:
             self,
             self._disk,
             on_flushed=self._log_flushed,
-            on_rolled=lambda: self.retention.schedule(),
+            on_rolled=self._log_rolled,
             on_error=lambda log, action, error: self.health.handle_disk_error(log, action, error),
         )
         self.recent_batches = self.unified_log.recent_batches
@@ -200,6 +203,9 @@ class Partition:
             leader_log_start=lambda: 0 if self.follower is None else self.follower.leader_log_start,
             finished_ranges=self._finished_ranges,
             on_deleted=self._records_deleted,
+        )
+        self.compression: LogCompression = LogCompression(
+            context, self, self.unified_log, self.health, self.retention, on_progress=self._compression_advanced
         )
 
     def __repr__(self) -> str:
@@ -515,7 +521,7 @@ class Partition:
     # Deleting records
 
     def run_periodic_tasks(self) -> None:
-        """Expires producers and transactions, rolls an old segment, and retries opening the log or deleting records."""
+        """Expires producers and transactions, rolls an old segment, and retries the work in the background."""
         log = self.log
         if self.unified_log.busy or self.closed is not None:
             return
@@ -535,6 +541,7 @@ class Partition:
         self.unified_log.after_sends()
         if self.follower is not None:
             self.follower.advance()
+        self.compression.schedule()
         if self._finished_ranges():
             self.retention.schedule()  # A follower may have caught up with them, or an attempt may have failed.
 
@@ -605,6 +612,14 @@ class Partition:
         if (role := self.leader or self.follower) is not None:
             role.advance()
 
+    def _log_rolled(self) -> None:
+        self.retention.schedule()
+        self.compression.schedule_when_committed()
+
+    def _compression_advanced(self) -> None:
+        if self.follower is not None:
+            self.follower.resume_after_compression()
+
     def _records_deleted(self) -> None:
         if self.follower is not None:
             self.follower.report_log_start()
@@ -674,6 +689,7 @@ class Partition:
         if self.leader is not None:
             self.leader.apply_metadata()
         self.health.release_quarantine()
+        self.compression.schedule()
         self.wake_subscribers()
 
     def _skips_to_remote_end(self) -> bool:
@@ -722,6 +738,7 @@ class Partition:
             self.unified_log,
             self.health,
             self.retention,
+            self.compression,
             on_rewritten=self._apply_metadata,
         )
         self.follower.start_fetching()

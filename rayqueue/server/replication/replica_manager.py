@@ -36,6 +36,7 @@ from rayqueue.format.log.pruning import ALL_COLUMNS, prune
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import (
+    ClusterRecord,
     ConfigRecord,
     PartitionRecord,
     Record,
@@ -87,6 +88,9 @@ MAX_TOPIC_NAME_IN_PATH = 150
 _LOG_NAME = re.compile(
     r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine|\.unwritten)?"
 )
+
+# The records that affect all partitions. A `ClusterRecord` raises the feature level.
+_AFFECTING_ALL = (SettingsRecord, ClusterRecord)
 
 # A batch with its message, and with the optional columns that it should get.
 _DeferredValidation = tuple[Partition, PendingBatch, Buffer, int]
@@ -471,7 +475,7 @@ class ReplicaManager:
         self._update_throttle(state.reassignment_throttle)
         self._update_durability(state.has_flushed_topics)
         self._free_buffers({record.topic_id for record in records if isinstance(record, RetentionHoldRecord)})
-        affects_all = is_snapshot or not self._started or any(isinstance(one, SettingsRecord) for one in records)
+        affects_all = is_snapshot or not self._started or any(isinstance(one, _AFFECTING_ALL) for one in records)
         if affects_all or any(isinstance(one, SchemaRecord) for one in records):
             self._update_schemas(state)
         keys = self._all_keys(state) if affects_all else self._changed_keys(records)
@@ -677,12 +681,13 @@ class ReplicaManager:
             self._start_cleaning()
 
     async def clean_up(self) -> None:
-        """Runs retention and compaction without waiting for the interval, and returns when they have finished."""
+        """Runs retention, compaction and compression without waiting for the interval, until they have finished."""
         due = await self._check_partitions()
         await asyncio.gather(*(partition.retention.catch_up_and_enforce() for partition in due))
         if self._cleaning is not None:  # That pass may have missed the segments that were closed just now.
             await self._cleaning
         await self._start_cleaning()
+        await asyncio.gather(*(partition.compression.compress_now() for partition in self.partitions.values()))
 
     async def _check_partitions(self) -> list[Partition]:
         """Runs the periodic tasks of all partitions, and returns those that may have records to delete."""
@@ -734,6 +739,7 @@ class ReplicaManager:
                 elif log.failed:
                     partition.health.handle_disk_error(log, "compact the log", error)
             partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
+            partition.compression.schedule()
 
     async def _catch_up_for_cleaning(self, partitions: list[Partition]) -> bool:
         """Returns whether the metadata is up to date. Only then may tombstones that a stage can need expire."""

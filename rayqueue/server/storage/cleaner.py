@@ -75,6 +75,7 @@ from rayqueue.format.log.projection import layout_converter
 from rayqueue.format.log.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
 from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.format.schema.column_types import boolean_array, validity, value_offsets
+from rayqueue.server.storage.compression import compress_segment
 from rayqueue.server.storage.log import Log
 
 NO_LIMIT = 2**63 - 1
@@ -592,6 +593,8 @@ class _Cleaning:
             with log.lock:
                 if not log.closed:  # Otherwise another process may own the directory. Recovery removes the files.
                     writer.discard()
+        if any(segment.data_file.is_compressed for segment in group):
+            compress_segment(log, writer.segment)  # The plain results of a whole pass may not fit on the disk.
 
     def _write_group(self, group: list[Segment], writer: SegmentWriter) -> int:
         """Writes the batches that remain, and returns the tombstone horizon of the removed records."""

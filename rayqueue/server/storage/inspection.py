@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import os
 import time
+from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -18,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.files import OsFiles, read_at, replace_file, storage_errors
+from rayqueue._internal.files import OsFiles, replace_file, storage_errors
 from rayqueue.errors import CorruptLog, StorageError
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
@@ -51,6 +52,13 @@ from rayqueue.format.log.segment import (
     SegmentScanner,
     SegmentWriter,
 )
+from rayqueue.format.log.segment_file import (
+    COMPRESSED_SUFFIX,
+    CompressedCopy,
+    SegmentFile,
+    install_copies,
+    segment_offsets,
+)
 from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     deserialize_schema,
@@ -64,6 +72,7 @@ ORIGINAL_SUFFIX = ".original-"
 
 # The time that a running broker gets to complete a change before a problem is checked again.
 _RECHECK_DELAY_S = 0.2
+_INDEX_BLOCK_BYTES = 16_384 * ENTRY_SIZE
 
 _files = OsFiles()
 
@@ -73,7 +82,7 @@ class Problem(NamedTuple):
 
     Attributes:
         path: The file.
-        position: The position in the file, in bytes.
+        position: The position in the file, in plain bytes.
         offset: The first affected offset, or -1 if it is unknown.
         message: A description of the defect.
     """
@@ -108,7 +117,8 @@ class SegmentReport:
 
     Attributes:
         path: The data file, or the log's directory if it has no segment.
-        size: The size of the data file, in bytes.
+        size: The plain size of the data file, in bytes.
+        stored_size: Its size on the disk, which is smaller if it is compressed.
         closed: Whether the segment can no longer be appended to.
         schema_version: The schema version of the batches, or 0 if the topic is untyped or no batch is valid.
     """
@@ -119,6 +129,7 @@ class SegmentReport:
     batches: int = 0
     records: int = 0
     size: int = 0
+    stored_size: int = 0
     closed: bool = False
     schema_version: int = 0
     problems: list[Problem] = field(default_factory=list)
@@ -127,23 +138,35 @@ class SegmentReport:
 class _SegmentFiles:
     """An open data file with a copy of its index. It remains readable if a broker deletes or replaces the file.
 
+    A damaged frame of a compressed file counts as zeros, so the batches after it can be read.
+
+    Args:
+        plain_path: The path of the data file in its plain form, whichever form it has.
+
+    Raises:
+        FileNotFoundError: The data file does not exist, or has changed its form just now.
+
     Attributes:
+        files: The data file and the index.
         entries: The valid index entries by the position of their batch.
-        corrupt_rows: The rows of the corrupt index entries.
+        corrupt_rows: The first row of each series of corrupt index entries.
         schema: The schema at the start of the file, or None if it is corrupt.
     """
 
-    def __init__(self, path: str, fd: int) -> None:
-        self.path = path
-        self.base_offset = int(os.path.basename(path)[:20])
-        self.index_path = path.removesuffix(DATA_SUFFIX) + INDEX_SUFFIX
-        # The index is read before the size of the data file, because a broker writes the data first.
-        self.entries, self.corrupt_rows = _read_index(self.index_path)
-        if not os.fstat(fd).st_nlink:
-            # Compaction replaced the file, so this may be the new index.
-            self.entries = {}
-            self.corrupt_rows = []
-        self.scanner = SegmentScanner(lambda position, length: read_at(fd, position, length), os.fstat(fd).st_size)
+    def __init__(self, plain_path: str) -> None:
+        data_file = SegmentFile.find(_files, plain_path)
+        self.path = data_file.path
+        self.base_offset = int(os.path.basename(plain_path)[:20])
+        with open(self.path, "rb") as opened:
+            read = data_file.open(fills_damage=True)
+            index_file = SegmentFile.find(_files, plain_path.removesuffix(DATA_SUFFIX) + INDEX_SUFFIX)
+            # The index is read before the size of the data file, because a broker writes the data first.
+            self.entries, self.corrupt_rows = _read_index(index_file)
+            size = data_file.size()
+            if not os.path.samestat(os.fstat(opened.fileno()), os.stat(self.path)):
+                raise FileNotFoundError(self.path)  # The index or the size may belong to the file's replacement.
+        self.files = data_file, index_file
+        self.scanner = SegmentScanner(read, size)
         self.schema: pa.Schema | None = None
         self._first_batch = 0
         with contextlib.suppress(InvalidMessage):  # `walk` reports it.
@@ -173,47 +196,57 @@ class _SegmentFiles:
             position = position + entry.length if entry else scanner.find_batch(position + 8)
 
 
-def _read_index(path: str) -> tuple[dict[int, IndexEntry], list[int]]:
+def _read_index(file: SegmentFile) -> tuple[dict[int, IndexEntry], list[int]]:
     try:
-        data = _files.read(path)
+        read = file.open(fills_damage=True)
     except FileNotFoundError:
         return {}, []
     entries = {}
     corrupt_rows = []
-    for row in range(len(data) // ENTRY_SIZE):
-        entry = data[row * ENTRY_SIZE : (row + 1) * ENTRY_SIZE]
-        if entry_is_valid(entry):
-            (parsed,) = parse_entries(entry)
-            entries[parsed.position] = parsed
-        else:
-            corrupt_rows.append(row)
+    follows_valid_entry = True
+    for block_at in range(0, file.size(), _INDEX_BLOCK_BYTES):
+        block = read(block_at, _INDEX_BLOCK_BYTES)
+        for at in range(0, len(block) - ENTRY_SIZE + 1, ENTRY_SIZE):
+            entry = block[at : at + ENTRY_SIZE]
+            if is_valid := entry_is_valid(entry):
+                (parsed,) = parse_entries(entry)
+                entries[parsed.position] = parsed
+            elif follows_valid_entry:
+                corrupt_rows.append((block_at + at) // ENTRY_SIZE)
+            follows_valid_entry = is_valid
     return entries, corrupt_rows
 
 
 def _segment_paths(path: str) -> list[str]:
-    """Returns the data files of a log's directory in offset order, or the path itself if it is a data file."""
+    """Returns the plain paths of the data files in a log's directory in offset order, or that of one data file."""
     if os.path.isdir(path):
         names = os.listdir(path)
-        bases = named_offsets(names, DATA_SUFFIX)
+        bases = segment_offsets(names, DATA_SUFFIX)
         if not bases and CHECKPOINT_FILE not in names:
             raise StorageError(f"Found no log segments in {path}. Pass the directory of a partition.")
         return [offset_path(path, base, DATA_SUFFIX) for base in bases]
-    if named_offsets([os.path.basename(path)], DATA_SUFFIX):
-        return [path]
-    raise StorageError(f"{path} is neither the directory of a partition nor a segment (<20 digits>{DATA_SUFFIX}).")
+    if segment_offsets([os.path.basename(path)], DATA_SUFFIX):
+        return [path.removesuffix(COMPRESSED_SUFFIX)]
+    raise StorageError(
+        f"{path} is neither the directory of a partition nor a segment (<20 digits>{DATA_SUFFIX}, or the same name "
+        f"with {COMPRESSED_SUFFIX})."
+    )
+
+
+def _exists(plain_path: str) -> bool:
+    return os.path.exists(plain_path) or os.path.exists(plain_path + COMPRESSED_SUFFIX)
 
 
 def _open_segments(paths: list[str]) -> Iterator[_SegmentFiles]:
     """Opens one segment at a time, and skips those that a broker has deleted since they were listed."""
     for path in paths:
-        try:
-            fd = os.open(path, os.O_RDONLY)
-        except FileNotFoundError:
-            continue
-        try:
-            yield _SegmentFiles(path, fd)
-        finally:
-            os.close(fd)
+        while _exists(path):
+            try:
+                segment = _SegmentFiles(path)
+            except FileNotFoundError:
+                continue  # The broker has just compressed, replaced or deleted the file.
+            yield segment
+            break
 
 
 def _decode(batch: ipc.LogBatch, schema: pa.Schema | None) -> pa.RecordBatch | None:
@@ -249,7 +282,7 @@ def dump(path: str) -> Iterator[DumpedBatch | Problem]:
         next_offset = 0
         while paths:
             # If compaction has merged the next segment into an earlier file, continue in that file.
-            if not os.path.exists(paths[0]) and os.path.isdir(path):
+            if not _exists(paths[0]) and os.path.isdir(path):
                 current = _segment_paths(path)
                 paths = [one for one in current if one < paths[0]][-1:] + [one for one in current if one > paths[0]]
             for segment in _open_segments(paths[:1]):
@@ -317,8 +350,13 @@ def _verify_once(path: str) -> list[SegmentReport]:
 
 def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
     report = SegmentReport(segment.path, segment.base_offset, segment.base_offset, size=segment.scanner.size)
+    data_file, index_file = segment.files
+    report.stored_size = data_file.stored_size(report.size)
+    for file in segment.files:
+        if file.compressed is not None and not file.compressed.has_valid_table:
+            report.problems.append(Problem(file.path, file.size(), -1, "the seek table is corrupt or missing"))
     for row in segment.corrupt_rows:
-        report.problems.append(Problem(segment.index_path, row * ENTRY_SIZE, -1, f"index entry {row} is corrupt"))
+        report.problems.append(Problem(index_file.path, row * ENTRY_SIZE, -1, f"index entry {row} is corrupt"))
     end = 0
     in_sequence = True
     layout: BatchLayout | None = None
@@ -349,7 +387,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         report.next_offset = header.last_offset + 1
         end = item.end
         in_sequence = True
-    report.closed = end < report.size and segment.scanner.ends_at(end)
+    report.closed = data_file.is_compressed or (end < report.size and segment.scanner.ends_at(end))
     if segment.entries and max(segment.entries) >= end:
         last = segment.entries[max(segment.entries)].last_offset
         message = f"the data ends too early, because the index continues to offset {last}"
@@ -406,14 +444,14 @@ def plan_salvage(directory: str, min_end_offset: int = 0) -> SalvagePlan:
         names = _files.list_directory(plan.source) or []
         with contextlib.suppress(CorruptLog):  # The plan shows that there is no checkpoint.
             plan.checkpoint = read_checkpoint(_files, plan.source)
-        starts = named_offsets(names, DATA_SUFFIX) + named_offsets(names, INDEX_SUFFIX)
+        starts = segment_offsets(names, DATA_SUFFIX) + segment_offsets(names, INDEX_SUFFIX)
         plan.start_offset = plan.checkpoint.log_start_offset if plan.checkpoint else min(starts, default=0)
         # A segment is created with its first batch, so its name shows that this offset was assigned.
         assigned = [min_end_offset, *(start + 1 for start in starts), *named_offsets(names, SNAPSHOT_SUFFIX)]
         if (checkpoint := plan.checkpoint) is not None:
             assigned += [checkpoint.recovery_point, checkpoint.end_offset, checkpoint.high_watermark]
-        for base in named_offsets(names, INDEX_SUFFIX):
-            entries, _ = _read_index(offset_path(plan.source, base, INDEX_SUFFIX))
+        for base in segment_offsets(names, INDEX_SUFFIX):
+            entries, _ = _read_index(SegmentFile.find(_files, offset_path(plan.source, base, INDEX_SUFFIX)))
             assigned.append(max((entry.last_offset + 1 for entry in entries.values()), default=0))
 
         end = plan.start_offset
@@ -455,7 +493,7 @@ def _find_source(directory: str) -> SalvagePlan:
 
 
 def _source_segments(plan: SalvagePlan) -> Iterator[_SegmentFiles]:
-    bases = named_offsets(_files.list_directory(plan.source) or [], DATA_SUFFIX)
+    bases = segment_offsets(_files.list_directory(plan.source) or [], DATA_SUFFIX)
     return _open_segments([offset_path(plan.source, base, DATA_SUFFIX) for base in bases])
 
 
@@ -548,25 +586,39 @@ def _write_segments(plan: SalvagePlan, staging: str) -> list[tuple[int, int]]:
     if not plan.schemas:
         return [(known[-1][0], plan.start_offset - 1)] if known else []
     epochs = [pair for pair in known if pair[1] < plan.start_offset]
-    boundaries = set(named_offsets(os.listdir(plan.source), DATA_SUFFIX))
+    names = os.listdir(plan.source)
+    bases = segment_offsets(names, DATA_SUFFIX)
+    boundaries = set(bases)
+    compressed_bases = set(named_offsets(names, DATA_SUFFIX + COMPRESSED_SUFFIX))
     writer: SegmentWriter | None = None
+
+    def finish_segment() -> None:
+        if writer is not None:
+            source = bases[bisect_right(bases, writer.segment.base_offset, lo=1) - 1]
+            _finish_segment(writer, staging, compresses=source in compressed_bases)
+
     for batch, schema in _with_gaps(plan, known):
         header = batch.header
         if writer is None or writer.segment.layout != header.layout or header.base_offset in boundaries:
-            _finish_segment(writer)
+            finish_segment()
             writer = SegmentWriter(_files, staging, header.base_offset, schema, header.layout)
         writer.add(batch)
         if not epochs or header.leader_epoch > epochs[-1][0]:
             epochs.append((header.leader_epoch, header.base_offset))
-    _finish_segment(writer)
+    finish_segment()
     return epochs
 
 
-def _finish_segment(writer: SegmentWriter | None) -> None:
-    if writer is not None:
-        writer.finish()
-        for temporary, path in writer.paths:
-            _files.replace(temporary, path)
+def _finish_segment(writer: SegmentWriter, staging: str, compresses: bool) -> None:
+    """Gives the files their names. What was compressed is compressed again, because the plain log may not fit."""
+    writer.finish()
+    for temporary, path in writer.paths:
+        _files.replace(temporary, path)
+    if compresses:
+        copies = [CompressedCopy(file) for file in (writer.segment.data_file, writer.segment.index_file)]
+        for copy in copies:
+            copy.finish()
+        install_copies(_files, staging, copies)
 
 
 def _with_gaps(plan: SalvagePlan, epochs: list[tuple[int, int]]) -> Iterator[tuple[ipc.LogBatch, pa.Schema]]:

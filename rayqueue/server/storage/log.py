@@ -5,8 +5,10 @@ Files
 ::
 
     <broker directory>/partitions/<topic>-<topic id>-<partition>/
-        00000000000000000000.arrow      data file of the segment with offsets 0 to 4180
-        00000000000000000000.index      its index
+        00000000000000000000.arrow.zst  data file of the segment with offsets 0 to 2039, compressed (`compression`)
+        00000000000000000000.index.zst  its index
+        00000000000000002040.arrow      data file of the segment with offsets 2040 to 4180
+        00000000000000002040.index      its index
         00000000000000004181.arrow      the active segment, to which batches are appended
         00000000000000004181.index
         00000000000000004181.snapshot   producer state below offset 4181: a CRC32C, then the caller's bytes
@@ -34,6 +36,7 @@ Invariants
 * All batches of a segment have the same schema version and the same columns. Another layout starts a new segment.
 * The index is a cache. It is written after the data, and it is rebuilt if it is missing or corrupt.
 * Consumers map data files, so a data file never loses bytes that were published. Index files are never mapped.
+* Compression changes no logical byte of a file. All positions and sizes count plain bytes, except `stored_bytes`.
 * The checkpoint is durable before segments are deleted or truncated. Any other missing record is therefore a loss.
 * A failed fsync is never retried, because the kernel may have dropped the data. The log fails permanently instead.
 
@@ -110,6 +113,7 @@ from rayqueue.format.log.segment import (
     SegmentWriter,
     SplitPoints,
 )
+from rayqueue.format.log.segment_file import CompressedCopy, install_copies
 from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schemas import serialize_schema
@@ -253,8 +257,13 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of the segments, without their indexes."""
+        """The total plain size of the segments, without their indexes."""
         return sum(segment.size for segment in self.segments)
+
+    @property
+    def stored_bytes(self) -> int:
+        """The bytes that the data files and the indexes take on the disk."""
+        return sum(segment.stored_size for segment in self.segments)
 
     @property
     def segment_count(self) -> int:
@@ -1112,7 +1121,8 @@ class Log:
         """Frees the space of the deleted batches in the first segment, by copying its other batches to a new segment.
 
         The old file cannot be changed instead, because consumers may have mapped it. Appends continue in another
-        segment. After a crash, recovery removes the old segment if the new one exists.
+        segment. After a crash, recovery removes the old segment if the new one exists. A compressed segment stays as it
+        is, because its plain copy would be larger.
 
         Args:
             max_bytes: Nothing is done if the copy would be larger than this, or much larger than the freed space.
@@ -1126,7 +1136,7 @@ class Log:
         """
         with self.lock:
             self.check_open()
-            if not self.starts_within_segment:
+            if not self.starts_within_segment or self.segments[0].data_file.is_compressed:
                 return 0
             old = self.segments[0]
             start = self.start_offset
@@ -1177,8 +1187,9 @@ class Log:
     def truncate(self, offset: int) -> int:
         """Removes the batch that contains `offset` and all later ones, and returns the new end offset.
 
-        The work does not depend on the size of a segment. A crash leaves a prefix of the old log that reaches at least
-        to the new end. An offset below `start_offset` resets the log.
+        A compressed segment that contains the new end becomes plain first. Otherwise the work does not depend on the
+        size of a segment. A crash leaves a prefix of the old log that reaches at least to the new end. An offset below
+        `start_offset` resets the log.
 
         Raises:
             StorageError: If `failed` is not set, the disk is full and nothing was removed.
@@ -1204,6 +1215,13 @@ class Log:
         kept = [one for one in self.segments if one.base_offset < end] if end > self.start_offset else []
         flushed = min(self.flushed_offset, end)
         generation = self.generation + 1
+        ends_within_segment = bool(kept) and kept[-1].next_offset > end
+        if ends_within_segment:
+            try:  # This precedes the checkpoint, so that a full disk leaves the log unchanged.
+                kept[-1].data_file.decompress()
+                kept[-1].index_file.decompress()
+            except OSError as error:
+                raise self._write_error(error) from error
         if self._pin is not None:
             self._pin.end(f"The log in {self.directory} was truncated before its upload.")
         self._commit(recovery_point=flushed, end_offset=end, generation=generation, leader_epochs=epochs)
@@ -1212,7 +1230,7 @@ class Log:
             for segment in reversed(self.segments[len(kept) :]):
                 segment.delete()
             self.files.sync_directory(self.directory)
-            if kept and kept[-1].next_offset > end:
+            if ends_within_segment:
                 kept[-1].truncate(row, position, end)
                 kept[-1].checkpointed = False
                 self._write_index(kept[-1])
@@ -1264,6 +1282,22 @@ class Log:
                 self.high_watermark = high_watermark
                 self.tombstone_horizon = horizon
 
+    # Compression
+
+    def install_compressed(self, segment: Segment, copies: list[CompressedCopy]) -> None:
+        """Replaces the plain files of a closed segment by their finished copies. The caller holds `lock`.
+
+        Reads and pins continue with the new files, because those have the same logical bytes.
+
+        Raises:
+            StorageError: If `failed` is not set, the files are still plain.
+        """
+        segment.drop_files()
+        try:
+            install_copies(self.files, self.directory, copies)
+        except OSError as error:
+            raise self._write_error(error) from error
+
     # Compaction
 
     def replace_segments(self, old: Sequence[Segment], writer: SegmentWriter, tombstone_horizon: int) -> None:
@@ -1273,7 +1307,8 @@ class Log:
 
         1. The tombstone horizon becomes durable before any tombstone disappears.
         2. The old index is removed, because it must never be used with the new data file.
-        3. The new data file replaces the first old one, and the new index follows. Recovery can rebuild that index.
+        3. The new data file replaces the first old one in both of its forms. The new index follows, which recovery can
+           rebuild.
         4. The other old segments are removed. Recovery removes those that overlap the new segment.
 
         Args:
@@ -1286,11 +1321,12 @@ class Log:
         self.tombstone_horizon = horizon
         with self._replacing(old):
             old[0].drop_files()
-            self.files.remove(old[0].index_path)
+            old[0].index_file.remove()
             self.files.sync_directory(self.directory)
             for temporary, path in writer.paths:
                 self.files.replace(temporary, path)
                 self.files.sync_directory(self.directory)
+                old[0].data_file.remove_compressed()
             self._finish_replacement(old, writer.segment)
 
     def _finish_replacement(self, old: Sequence[Segment], new: Segment) -> None:
@@ -1330,13 +1366,14 @@ class Log:
                 self._flush(force_checkpoint=False)
             with self._replacing(old):
                 old[0].drop_files()
-                self.files.remove(old[0].index_path)
+                old[0].index_file.remove()
                 self.files.sync_directory(self.directory)
                 try:
                     replace_file(self.files, new.data_path, bytes(data + ipc.END_OF_STREAM))
                 except OSError as error:
                     raise self._write_error(error) from error  # The next reader rebuilds the index.
                 self.files.sync_directory(self.directory)
+                old[0].data_file.remove_compressed()
                 self._finish_replacement(old, new)
                 self._write_index(new)
                 new.drop_files()

@@ -22,6 +22,7 @@ from operator import attrgetter
 from rayqueue._internal.files import FileSystem, ReadFile
 from rayqueue.errors import CorruptRecord, StorageError
 from rayqueue.format.log.segment import CorruptIndex, LogSlice, Segment
+from rayqueue.format.log.segment_file import SegmentFile
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ class LogPin:
         self._first_offset = 0
         self._has_read = False
         self._end_reason = ""
-        self._removed: dict[str, ReadFile | None] = {}  # By path. None stands for a file that could not be kept.
+        self._removed: dict[SegmentFile, ReadFile | None] = {}  # None stands for a file that could not be kept.
 
     @property
     def uses_space(self) -> bool:
@@ -62,16 +63,16 @@ class LogPin:
         pinned = set(self.segments)
         for segment in reversed(segments):  # The newest segments are the most likely ones to be needed.
             is_needed = segment in pinned and segment.next_offset > self._first_offset and not self._end_reason
-            if is_needed and segment.data_path not in removed:
+            if is_needed and segment.data_file not in removed:
                 has_slot = self._slots.acquire(blocking=False)
-                for path in (segment.index_path, segment.data_path):
-                    removed[path] = self._open(path) if has_slot else None
+                for file in (segment.index_file, segment.data_file):
+                    removed[file] = self._open(file) if has_slot else None
 
-    def _open(self, path: str) -> ReadFile | None:
+    def _open(self, file: SegmentFile) -> ReadFile | None:
         try:
-            return self._files.open_read(path)
+            return file.open()
         except OSError as error:  # The read that needs the file reports its loss.
-            logger.debug("Failed to keep %s for the backup: %s", path, error)
+            logger.debug("Failed to keep %s for the backup: %s", file.path, error)
             return None
 
     def release_before(self, offset: int) -> None:
@@ -108,20 +109,20 @@ class LogPin:
         if self._end_reason:
             raise StorageError(self._end_reason)
 
-    def read_file(self, path: str, position: int, length: int) -> bytes:
-        """Reads the file that had this path when the pin began."""
+    def read_file(self, file: SegmentFile, position: int, length: int) -> bytes:
+        """Reads a file of a pinned segment, even if the log has removed it."""
         removed = self._removed
-        if path not in removed:
+        if file not in removed:
             try:
-                data = self._files.read(path, position, length)
-                if path not in removed:  # Otherwise the path may already have led to the file's replacement.
+                data = file.read(position, length)
+                if file not in removed:  # Otherwise the path may already have led to the file's replacement.
                     return data
             except FileNotFoundError:
-                if path not in removed:
+                if file not in removed:
                     raise
-        read = removed[path]
+        read = removed[file]
         if read is None:
-            raise StorageError(f"{path} was deleted before its upload, and the process could not keep it open.")
+            raise StorageError(f"{file.path} was deleted before its upload, and the process could not keep it open.")
         return read(position, length)
 
 
@@ -130,8 +131,10 @@ class _PinnedSegment(Segment):
 
     def __init__(self, files: FileSystem, original: Segment, pin: LogPin) -> None:
         super().__init__(files, original.data_path.rpartition("/")[0], original.base_offset, original.layout)
+        self.data_file = original.data_file
+        self.index_file = original.index_file
         self.index = original.index
         self._pin = pin
 
-    def read_file(self, path: str, position: int, length: int) -> bytes:
-        return self._pin.read_file(path, position, length)
+    def read_file(self, file: SegmentFile, position: int, length: int) -> bytes:
+        return self._pin.read_file(file, position, length)

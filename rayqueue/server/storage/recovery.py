@@ -10,6 +10,8 @@ result of a crash:
 In every other case, records that the replica may have acknowledged are lost. Recovery then raises `CorruptLog`, and the
 directory remains unchanged.
 
+A crash can leave a file in both of its forms. Recovery then keeps the plain one. See `segment_file`.
+
 Recovery deletes no batch that it cuts off. It ends the segment with an end-of-stream marker, which leaves the following
 bytes in the file, and it renames later segments to ``<offset>.dropped-<generation>``.
 """
@@ -42,13 +44,13 @@ from rayqueue.format.log.checkpoint import (
     Checkpoint,
     create_marker,
     create_unwritten_marker,
-    named_offsets,
     offset_path,
     read_checkpoint,
     remove_snapshots_above,
     write_checkpoint,
 )
 from rayqueue.format.log.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
+from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
 
@@ -164,7 +166,7 @@ class _Recovery:
         """Classifies the segments and returns the end offset of the log."""
         checkpoint = self._checkpoint
         start = checkpoint.log_start_offset
-        bases = named_offsets(names, DATA_SUFFIX)
+        bases = segment_offsets(names, DATA_SUFFIX)
         while len(bases) > 1 and bases[1] <= start:
             self._obsolete.append(bases.pop(0))
         end = min(bases[0], start) if bases else start
@@ -189,8 +191,8 @@ class _Recovery:
             self._obsolete += [scanned.segment.base_offset for scanned in self._kept]
             self._kept = []
             end = start
-        for base in set(named_offsets(names, INDEX_SUFFIX)).difference(bases):
-            if base >= end and self._files.size(offset_path(self._directory, base, INDEX_SUFFIX)):
+        for base in set(segment_offsets(names, INDEX_SUFFIX)).difference(bases):
+            if base >= end and self._find_file(base, INDEX_SUFFIX).size():
                 self._problem = self._problem or f"the segment that starts at offset {base} is missing"
                 lost_writes = True
         written = checkpoint.recovery_point if self._unclean else max(checkpoint.recovery_point, checkpoint.end_offset)
@@ -198,10 +200,13 @@ class _Recovery:
             raise self._corrupt(self._problem or f"offsets {end} to {written - 1} are missing")
         return end
 
+    def _find_file(self, base: int, suffix: str) -> SegmentFile:
+        return SegmentFile.find(self._files, offset_path(self._directory, base, suffix))
+
     def _scan_segment(self, base: int) -> _ScannedSegment:
-        segment = Segment(self._files, self._directory, base, BatchLayout())
-        file_size = self._files.size(segment.data_path) or 0
-        index_size = self._files.size(segment.index_path) or 0
+        segment = Segment.find(self._files, self._directory, base)
+        file_size = segment.data_file.size()
+        index_size = segment.index_file.size()
         scanner = segment.scanner(file_size)
         trusted, last, unverified = self._read_index(segment, index_size, file_size)
         entries: list[bytes] = []
@@ -256,10 +261,10 @@ class _Recovery:
         count = index_size // ENTRY_SIZE
         if not count:
             return 0, None, b""
-        last = trusted_prefix(self._files.read(segment.index_path, (count - 1) * ENTRY_SIZE, ENTRY_SIZE))
+        last = trusted_prefix(segment.index_file.read((count - 1) * ENTRY_SIZE, ENTRY_SIZE))
         if len(last):
             return count, parse_entries(last.tobytes())[0], b""
-        data = self._files.read(segment.index_path)
+        data = segment.index_file.read(0, index_size)
         trusted = trusted_prefix(data)
         return len(trusted), parse_entries(trusted[-1:].tobytes())[0] if len(trusted) else None, data[trusted.nbytes :]
 
@@ -289,16 +294,18 @@ class _Recovery:
         # The previous process may have been killed between a rename and its fsync. Nothing may depend on that rename
         # until it is durable.
         files.sync_directory(directory)
+        superseded = {name + COMPRESSED_SUFFIX for name in names}
         for name in names:
-            if name.endswith(TEMPORARY_SUFFIX):
+            if name.endswith(TEMPORARY_SUFFIX) or name in superseded:
                 files.remove(os.path.join(directory, name))
-        for base in set(named_offsets(names, INDEX_SUFFIX)).difference(segment.base_offset for segment in segments):
-            files.remove(offset_path(directory, base, INDEX_SUFFIX))
+        for base in set(segment_offsets(names, INDEX_SUFFIX)).difference(segment.base_offset for segment in segments):
+            self._find_file(base, INDEX_SUFFIX).remove()
         for base in self._obsolete:
-            files.remove(offset_path(directory, base, DATA_SUFFIX))
+            self._find_file(base, DATA_SUFFIX).remove()
         for base in reversed(self._dropped):
-            saved = offset_path(directory, base, f"{DROPPED_SUFFIX}{old.generation}")
-            files.replace(offset_path(directory, base, DATA_SUFFIX), saved)
+            file = self._find_file(base, DATA_SUFFIX)
+            form = file.path.removeprefix(file.plain_path)
+            files.replace(file.path, offset_path(directory, base, f"{DROPPED_SUFFIX}{old.generation}{form}"))
         remove_snapshots_above(files, directory, end)
         if sorted(files.list_directory(directory) or []) != sorted(names):
             files.sync_directory(directory)
@@ -323,23 +330,29 @@ class _Recovery:
             write_checkpoint(files, directory, checkpoint)
         if files.size(self._marker) is None:
             create_marker(files, self._marker)
-        # The size must be read again, because the repair may have added an end-of-stream marker.
-        appendable = bool(segments) and files.size(segments[-1].data_path) == segments[-1].size
+        appendable = bool(segments) and _is_appendable(segments[-1])
         return RecoveredLog(checkpoint, segments, appendable, [pair for pair in self._leader_epochs if pair[1] < end])
 
     def _repair_segment(self, scanned: _ScannedSegment) -> None:
         segment = scanned.segment
-        segment.created_ms = segment.appended_ms = self._files.modified_ms(segment.data_path)
+        segment.created_ms = segment.appended_ms = segment.last_write_ms()
         if segment.next_offset <= self._checkpoint.recovery_point:
             segment.synced_size = segment.size
             segment.checkpointed = True
         # Repeat the truncation of the last segment even if the marker is already there, because the previous process
         # may have been killed before the marker was durable.
-        is_last = scanned is self._kept[-1]
-        if scanned.problem is not None or (is_last and scanned.file_size > segment.size + len(ipc.END_OF_STREAM)):
+        may_be_unsynced = scanned is self._kept[-1] and not segment.data_file.is_compressed
+        was_truncated = scanned.file_size > segment.size + len(ipc.END_OF_STREAM)
+        if scanned.problem is not None or (may_be_unsynced and was_truncated):
             segment.truncate(segment.batch_count, segment.size, segment.next_offset)
         elif scanned.index_changed:
-            self._files.truncate(self._files.open_append(segment.index_path), segment.index[0] * ENTRY_SIZE)
+            self._files.truncate(segment.index_file.open_append(), segment.index[0] * ENTRY_SIZE)
             segment.sync_index()
         segment.write_index()
         segment.drop_files()
+
+
+def _is_appendable(segment: Segment) -> bool:
+    """The size must be read again, because the repair may have added an end-of-stream marker."""
+    is_plain = not (segment.data_file.is_compressed or segment.index_file.is_compressed)
+    return is_plain and segment.data_file.size() == segment.size
