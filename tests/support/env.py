@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -135,7 +136,16 @@ class Env:
         self.cluster.start_replica(broker)
 
     def stored_bytes(self, broker: int, topic: str, partition: int = 0) -> bytes:
-        return b"".join(path.read_bytes() for path in self.cluster.segment_files(broker, topic, partition))
+        """Returns the plain bytes of a replica's data files."""
+        paths = (str(path).removesuffix(".zst") for path in self.cluster.segment_files(broker, topic, partition))
+
+        def read(path: str) -> bytes:
+            try:
+                return Path(path).read_bytes()
+            except FileNotFoundError:
+                return pa.input_stream(path + ".zst").read()
+
+        return b"".join(map(read, paths))
 
 
 def numbers(messages: list[Message]) -> list[int]:

@@ -142,7 +142,12 @@ def _read_table(read: ReadFile, stored_size: int) -> list[_FrameSizes] | None:
         all(stored <= _MAX_STORED_FRAME_BYTES and plain <= FRAME_BYTES for stored, plain in frames),
         all(plain == FRAME_BYTES for _, plain in frames[:-1]),
     )
-    return frames if all(conditions) else None
+    if not all(conditions):
+        return None
+    # Only the header of the last frame can confirm its plain size.
+    last_size = frames[-1][0] if frames else 0
+    measured = _measure_frame(read(stored_size - table_size - last_size, last_size))
+    return frames if measured is None or measured == frames[-1] else None
 
 
 def _find_frames(read: ReadFile) -> list[_FrameSizes]:

@@ -151,11 +151,11 @@ class SegmentFile:
             files.remove(temporary)
             raise
         files.sync_directory(os.path.dirname(self.plain_path))
-        self.compressed = None
         self.remove_compressed()
 
     def remove_compressed(self) -> None:
-        """Durably removes the compressed form, after a plain file has durably taken its place."""
+        """Durably removes the compressed form, which a durable plain file has replaced or which is worthless."""
+        self.compressed = None
         if self.files.size(self.compressed_path) is not None:
             self.files.remove(self.compressed_path)
             self.files.sync_directory(os.path.dirname(self.plain_path))

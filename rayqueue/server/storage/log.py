@@ -767,6 +767,7 @@ class Log:
             logger.warning("Rebuilt the missing or corrupt index %s.", segment.index_path)
             with self._changing_files():
                 segment.replace_index(b"".join(entries))
+                segment.index_file.remove_compressed()
                 self._write_index(segment)
                 segment.drop_files()
             return True

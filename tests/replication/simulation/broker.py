@@ -18,6 +18,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, ProcessReplaced, RayQueueError
 from rayqueue.format.log.checkpoint import CHECKPOINT_FILE, marker_path
 from rayqueue.format.log.segment import DATA_SUFFIX
+from rayqueue.format.log.segment_file import segment_offsets
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Identity
 from rayqueue.protocol.controller import MetadataRequest, RegisterBroker, RegisterReplicaActor
@@ -163,7 +164,7 @@ class Broker:
         """Removes one of the `FILE_LOSSES` of a partition while the broker is stopped. Each includes the marker."""
         directory = log_directory(index)
         names = sorted(self.files.list_directory(directory) or [])
-        segments = [name.removesuffix(DATA_SUFFIX) for name in names if name.endswith(DATA_SUFFIX)]
+        segments = [f"{base:020d}" for base in segment_offsets(names, DATA_SUFFIX)]
         lost_names = {
             "marker and checkpoint": [CHECKPOINT_FILE],
             "marker and last segment": [name for name in names if name.startswith(tuple(segments[-1:]))],

@@ -332,7 +332,7 @@ class Faults:
         files = [(path, node) for path, node in victim.files.walk(directory) if isinstance(node, File) and node.data]
         if not files or not self._may_lose_records(victim):
             return None
-        segments = [(path, node) for path, node in files if path.endswith(".arrow")]
+        segments = [(path, node) for path, node in files if path.endswith((".arrow", ".arrow.zst"))]
         path, file = self._random.choice(self._random.choice((files, segments or files)))
         damage = self._random.choice(("flip", "flip", "flip", "shorten", "remove", "remove the log with"))
         position = self._random.randrange(len(file.data))

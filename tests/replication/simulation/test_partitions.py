@@ -46,6 +46,11 @@ def test_invariants_hold_and_cluster_recovers(seed: int) -> None:
 
 
 @pytest.mark.slow
+def test_runs_compress_segments() -> None:
+    assert any(Simulation(seed).run().counts.get("compressed segments") for seed in range(10))
+
+
+@pytest.mark.slow
 def test_run_is_deterministic_with_and_without_trace() -> None:
     first, second, untraced = Simulation(7, trace=True).run(), Simulation(7, trace=True).run(), Simulation(7).run()
     assert first == second and len(first.trace) > 100

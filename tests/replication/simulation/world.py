@@ -47,6 +47,7 @@ BROKER_CONFIG = BrokerConfig.parse(
         "remote.storage.uri": MemoryStore.uri,
     }
 )
+FRAME_BYTES = 2048
 
 
 class World:
@@ -111,6 +112,10 @@ class World:
             patch.object(logger, "propagate", False),
             patch.object(replica_manager, "Partition", partial(ObservedPartition, self.checker)),
             patch("rayqueue.server.replication.partition.UnifiedLog", ObservedUnifiedLog),
+            # The tiny segments of a simulation are compressed too, in several frames.
+            patch("rayqueue.server.storage.compression.BLOCK_BYTES", 0),
+            patch("rayqueue.format.log.seekable.FRAME_BYTES", FRAME_BYTES),
+            patch("rayqueue.format.log.segment_file.FRAME_BYTES", FRAME_BYTES),
         ):
             self._cleanups.enter_context(patcher)
         if (tiering := self.tiering) is not None:
@@ -172,6 +177,8 @@ class World:
                 replica = self.checker.replicas[broker_id, record.partition]
                 if not replica.damaged:  # Nothing reads the old records of a follower, so damage can stay unnoticed.
                     self.checker.check_content(replica, replica.partition.log)
+                    segments = replica.partition.log.segments
+                    self.checker.counts["compressed segments"] += sum(one.is_compressed for one in segments)
             if self.tiering is not None:
                 self.tiering.check_store(record.partition)
 
@@ -195,6 +202,8 @@ class World:
                     return f"{replica} is not open."
                 elif partition.health.suspect or partition.leader_epoch != record.leader_epoch:
                     return f"{replica} is in epoch {partition.leader_epoch}. {partition.problem}"
+                elif partition.compression.failure and not replica.damaged:
+                    return f"{replica} cannot compress. {partition.compression.failure}"
                 elif not partition.high_watermark == replica.end == leader.end:
                     return f"{replica} has high watermark {partition.high_watermark}. {partition.problem}"
                 elif (

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from rayqueue.errors import CorruptLog
+from rayqueue._internal.files import AppendFile, Piece
+from rayqueue.errors import CorruptLog, CorruptRecord, StorageError
 from rayqueue.format.batch_header import parse_valid_entries
+from rayqueue.format.log import seekable, segment_file
 from rayqueue.format.log.checkpoint import read_checkpoint
-from rayqueue.server.storage import inspection
+from rayqueue.server.storage import compression, inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.finished_segments import find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
@@ -25,6 +29,35 @@ SETTINGS = {
     "min_cleanable_dirty_ratio": 0,
     "delete_retention_ms": 5,
 }
+
+
+@pytest.fixture(autouse=True)
+def small_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the tiny segments of these histories be compressed, in several frames."""
+    monkeypatch.setattr(compression, "BLOCK_BYTES", 0)
+    monkeypatch.setattr(compression, "MAX_SIZE_SHARE", 2)
+    for module in (seekable, segment_file):
+        monkeypatch.setattr(module, "FRAME_BYTES", 1024)
+
+
+class UnreliableDisk(PowerLoss):
+    """A disk that can also garble a compressed copy.
+
+    Attributes:
+        garbles_copy: Whether the next write to a compressed copy silently stores a wrong byte.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.garbles_copy = False
+
+    def write(self, file: AppendFile, pieces: Sequence[Piece]) -> int:
+        if self.garbles_copy and file.path.endswith(".arrow.zst.tmp"):
+            self.garbles_copy = False
+            data = bytearray(b"".join(pieces))
+            data[len(data) // 2] ^= 0x55
+            pieces = [bytes(data)]
+        return super().write(file, pieces)
 
 
 def latest_values(records: dict[int, Record]) -> dict[bytes | None, bytes]:
@@ -42,7 +75,7 @@ class History:
         starts: The start offsets that the log may have.
     """
 
-    def __init__(self, root: Path, seed: int, files: type[PowerLoss] = PowerLoss) -> None:
+    def __init__(self, root: Path, seed: int, files: type[UnreliableDisk] = UnreliableDisk) -> None:
         self.rng = seeded_random(seed)
         self.root, self.file_system, self.files = root, files, files()
         self.directory = log_directory(root / "0")
@@ -54,11 +87,14 @@ class History:
         self.finished: set[int] = set()
         self.compacts = seed % 2
         self.events: Counter[str] = Counter()
+        self.other_operations: list[Callable[[], None]] = []  # These can run during a compression.
 
     def run(self, steps: int) -> None:
         operations = [self.append] * 8 + [self.flush, self.truncate, self.snapshot, self.roll, self.restart]
         operations += [self.compact] * 3 if self.compacts else [self.delete, self.delete, self.trim, self.reset]
         operations += [] if self.compacts else [self.free] * 2
+        self.other_operations = [one for one in operations if one not in (self.append, self.restart)]
+        operations += [self.compress] * 4
         try:
             for _ in range(steps):
                 self.now += 1
@@ -113,6 +149,8 @@ class History:
         if bases := [base for base in bases if base >= max(self.committed, log.start_offset)]:
             end = self.rng.choice(bases)
             self.durable, self.written, self.epoch = min(self.durable, end), end, self.epoch + 1
+            cut = [segment for segment in log.segments if segment.base_offset < end < segment.next_offset]
+            self.events["truncated compressed segments"] += any(segment.is_compressed for segment in cut)
             assert log.truncate(end) == end
             self.forget_from(end)
 
@@ -134,8 +172,45 @@ class History:
 
     def compact(self) -> None:
         self.committed = self.rng.randint(self.committed, self.log.end_offset)
+        self.log.high_watermark = self.log.end_offset
         cleaner = LogCleaner(self.rng.choice([200, 1 << 20]), None, (1, 2))
         self.events["compactions"] += cleaner.clean(self.log, self.now, self.committed, ())
+
+    def compress(self) -> None:
+        """Compresses a segment, even one that is truncated later, as happens after an unclean election."""
+        log = self.log
+        log.high_watermark = log.end_offset
+        if not (waiting := compression.waiting_segments(log)):
+            return
+        is_garbled = self.files.garbles_copy = self.rng.random() < 0.15
+        try:
+            with self.interrupted(self.rng.choice([self.truncate] * 4 + self.other_operations)):
+                self.events["compressions"] += compression.compress_segment(log, self.rng.choice(waiting[-2:]))
+        except StorageError:
+            self.events["rejected copies" if is_garbled else "unexplained errors"] += 1
+        finally:
+            self.files.garbles_copy = False
+
+    @contextlib.contextmanager
+    def interrupted(self, operation: Callable[[], None]) -> Iterator[None]:
+        """May run another operation just before or after the block finishes one of its copies."""
+        finish = segment_file.CompressedCopy.finish
+        steps_left = self.rng.randrange(8)
+
+        def step() -> None:
+            nonlocal steps_left
+            steps_left -= 1
+            if steps_left == -1:
+                self.events[f"{operation.__name__} during a compression"] += 1
+                operation()
+
+        def finish_with_interruption(copy: segment_file.CompressedCopy) -> None:
+            step()
+            finish(copy)
+            step()
+
+        with mock.patch.object(segment_file.CompressedCopy, "finish", finish_with_interruption):
+            yield
 
     def free(self) -> None:
         log = self.log
@@ -217,24 +292,81 @@ def test_log_keeps_its_promises_across_crashes(broker: Path, block: int, soak: i
         events += history.events
         if history.log.segments:
             assert not [problem for report in inspection.verify(history.log.directory) for problem in report.problems]
-    for name in ("append", "flush", "truncate", "delete", "trim", "reset", "compact", "free"):
+    for name in ("append", "flush", "truncate", "delete", "trim", "reset", "compact", "free", "compress"):
         assert events[f"crash in {name}"]
     assert events["lost records"] and events["compactions"] and events["freed segments"]
+    assert events["compressions"] and events["rejected copies"] and events["truncated compressed segments"]
+    assert not events["unexplained errors"]
+    for name in ("truncate", "delete", "compact"):
+        assert events[f"{name} during a compression"]
 
 
-class SkipsFileSync(PowerLoss):
+class SkipsFileSync(UnreliableDisk):
     def sync(self, file) -> None:
         if not file.path.endswith(".arrow"):
             super().sync(file)
 
 
-class SkipsDirectorySync(PowerLoss):
+class SkipsDirectorySync(UnreliableDisk):
     def sync_directory(self, path: str) -> None:
         pass
 
 
 @pytest.mark.parametrize("files", [SkipsFileSync, SkipsDirectorySync])
-def test_histories_detect_a_missing_fsync(broker: Path, files: type[PowerLoss]) -> None:
+def test_histories_detect_a_missing_fsync(broker: Path, files: type[UnreliableDisk]) -> None:
     with pytest.raises((AssertionError, CorruptLog)):
         for seed in range(20):
             History(broker / str(seed), seed, files).run(60)
+
+
+def swap_before_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    sync = PowerLoss.sync
+    monkeypatch.setattr(PowerLoss, "sync", lambda self, file: file.path.endswith(".zst.tmp") or sync(self, file))
+
+
+def swap_before_directory_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    install = Log.install_compressed
+
+    def install_without_fsync(log: Log, *arguments: object) -> None:
+        with mock.patch.object(log.files, "sync_directory"):
+            install(log, *arguments)
+
+    monkeypatch.setattr(Log, "install_compressed", install_without_fsync)
+
+
+def swap_after_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_deleted = property(lambda self: self._segment not in self._log.segments)
+    monkeypatch.setattr(compression._Compression, "is_interrupted", is_deleted)
+
+
+def skipped_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(segment_file.CompressedCopy, "_compare", lambda self: None)
+
+
+def compressed_form_outlives_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(segment_file.SegmentFile, "remove_compressed", lambda self: setattr(self, "compressed", None))
+    monkeypatch.setattr(segment_file.SegmentFile, "remove", lambda self: self.files.remove(self.path))
+
+
+@pytest.mark.parametrize(
+    "plant",
+    [
+        swap_before_fsync,
+        swap_before_directory_fsync,
+        skipped_comparison,
+        pytest.param(swap_after_truncation, marks=pytest.mark.slow),
+        pytest.param(compressed_form_outlives_truncation, marks=pytest.mark.slow),
+    ],
+)
+def test_histories_detect_a_bug_in_the_compression(broker: Path, plant: Callable[[pytest.MonkeyPatch], None]) -> None:
+    def fails(root: Path, seed: int) -> bool:
+        try:
+            History(root / str(seed), seed).run(60)
+        except (AssertionError, CorruptLog, CorruptRecord):
+            return True
+        return False
+
+    with pytest.MonkeyPatch.context() as planted:
+        plant(planted)
+        seed = next(seed for seed in range(200) if fails(broker / "planted", seed))
+    assert not fails(broker / "intact", seed)
