@@ -587,13 +587,14 @@ class _Cleaning:
             with self._locked(group):
                 if horizon and horizon > self._retention_limit():
                     raise _Interrupted
+                was_compressed = any(segment.data_file.is_compressed for segment in group)
                 log.replace_segments(group, writer, horizon)
             self.replaced = True
         finally:
             with log.lock:
                 if not log.closed:  # Otherwise another process may own the directory. Recovery removes the files.
                     writer.discard()
-        if any(segment.data_file.is_compressed for segment in group):
+        if was_compressed:
             compress_segment(log, writer.segment)  # The plain results of a whole pass may not fit on the disk.
 
     def _write_group(self, group: list[Segment], writer: SegmentWriter) -> int:
