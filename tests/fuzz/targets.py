@@ -38,6 +38,7 @@ from rayqueue.format.batch_header import (
     parse_entries,
 )
 from rayqueue.format.codec import plain, wire_crc
+from rayqueue.format.log import seekable
 from rayqueue.format.codec.types import KAFKA_CODECS
 from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.log.projection import layout_converter
@@ -649,6 +650,22 @@ def _murmur2_seeds() -> Iterator[bytes]:
     yield struct.pack("<4q", 0, 1, 3, 10) + b"0123456789"
 
 
+# Compressed segments
+
+
+def fuzz_compressed_file(data: bytes) -> None:
+    """Reads a file that claims to be in zstd's seekable format. Damage ends a read early, or counts as zeros."""
+    reader = seekable.SeekableReader(lambda position, length: data[position : position + length], len(data))
+    length = min(reader.size, 3 * seekable.FRAME_BYTES)
+    filled = reader.read(0, length, fills_damage=True)
+    assert len(filled) == length and filled.startswith(reader.read(0, length))
+
+
+def _compressed_file_seeds() -> Iterator[bytes]:
+    for chunks in ([], [b"record " * 50], [bytes(seekable.FRAME_BYTES), Random(0).randbytes(300)]):
+        yield b"".join(seekable.compress(chunks))
+
+
 TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_kafka_batch: _kafka_batch_seeds,
     fuzz_record_message: _record_message_seeds,
@@ -663,6 +680,7 @@ TARGETS: dict[Callable[[bytes], object], Callable[[], Iterator[bytes]]] = {
     fuzz_table_copier: _produced_message_seeds,
     fuzz_rewritten_batch: _produced_message_seeds,
     fuzz_hostile_table: _produced_message_seeds,
+    fuzz_compressed_file: _compressed_file_seeds,
 }
 
 
