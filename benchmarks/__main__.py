@@ -38,6 +38,7 @@ _GROWTH_CHART = _DOCS / "images" / "growth.png"
 _SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
+_HISTORY_RESULTS = _PACKAGE / "results" / "history.json"  # It is newer than the published run.
 _GROWTH_RESULTS = _PACKAGE / "results" / "0.5.0.json"
 _SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
@@ -206,7 +207,8 @@ def publish() -> None:
         for page in _PAGES:
             page.write_text(_TABLE.sub(functools.partial(replace, set()), page.read_text()))
     published = Results.load(_PUBLISHED_RESULTS)
-    summary = format_summary(published, _metrics())
+    figures = Results.load(_HISTORY_RESULTS).figures | published.figures
+    summary = format_summary(Results(published.environment, figures), _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
     _draw_growth_chart(Results.load(_GROWTH_RESULTS), _GROWTH_CHART)

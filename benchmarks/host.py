@@ -106,4 +106,6 @@ def find_files(directory: Path, pattern: str) -> list[Path]:
 
 
 def total_file_size(directory: Path, pattern: str) -> int:
-    return sum(path.stat().st_size for path in directory.glob(pattern))
+    """Returns the size of the matching files without their holes, which Kafka's active indexes mostly consist of."""
+    stats = [path.stat() for path in directory.glob(pattern) if path.is_file()]
+    return sum(min(stat.st_size, stat.st_blocks * 512) for stat in stats)

@@ -17,7 +17,7 @@ SECTIONS = {
         "events_10_dicts": "Read as dicts",
         "events_10_dicts_to_msgspec": "The same if Kafka uses msgspec",
         "events_10_ray_data": "Read with Ray Data",
-        "events_10_typed_disk": "Size on disk",
+        "history_disk": "Size on disk, 2 million",
     },
     "Tables": {
         "batches_in_rf1": "Write",

@@ -121,8 +121,8 @@ class System(ABC):
         """Returns the sum of the end offsets. Kafka stores a whole Arrow batch as one message."""
 
     @abstractmethod
-    def segment_bytes(self, topic: str) -> int:
-        """Returns the size of one replica of the topic's segments, without separate index files."""
+    def disk_bytes(self, topic: str) -> int:
+        """Returns the size of all files of one replica of the topic, including the indexes and the active segments."""
 
     @abstractmethod
     def leader_process(self, topic: str) -> tuple[Node, int]:

@@ -119,8 +119,8 @@ class KafkaSystem(System):
         request = {TopicPartition(topic, partition): OffsetSpec.latest() for partition in self._partitions(topic)}
         return sum(future.result(_ADMIN_TIMEOUT_S).offset for future in self._admin.list_offsets(request).values())
 
-    def segment_bytes(self, topic: str) -> int:
-        pattern = f"data/{topic}-*/*.log"
+    def disk_bytes(self, topic: str) -> int:
+        pattern = f"data/{topic}-*/*"
         total = sum(broker.node.run(host.total_file_size, broker.directory, pattern) for broker in self._brokers)
         return total // self.replication_factor
 

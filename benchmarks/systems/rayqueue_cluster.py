@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import rayqueue
+from benchmarks import host
 from benchmarks.nodes import Node
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
@@ -83,7 +84,8 @@ class RayqueueSystem(System):
     def create_topic(self, topic: str, partitions: int, config: Settings) -> None:
         """Creates a topic. As in Kafka's protocol, the settings `schema` and `key.column` describe a typed topic."""
         settings = dict(config)
-        schema = parse_schema(settings.pop("schema")) if "schema" in settings else None
+        schema = settings.pop("schema", None)
+        schema = parse_schema(schema) if isinstance(schema, str) else schema
         key_column = settings.pop("key.column", None)
         self._admin.create_topic(topic, partitions, self.replication_factor, settings, schema, key_column=key_column)
 
@@ -100,8 +102,10 @@ class RayqueueSystem(System):
     def message_count(self, topic: str) -> int:
         return sum(partition.end_offset or 0 for partition in self._admin.describe_topic(topic).partitions)
 
-    def segment_bytes(self, topic: str) -> int:
-        return sum(partition.size or 0 for partition in self._admin.describe_topic(topic).partitions)
+    def disk_bytes(self, topic: str) -> int:
+        nodes = {process.endpoint: self._nodes[process.node_id] for process in self._cluster.status().processes}
+        partitions = self._admin.describe_topic(topic).partitions
+        return sum(nodes[one.endpoint].run(host.total_file_size, Path(one.path), "*") for one in partitions)
 
     def leader_process(self, topic: str) -> tuple[Node, int]:
         endpoint = self._partition(topic).endpoint

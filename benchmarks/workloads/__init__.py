@@ -14,6 +14,7 @@ from benchmarks.workloads import (
     decoding,
     failover,
     growth,
+    history,
     idle,
     kafka_java,
     kafka_services,
@@ -68,6 +69,7 @@ WORKLOADS: list[Workload] = [
     single_events.NARROW,
     single_events.WIDE,
     single_events.TRANSACTIONS,
+    history.WORKLOAD,
     backlog.WORKLOAD,
     backlog.LOOP,
     columns.WORKLOAD,
@@ -121,6 +123,7 @@ DEFAULT_WORKLOADS: list[Workload] = [
     # The targets of the present release
     single_events.NARROW,
     single_events.WIDE,
+    history.WORKLOAD,
     backlog.WORKLOAD,
     backlog.LOOP,
     single_writes.LATENCY,

@@ -173,7 +173,7 @@ def run_consume(session: Session) -> dict[Metric, Figure]:
                 return received.megabytes_per_second, server_cpu.seconds() / (received.size / 1e9)
 
         (streamed, streamed_cpu), (mapped, _) = _read_modes(session, system, topics[system], settings, read)
-        disk_bytes = system.segment_bytes(topics[system]) / (rows + BATCH_ROWS)
+        disk_bytes = system.disk_bytes(topics[system]) / (rows + BATCH_ROWS)
         return {OUT_STREAMED: streamed, OUT_STREAMED_CPU: streamed_cpu, OUT_MAPPED: mapped, DISK: disk_bytes}
 
     with contextlib.ExitStack() as stack:

@@ -152,8 +152,6 @@ class ConsumerMetrics(NamedTuple):
     untyped_msgspec: Metric
     typed_cpu: Metric
     untyped_cpu: Metric
-    typed_disk: Metric
-    untyped_disk: Metric
 
 
 def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> ConsumerMetrics:
@@ -165,8 +163,6 @@ def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> Consume
         _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
         Metric(f"{key}_typed_cpu", f"{title}: server CPU of a typed read", "µs/record"),
         Metric(f"{key}_untyped_cpu", f"{title}: server CPU of an untyped read", "µs/record"),
-        Metric(f"{key}_typed_disk", f"{title}: disk space, typed", "bytes/record"),
-        Metric(f"{key}_untyped_disk", f"{title}: disk space, untyped", "bytes/record"),
     )
 
 
@@ -338,10 +334,6 @@ def _server_cpu_us(costs: Sequence[Cost]) -> list[float]:
     return [cost.server_cpu_us_per_record for cost in costs]
 
 
-def _disk_bytes(topic: Topic | None) -> list[float]:
-    return [] if topic is None else [topic.system.segment_bytes(topic.name) / topic.history.events]
-
-
 def _compare_consumers(
     session: Session, topics: Topics, metrics: ConsumerMetrics, includes_stage: bool = False
 ) -> dict[Metric, Figure]:
@@ -380,8 +372,6 @@ def _compare_consumers(
         metrics.untyped_msgspec: Figure(_rates(rounds[metrics.untyped_msgspec]), peer, _rates(kafka_msgspec)),
         metrics.typed_cpu: Figure(_server_cpu_us(rounds[metrics.dicts]), peer, _server_cpu_us(kafka_json)),
         metrics.untyped_cpu: Figure(_server_cpu_us(rounds[metrics.untyped]), peer, _server_cpu_us(kafka_json)),
-        metrics.typed_disk: Figure(_disk_bytes(topics.typed), peer, _disk_bytes(topics.kafka)),
-        metrics.untyped_disk: Figure(_disk_bytes(topics.untyped), peer, _disk_bytes(topics.kafka)),
     }
     if includes_stage:
         figures[STAGE_RATE] = Figure(rounds[STAGE_RATE], peer, _rates(kafka_json))
@@ -468,7 +458,7 @@ def _compare_tiering(session: Session, singles: Topic) -> dict[Metric, Figure]:
         def is_uploaded() -> bool:
             return all(one.tiered_offset == one.end_offset for one in admin.describe_topic(topic).partitions)
 
-        session.prepare_page_cache(system.segment_bytes(tables))
+        session.prepare_page_cache(system.disk_bytes(tables))
         meter = CpuMeter(system.broker_processes())
         admin.alter_topic_config(topic, TIERED)
         wait_until(is_uploaded, "the upload of the history", TIMEOUT_S)
