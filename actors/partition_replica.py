@@ -264,6 +264,8 @@ class PartitionReplica(BrokerActor):
         if self._share_monitor is not None:
             report.share_problems = self._share_monitor.problems
             report.queues = self._share_monitor.queues
+        if self.manager is not None:
+            report.compression_failures = self.manager.compression_failures()
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others

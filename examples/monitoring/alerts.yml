@@ -104,6 +104,14 @@ groups:
         annotations:
           summary: "Broker {{ $labels.broker }} has {{ $value | humanizePercentage }} of its disk space left."
 
+      - alert: RayqueueCompressionFailing
+        expr: rayqueue_compression_failing == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.process }} keeps failing to compress segments, so they take more disk space."
+
       - alert: RayqueueUploadsStalled
         expr: |
           max by (job, topic) (rayqueue_partition_upload_stall_seconds)

@@ -77,7 +77,10 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     with connection.admin() as admin:
         topics = admin.describe_topics(internal=internal)
     if as_json:
-        fields = ("name", "topic_id", "internal", "replication_factor", "records", "size", "key_column", "schema")
+        fields = (
+            *("name", "topic_id", "internal", "replication_factor"),
+            *("records", "size", "disk_size", "key_column", "schema"),
+        )
         descriptions = [topic.to_dict() for topic in topics]
         output.write_json([{**{f: d[f] for f in fields}, "partitions": len(d["partitions"])} for d in descriptions])
     elif not topics:
@@ -85,7 +88,7 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     else:
         numeric = ("PARTITIONS", "REPLICAS", "RECORDS", "SIZE")
         rows = [
-            (t.name, len(t.partitions), t.replication_factor, t.records, output.size_text(t.size), _record_type(t))
+            (t.name, len(t.partitions), t.replication_factor, t.records, output.size_text(t.disk_size), _record_type(t))
             for t in topics
         ]
         output.table(("TOPIC", *numeric, "TYPE"), rows, right=numeric)
@@ -220,8 +223,9 @@ def describe(names: tuple[str, ...], shows_all: bool, as_json: bool, connection:
     --json, the result is an object for one topic and a list for several. The stages are omitted while a partition is
     offline.
 
-    The rows per batch and the bytes per record are averages for one replica, with its indexes. They are omitted if the
-    brokers' disks have no records of the topic, or if it has been compacted.
+    SIZE is the space on the leader's disk, with the indexes. PLAIN is the size of the segments before their
+    compression, which retention.bytes limits. The rows per batch and the bytes per record are averages for the leaders'
+    disks. They are omitted if those disks have no records of the topic, or if it has been compacted.
 
     Examples:
 
@@ -266,18 +270,21 @@ def describe(names: tuple[str, ...], shows_all: bool, as_json: bool, connection:
 def _print_topic(topic: TopicDescription) -> None:
     partitions = output.count_text(len(topic.partitions), "partition")
     records = output.count_text(topic.records, "record")
-    output.write(f"Topic {topic.name}: {partitions}, {records}, {output.size_text(topic.size)}")
+    sizes = f"{output.size_text(topic.disk_size)} on disk, {output.size_text(topic.size)} plain"
+    output.write(f"Topic {topic.name}: {partitions}, {records}, {sizes}")
     if topic.rows_per_batch is not None:
         output.write(
             f"On disk: {topic.rows_per_batch:,.1f} rows per batch, {topic.bytes_per_record:,.0f} bytes per record"
         )
+    if topic.compression_backlog:
+        output.write(f"Waiting to be compressed: {output.size_text(topic.compression_backlog)}")
     kind = _record_type(topic) + ("" if topic.schema is None else f", schema version {topic.schema_version}")
     output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {kind}\n")
-    numeric = ("START", "END", "RECORDS", "SIZE", "SEGMENTS")
+    numeric = ("START", "END", "RECORDS", "SIZE", "PLAIN", "SEGMENTS")
     rows = [
         (
             *(p.partition, "none" if p.leader < 0 else p.leader, p.leader_epoch, _ids(p.replicas), _ids(p.isr)),
-            *(p.start_offset, p.end_offset, p.records, output.size_text(p.size), p.segments),
+            *(p.start_offset, p.end_offset, p.records, *map(output.size_text, (p.disk_size, p.size)), p.segments),
         )
         for p in topic.partitions
     ]
@@ -310,7 +317,7 @@ def _print_remote_storage(topic: TopicDescription) -> None:
             p.local_start_offset,
             p.tiered_offset,
             p.upload_lag,
-            *map(output.size_text, (p.size, p.remote_size)),
+            *map(output.size_text, (p.disk_size, p.remote_size)),
         )
         for p in topic.partitions
     ]

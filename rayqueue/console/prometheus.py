@@ -18,10 +18,10 @@ from aiohttp import web
 from prometheus_client import Metric, generate_latest
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
+from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset, add_known
 from rayqueue.client.admin.group_findings import endangered_broker, stage_problem
 from rayqueue.client.admin.transactions import HANGING
-from rayqueue.console.sample import BrokerSample, Sample, TieringSample, add_known
+from rayqueue.console.sample import BrokerSample, Sample, TieringSample
 from rayqueue.console.visibility import visible_sample
 from rayqueue.console.visitor import on_cluster, requires
 from rayqueue.health.backup import BackupStatus
@@ -742,8 +742,22 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_topic_size_bytes",
         "gauge",
         ("topic",),
-        "Size of the topic on the disks of its leaders.",
+        "Plain size of the topic's segments on its leaders, without the indexes. Retention counts these bytes.",
         lambda sample: (((name,), topic.size) for name, topic in sample.topics.items()),
+    ),
+    Family(
+        "rayqueue_topic_disk_size_bytes",
+        "gauge",
+        ("topic",),
+        "Space that the topic's plain and compressed segments take on the disks of its leaders, with the indexes.",
+        lambda sample: (((name,), topic.disk_size) for name, topic in sample.topics.items()),
+    ),
+    Family(
+        "rayqueue_topic_compression_backlog_bytes",
+        "gauge",
+        ("topic",),
+        "Plain size of the topic's closed segments that wait to be compressed on its leaders, with the indexes.",
+        lambda sample: (((name,), topic.compression_backlog) for name, topic in sample.topics.items()),
     ),
     Family(
         "rayqueue_topic_mean_batch_records",
@@ -795,7 +809,7 @@ RAYQUEUE_FAMILIES = (
         "Time for which the last backup has delayed commits.",
         lambda backup: backup.held_ms / 1000,
     ),
-    _broker("rayqueue_log_size_bytes", "Size of all replicas on the broker.", lambda b: b.log_bytes),
+    _broker("rayqueue_log_size_bytes", "Disk space of all replicas on the broker.", lambda b: b.log_bytes),
     _broker("rayqueue_disk_free_bytes", "Free space on the broker's file system.", lambda b: b.disk_free_bytes),
     _broker("rayqueue_disk_size_bytes", "Capacity of the broker's file system.", lambda b: b.disk_total_bytes),
     Family(
@@ -807,6 +821,17 @@ RAYQUEUE_FAMILIES = (
             ((process.name,), not metrics.health.report.disk_problem)
             for process, metrics in sample.processes.items()
             if metrics is not None and process.role in ("replica", "coordinator")
+        ),
+    ),
+    Family(
+        "rayqueue_compression_failing",
+        "gauge",
+        ("process",),
+        "1 if the replica actor keeps failing to compress the segments of a partition. Otherwise 0.",
+        lambda sample: (
+            ((process.name,), bool(metrics.health.report.compression_failures))
+            for process, metrics in sample.processes.items()
+            if metrics is not None and process.role == "replica"
         ),
     ),
 )

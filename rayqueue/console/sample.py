@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from rayqueue.client.admin import descriptions
-from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription
+from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, add_known
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.health.stages import StageStatus
@@ -32,22 +32,12 @@ def add_rates(rates: Iterable[Rates]) -> Rates:
     return Rates(*map(sum, zip(*rates, strict=True)))
 
 
-def add_known(values: Iterable[int | None]) -> int | None:
-    """Returns the sum, or None if a value is unknown."""
-    total = 0
-    for value in values:
-        if value is None:
-            return None
-        total += value
-    return total
-
-
 @dataclass(frozen=True)
 class BrokerSample:
     """The figures of a broker.
 
     Attributes:
-        log_bytes: The size of all its replicas.
+        log_bytes: The disk space of all its replicas.
         disk_free_bytes: The space that is available in the file system of its directory.
     """
 
@@ -76,7 +66,7 @@ class TieringSample:
 
 @dataclass(frozen=True)
 class TopicSample:
-    """The figures of a topic. `records`, `size` and the two averages are those of `TopicDescription`.
+    """The figures of a topic. `records`, the sizes and the two averages are those of `TopicDescription`.
 
     Attributes:
         groups: The lag in this topic of each group that consumes it.
@@ -88,6 +78,8 @@ class TopicSample:
     status: TopicStatus
     records: int | None
     size: int | None
+    disk_size: int | None
+    compression_backlog: int | None
     rows_per_batch: float | None
     bytes_per_record: float | None
     rates: Rates | None

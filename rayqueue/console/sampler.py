@@ -25,6 +25,7 @@ from rayqueue.client.admin.descriptions import (
     RangeKey,
     RecordKey,
     TopicDescription,
+    add_known,
 )
 from rayqueue.client.admin.group_findings import add_groups
 from rayqueue.client.admin.transactions import TransactionDescription
@@ -39,7 +40,6 @@ from rayqueue.console.sample import (
     ShareProblemSample,
     TieringSample,
     TopicSample,
-    add_known,
     add_rates,
 )
 from rayqueue.console.timeline import Timeline
@@ -444,6 +444,8 @@ def _topic_samples(
             status=status,
             records=add_known(descriptions.count_records(one, skipped) for one in found) if is_complete else None,
             size=sum(one.size for one in found) if is_complete else None,
+            disk_size=sum(one.known_disk_size for one in found) if is_complete else None,
+            compression_backlog=sum(one.compression_backlog for one in found) if is_complete else None,
             rows_per_batch=rows_per_batch,
             bytes_per_record=bytes_per_record,
             rates=add_rates(topic_rates[topic.topic_id]) if topic.topic_id in topic_rates else None,

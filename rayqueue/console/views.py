@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
-from rayqueue.client.admin.descriptions import GroupOffset, OffsetReset, describe_partition, number_spans
+from rayqueue.client.admin.descriptions import GroupOffset, OffsetReset, add_known, describe_partition, number_spans
 from rayqueue.client.admin.group_findings import stage_finding, stage_problem
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, resend_group_name
 from rayqueue.client.admin.settings import group_config_entries, topic_config_entries
@@ -30,7 +30,7 @@ from rayqueue.console.listing import Json, Listing, page_of, sort_rows
 from rayqueue.console.reader import TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, describe_bytes
-from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample, add_known
+from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
@@ -186,6 +186,7 @@ _TOPIC_COLUMNS: dict[str, Callable[[TopicSample], Any]] = {
     "replication_factor": lambda topic: topic.replication_factor,
     "records": lambda topic: topic.records,
     "size": lambda topic: topic.size,
+    "disk_size": lambda topic: topic.disk_size,
     "records_in": lambda topic: topic.rates and topic.rates.records_in,
     "records_out": lambda topic: topic.rates and topic.rates.records_out,
     "lag": lambda topic: topic.lag,
@@ -256,6 +257,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             **_summarize_topic(topic),
             "operations": VISITOR.get().operations(TOPIC, name),
             "has_queue_page": name in sample.queues,
+            "compression_backlog": topic.compression_backlog,
             "rows_per_batch": topic.rows_per_batch,
             "bytes_per_record": topic.bytes_per_record,
             "tiered": topic.tiering is not None,

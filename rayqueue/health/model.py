@@ -8,6 +8,7 @@ admin client, so they are in `client.admin.group_findings`.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
 from itertools import islice
@@ -131,6 +132,7 @@ class HealthModel:
         findings = [
             *_controller_findings(controller, status.processes),
             *_disk_findings(status.processes),
+            *_compression_findings(report),
             *process_findings(status.processes, lost_nodes, topics),
             *memory_findings(status.restarts),
             *topic_findings,
@@ -330,6 +332,33 @@ def _disk_findings(processes: list[ProcessStatus]) -> list[Finding]:
         )
         for owner, problem in problems.items()
     ]
+
+
+def _compression_findings(report: ClusterReport) -> list[Finding]:
+    """Describes the compressions that keep failing, once for each broker and each error of its operating system."""
+    reports = [(process.member_id, one) for process, one in report.processes if one and process.role == "replica"]
+    # The finding about a disk that rejects all writes has the same cause and the same way out.
+    unwritable = {broker_id for broker_id, one in reports if one.disk_problem}
+    causes: defaultdict[tuple[int, str], dict[str, str]] = defaultdict(dict)
+    for broker_id, one in reports:
+        for topic, error in one.compression_failures.items() if broker_id not in unwritable else ():
+            # The rest of an error names a file, so it differs between partitions.
+            causes[broker_id, "".join(re.findall(r"\[Errno \d+\]", error))][topic] = error
+    findings = []
+    for (broker_id, _), errors in sorted(causes.items()):
+        topics = sorted(errors)
+        others = f" and {len(topics) - MAX_LISTED} more topics" if len(topics) > MAX_LISTED else ""
+        description = (
+            f"Broker {broker_id} keeps failing to compress segments of {', '.join(topics[:MAX_LISTED])}{others}: "
+            f"{errors[topics[0]].removesuffix('.')}. It still has the records, but they take more disk space."
+        )
+        turn_off = advised("topic alter-config", topics[0], "segment.compression=none")
+        advice = (
+            "Free space on its disk or repair the disk. The broker retries automatically. To keep the segments of a "
+            f"topic plain instead, run {turn_off}."
+        )
+        findings.append(Finding("disks", description, advice))
+    return findings
 
 
 # Partitions

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Annotated
 
 from msgspec.structs import replace
 
 from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 UNLIMITED = 1 << 62
 HIDDEN_TOPIC = "a topic that you may not describe"
@@ -54,6 +55,7 @@ class BacklogResult(ApiMessage):
         size: Its size.
         excess_size: The part of that size which retention would delete without a hold.
         is_readable: Whether it has a record that a `read_committed` consumer can read now.
+        disk_share: The bytes on the disk for each plain byte of the log. It is below 1 if segments are compressed.
     """
 
     records: int = 0
@@ -62,6 +64,7 @@ class BacklogResult(ApiMessage):
     is_readable: bool = False
     error: int = 0
     message: str = ""
+    disk_share: Annotated[float, Since(6, ignorable=True)] = 1.0
 
 
 class MeasureBacklogResponse(ApiMessage):

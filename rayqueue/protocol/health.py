@@ -136,6 +136,7 @@ class ProcessReport(ApiMessage):
         queues: The largest queues that the process leads, without the empty ones.
         restarts: The latest restarts of a coordinator, or of all actors of a broker.
         cluster_name: The name by which Ray finds the cluster.
+        compression_failures: By topic, why the process keeps failing to compress the segments of a partition.
     """
 
     role: str
@@ -165,6 +166,7 @@ class ProcessReport(ApiMessage):
     queues: list[QueueReport] = []
     restarts: tuple[Restart, ...] = ()
     cluster_name: Annotated[str, Since(6, ignorable=True)] = ""
+    compression_failures: Annotated[dict[str, str], Since(6, ignorable=True)] = {}
 
 
 class BackupReport(ApiMessage):

@@ -75,7 +75,7 @@ class ReplicaMetrics(ApiMessage):
     Attributes:
         traffic: The traffic by topic id. A topic is missing if the actor leads none of it and has had no traffic.
         logs: The logs that it leads, without their paths.
-        log_bytes: The size of all its logs, including those that it follows.
+        log_bytes: The disk space of all its logs, including those that it follows.
     """
 
     counters: ReplicationCounters

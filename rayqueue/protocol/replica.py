@@ -482,7 +482,7 @@ class CountSkippedRequest(ApiMessage):
 
 
 class DiskUsage(ApiMessage):
-    """The disk space that a part of a local log takes.
+    """The disk space that a part of a local log takes while its segments are plain.
 
     Attributes:
         records: The number of records, including aborted ones.
@@ -620,13 +620,16 @@ class IntervalsResponse(ApiMessage):
 
 
 class LogDescription(ApiMessage):
-    """Describes the log of one replica. The size is in bytes.
+    """Describes the log of one replica. The sizes are in bytes.
 
     Attributes:
+        size: The plain size of the segments without their indexes, which is what retention counts.
         last_marker_offset: No marker or aborted record is above this offset. It is -1 if the log has never had one.
         local_start: The first offset on the disk. It is above `log_start` if earlier records are in the object store.
         usage: The usage of the segments after the last marker, or None if the log has a sparse segment. For a log with
             markers, `SkippedResult` has the complete figures.
+        disk_size: The size of the segments and their indexes on the disk. A server of 0.6 does not send it.
+        compression_backlog: The plain size of the closed segments that wait to be compressed, with their indexes.
     """
 
     topic_id: bytes
@@ -642,6 +645,13 @@ class LogDescription(ApiMessage):
     last_marker_offset: int
     local_start: int = 0
     usage: DiskUsage | None = None
+    disk_size: Annotated[int | None, Since(6, ignorable=True)] = None
+    compression_backlog: Annotated[int, Since(6, ignorable=True)] = 0
+
+    @property
+    def known_disk_size(self) -> int:
+        """The `disk_size`, or the `size` for a server of 0.6, which compresses no segments."""
+        return self.size if self.disk_size is None else self.disk_size
 
 
 class DescribeLogsResponse(ApiMessage):

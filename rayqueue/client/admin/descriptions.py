@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -45,6 +45,16 @@ RangeKey = tuple[bytes, int, int, int]
 Skipped = Mapping[RangeKey, SkippedResult]
 
 
+def add_known(values: Iterable[int | None]) -> int | None:
+    """Returns the sum, or None if a value is unknown."""
+    total = 0
+    for value in values:
+        if value is None:
+            return None
+        total += value
+    return total
+
+
 @methods_reject_kafka_names
 @dataclass(frozen=True)
 class NewTopic:
@@ -60,7 +70,7 @@ class NewTopic:
 
 @dataclass(frozen=True)
 class PartitionDescription:
-    """The state of a partition. The offsets, `size` and `segments` are `None` if the leader did not respond.
+    """The state of a partition. The offsets, sizes and `segments` are `None` if the leader did not respond.
 
     Attributes:
         partition: The partition number.
@@ -71,7 +81,7 @@ class PartitionDescription:
         endpoint: The `host:port` of the leader's process, or `""` if there is no leader.
         start_offset: The first available offset.
         end_offset: The offset after the last committed record (the high watermark).
-        size: The size of the leader's segments, in bytes.
+        size: The plain size of the leader's segments without their indexes, in bytes. `retention.bytes` limits it.
         segments: The number of segments on the leader.
         path: The partition's directory on the leader's node.
         error: The reason why the leader did not respond, or `""`.
@@ -85,6 +95,10 @@ class PartitionDescription:
         local_start_offset: The first offset on the leader's disk. Earlier records are only in the object store.
         tiered_offset: The offset after the last uploaded record, or `None` if the topic is not tiered.
         remote_size: The size of the partition's files in the object store in bytes, or `None` if it is not tiered.
+        disk_size: The space that the segments and their indexes take on the leader's disk, in bytes. It is below `size`
+            if segments are compressed. For a server of release 0.6, it equals `size`.
+        compression_backlog: The plain size of the leader's closed segments that wait to be compressed, in bytes. It
+            includes their indexes.
     """
 
     partition: int
@@ -109,6 +123,8 @@ class PartitionDescription:
     local_start_offset: int | None = None
     tiered_offset: int | None = None
     remote_size: int | None = None
+    disk_size: int | None = None
+    compression_backlog: int | None = None
 
     @property
     def upload_lag(self) -> int | None:
@@ -146,7 +162,7 @@ class TopicDescription:
             transaction markers do not. It is `None` if those disks have no records, if a log has been compacted, or
             if a leader did not respond.
         bytes_per_record: The average disk space of those records on one replica, in bytes. It includes the indexes
-            and the markers. It is `None` in the same cases.
+            and the markers, and it falls when segments are compressed. It is `None` in the same cases.
     """
 
     name: str
@@ -172,15 +188,22 @@ class TopicDescription:
     @property
     def records(self) -> int | None:
         """The sum of the partitions' `records`, or `None` if a leader did not respond."""
-        counts = [p.records for p in self.partitions]
-        known = [count for count in counts if count is not None]
-        return sum(known) if len(known) == len(counts) else None
+        return add_known(p.records for p in self.partitions)
 
     @property
     def size(self) -> int | None:
-        """The size of all partitions on their leaders in bytes, or `None` if a leader did not respond."""
-        known = [p.size for p in self.partitions if p.size is not None]
-        return sum(known) if len(known) == len(self.partitions) else None
+        """The plain size of all partitions on their leaders in bytes, or `None` if a leader did not respond."""
+        return add_known(p.size for p in self.partitions)
+
+    @property
+    def disk_size(self) -> int | None:
+        """The space that the topic takes on its leaders' disks in bytes, or `None` if a leader did not respond."""
+        return add_known(p.disk_size for p in self.partitions)
+
+    @property
+    def compression_backlog(self) -> int | None:
+        """The plain bytes that wait to be compressed on the leaders, or `None` if a leader did not respond."""
+        return add_known(p.compression_backlog for p in self.partitions)
 
     @property
     def remote_size(self) -> int | None:
@@ -201,6 +224,8 @@ class TopicDescription:
             "replication_factor": self.replication_factor,
             "records": self.records,
             "size": self.size,
+            "disk_size": self.disk_size,
+            "compression_backlog": self.compression_backlog,
             "rows_per_batch": self.rows_per_batch,
             "bytes_per_record": self.bytes_per_record,
             "remote_uri": self.remote_uri,
@@ -228,7 +253,7 @@ class TopicDescription:
 
 def _partition_line(p: PartitionDescription) -> str:
     leader = "no leader" if p.leader < 0 else f"leader {p.leader} (epoch {p.leader_epoch})"
-    offsets = f"offsets {p.start_offset} to {p.end_offset}, {p.size} bytes" if not p.error else p.error
+    offsets = f"offsets {p.start_offset} to {p.end_offset}, {p.disk_size} bytes" if not p.error else p.error
     moving = f" (adding {p.adding}, removing {p.removing})" if p.adding or p.removing else ""
     return f"partition {p.partition}: {leader}, replicas {p.replicas}{moving}, isr {p.isr}, {offsets}"
 
@@ -626,9 +651,11 @@ def _disk_usage(log: LogDescription | str, skipped: Skipped) -> DiskUsage | None
         return None
     key = range_with_markers(log)
     # The console keeps the result for a range even after tiering has deleted its local segments.
-    if key is None or not log.segments:
-        return log.usage
-    return skipped[key].usage if key in skipped else None
+    usage = log.usage if key is None or not log.segments else skipped.get(key, SkippedResult()).usage
+    if usage is None or log.disk_size is None:
+        return usage
+    # The usage counts plain bytes. Compressed segments take less, and then the size of the files is the better figure.
+    return DiskUsage(usage.records, usage.batches, min(usage.size, log.disk_size))
 
 
 def disk_averages(topic: TopicInfo, logs: Logs, skipped: Skipped) -> tuple[float | None, float | None]:
@@ -716,6 +743,8 @@ def describe_partition(info: PartitionInfo, log: LogDescription | str, skipped: 
         local_start_offset=log.local_start,
         end_offset=log.high_watermark,
         size=log.size,
+        disk_size=log.known_disk_size,
+        compression_backlog=log.compression_backlog,
         segments=log.segments,
         path=log.path,
         last_stable_offset=log.last_stable_offset,

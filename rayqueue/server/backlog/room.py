@@ -128,7 +128,7 @@ def held_excess(backlogs: Sequence[Backlog], spare_bytes: Mapping[int, int]) -> 
         return None
     total = sum(backlog.measured.excess_size for backlog in backlogs)
     for broker_id, spare in sorted(spare_bytes.items()):
-        local = sum(backlog.measured.excess_size for backlog in backlogs if broker_id in backlog.partition.replicas)
-        if local > max(0, spare):
+        local = [backlog.measured for backlog in backlogs if broker_id in backlog.partition.replicas]
+        if sum(measured.excess_size * measured.disk_share for measured in local) > max(0, spare):
             return HeldExcess(total, broker_id)
     return HeldExcess(total)

@@ -87,7 +87,9 @@ class LogApis:
             name = partition.topic.name
             log = partition.log
             if log is not None and (wanted is None or (name, partition.index) in wanted):
-                logs.setdefault(name, []).append({"partition_index": partition.index, "partition_size": log.size_bytes})
+                logs.setdefault(name, []).append(
+                    {"partition_index": partition.index, "partition_size": log.stored_bytes}
+                )
         described = [{"name": name, "partitions": partitions} for name, partitions in logs.items()]
         return {"results": [{"log_dir": self._directory, "topics": described}]}
 

@@ -410,7 +410,7 @@ class ReplicaApis:
     async def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
         return rpc.DescribeLogsResponse(
             [
-                partition.describe_log(log, partition.directory, log.size_bytes)
+                partition.describe_log(log, partition.directory)
                 async for partition in in_steps(self._manager.partitions.values())
                 if (log := partition.log) is not None
             ]

@@ -291,6 +291,7 @@ class LogRetention:
             size=size,
             excess_size=min(size, self._excess_size(log, offset)),
             is_readable=is_remote or log.timestamp_for_offset(offset, limit, aborted) is not None,
+            disk_share=min(1.0, log.stored_bytes / max(1, log.size_bytes)),
         )
 
     def _excess_size(self, log: Log, offset: int) -> int:

@@ -256,13 +256,13 @@ class Partition:
         local = self.unified_log.producers.transactions.last_marker_offset
         return local if self.remote is None else max(local, self.remote.pointer.last_gap_offset)
 
-    def describe_log(self, log: Log, path: str, size: int) -> LogDescription:
-        """Describes the open log, with the given path and size in bytes."""
+    def describe_log(self, log: Log, path: str) -> LogDescription:
+        """Describes the open log, with the given path."""
         usage = log.disk_usage(self.last_marker_offset)
         return LogDescription(
             *self.key,
             path=path,
-            size=size,
+            size=log.size_bytes,
             segments=log.segment_count,
             log_start=self.log_start_offset,
             log_end=log.end_offset,
@@ -272,6 +272,8 @@ class Partition:
             last_marker_offset=self.last_marker_offset,
             local_start=max(log.start_offset, self.log_start_offset),
             usage=None if usage is None else DiskUsage(*usage),
+            disk_size=log.stored_bytes,
+            compression_backlog=self.compression.waiting_bytes,
         )
 
     def not_leader_error(self) -> RayQueueError:

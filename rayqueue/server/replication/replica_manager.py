@@ -81,6 +81,7 @@ PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many pa
 PARTITIONS_PER_METADATA_STEP = 500
 CLEANER_RETRY_S = 60.0
 COUNTER_MODULUS = 1 << 62
+MAX_REPORTED_FAILURES = 100  # A report names this many topics whose compression fails.
 
 # A file name has at most 255 bytes, and a topic name can have 249.
 MAX_TOPIC_NAME_IN_PATH = 150
@@ -777,6 +778,12 @@ class ReplicaManager:
         partitions = list(self.partitions.values())
         return [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
 
+    def compression_failures(self) -> dict[str, str]:
+        """Returns `ProcessReport.compression_failures`. Any thread may call this method."""
+        partitions = list(self.partitions.values())
+        failures = {one.topic.name: failure for one in partitions if (failure := one.compression.failure)}
+        return dict(sorted(failures.items())[:MAX_REPORTED_FAILURES])
+
     def count_mapped_reads(self, reads: MappedReads) -> None:
         """Adds what a consumer has read from the files to the traffic of the topic, unless that has been deleted."""
         if (topic := self._topics.get(reads.topic_id)) is not None:
@@ -793,10 +800,9 @@ class ReplicaManager:
             if not number % PARTITIONS_PER_STEP:
                 await asyncio.sleep(0)
             if (log := partition.log) is not None:
-                size = log.size_bytes
-                log_bytes += size
+                log_bytes += log.stored_bytes
                 if partition.record.leader == broker_id:
-                    logs.append(partition.describe_log(log, "", size))
+                    logs.append(partition.describe_log(log, ""))
         led = {description.topic_id for description in logs}
         traffic = {
             topic_id: topic.traffic

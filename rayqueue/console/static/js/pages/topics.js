@@ -44,7 +44,7 @@ const TOPIC_COLUMNS = [
   figure("Partitions", "partitions", format.number),
   figure("Replicas", "replication_factor", format.number),
   figure("Records", "records", format.number),
-  figure("Size", "size", format.bytes),
+  figure("Size", "disk_size", format.bytes),
   figure("In", "records_in", format.rate),
   figure("Out", "records_out", format.rate),
   figure("Largest lag", "lag", format.number),
@@ -163,7 +163,12 @@ export function topicPage(name, signal) {
     patch(
       summary,
       stat("Partitions", format.number(topic.partitions), `${format.count(topic.replication_factor, "replica")} each`),
-      stat("Records", format.number(topic.records), format.bytes(topic.size) + (topic.tiered ? " local" : "")),
+      stat("Records", format.number(topic.records), `${format.bytes(topic.size)} plain${topic.tiered ? ", local" : ""}`),
+      stat(
+        "On disk",
+        format.bytes(topic.disk_size),
+        topic.compression_backlog > 0 && `${format.bytes(topic.compression_backlog)} to compress`,
+      ),
       topic.rows_per_batch != null &&
         stat(
           "Rows per batch",
@@ -215,7 +220,8 @@ function partitions(topic) {
       count("Epoch", "leader_epoch"),
       count("Start offset", "start_offset"),
       count("End offset", "end_offset"),
-      size(topic.tiered ? "Local size" : "Size", "size"),
+      size(topic.tiered ? "Local size" : "Size", "disk_size"),
+      size("Plain size", "size"),
     ],
     topic.partition_page,
   );
@@ -228,7 +234,7 @@ function tiering(topic) {
       count("Local start", "local_start_offset"),
       count("Tiered end", "tiered_offset"),
       count("Upload lag", "upload_lag"),
-      size("Local size", "size"),
+      size("Local size", "disk_size"),
       size("Remote size", "remote_size"),
     ],
     topic.partition_page,
