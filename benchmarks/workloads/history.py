@@ -16,7 +16,6 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -253,10 +252,10 @@ def _compare_latency(session: Session, admin: rayqueue.AdminClient, plain_topic:
         for _ in range(steps - 1):
             if before - backlog() < share:
                 latencies_ns += write()
-        if not session.options.quick and not 0 < backlog() < before:
-            raise AssertionError("The compression did not run during the whole round. Use fewer rounds.")
+        if not session.options.quick and not backlog():
+            raise AssertionError("The compression has ended during a round. Use fewer rounds.")
         admin.alter_topic_config(plain_topic, _PLAIN)
-        wait_until(lambda: not node.run(host.find_files, Path(history.path), "*.zst.tmp"), "the compression to stop")
+        wait_until(lambda: not backlog(), "the compression of the last segment", TIMEOUT_S)
         return percentiles_ms(latencies_ns)["p99"]
 
     replica_actors = sum(map(len, system.processes("replica").values()))

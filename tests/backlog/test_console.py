@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+import rayqueue
 from rayqueue import errors
 from rayqueue.health.stages import StageStatus
 from rayqueue.protocol.stages import StageActivity, StageReport
@@ -110,6 +111,23 @@ def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: s
     assert other.described()
     expect_start(env, topic, 5)
     wait_until(lambda: "It holds" not in str(problems_of(stage)), TIMEOUT)
+
+
+def test_held_records_endanger_a_disk_with_their_compressed_size(start_cluster, monkeypatch) -> None:
+    limit_disks(monkeypatch, 8 << 20)
+    env = start_cluster(config=CONFIG)
+    topic = env.topic(config={"retention.records": 1, "segment.bytes": 256 << 10})
+    stage = IdleStage(env, topic)
+    with rayqueue.Producer(bootstrap_servers=env.servers, batch_size=1) as producer:
+        for _ in range(10):  # Together the records are larger than the disk.
+            for _ in range(50):
+                producer.produce(topic, bytes(20_000))
+            producer.flush()
+            wait_until(lambda: not env.partition(topic).compression_backlog, TIMEOUT)
+
+    excess = wait_until(lambda: (found := stage.described().excess) and found.size > 9_000_000 and found, TIMEOUT)
+
+    assert excess.broker_id is None
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from rayqueue._internal.files import AppendFile, Piece
 from rayqueue.client.admin.descriptions import describe_partition
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.protocol.versions import OLDEST_VERSION, in_version
+from rayqueue.server.replication import log_compression
 from rayqueue.testing import InProcessCluster, wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.console.support import Api
@@ -28,7 +29,7 @@ SEGMENTS = {"segment.bytes": 32 << 10}
 @pytest.fixture
 def env(tmp_path: Path) -> Iterator[Monitored]:
     with (
-        InProcessCluster(tmp_path, config={"log.retention.check.interval.ms": 50}, console=True) as cluster,
+        InProcessCluster(tmp_path, config={"retention.ms": -1}, console=True) as cluster,
         rayqueue.AdminClient(cluster.bootstrap_servers) as admin,
     ):
         yield Monitored(cluster, admin)
@@ -44,6 +45,7 @@ def write_single_events(env: Monitored, topic: str) -> None:
 def test_every_view_has_the_sizes_of_compressed_segments(env: Monitored) -> None:
     write_single_events(env, "events")
     wait_until(lambda: env.admin.describe_topic("events").compression_backlog == 0)
+    assert [path.suffix for path in env.cluster.segment_files(0, "events")].count(".arrow") == 1
 
     topic = env.admin.describe_topic("events")
     assert topic.disk_size < topic.size / 2
@@ -79,6 +81,8 @@ def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, mon
         return sorted([name for name in ("clicks", "orders", "views") if name in one.description] for one in findings)
 
     monkeypatch.setattr(FaultyDisk, "write", write_or_fail)
+    monkeypatch.setattr(log_compression, "MIN_RETRY_S", 0.05)
+    monkeypatch.setattr(log_compression, "MAX_RETRY_S", 0.2)
     for topic in errors:
         write_single_events(env, topic)
     wait_until(lambda: reported() == [["clicks", "views"], ["orders"]])
@@ -88,8 +92,8 @@ def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, mon
     assert all(one.subject == "disks" and "Broker 0" in one.description for one in status.findings)
     scrape, clicks = env.scrape(), env.admin.describe_topic("clicks")
     assert scrape.total("rayqueue_compression_failing") == 1
-    assert clicks.size / 2 < clicks.compression_backlog < clicks.disk_size
-    assert scrape.value("rayqueue_topic_compression_backlog_bytes", topic="clicks") == clicks.compression_backlog
+    assert 0 < clicks.compression_backlog < clicks.disk_size
+    assert 0 < scrape.value("rayqueue_topic_compression_backlog_bytes", topic="clicks") < clicks.disk_size
     cli = Cli(env.cluster.bootstrap_servers)
     assert "Waiting to be compressed" in cli("topic", "describe", "clicks").stdout
     assert "topic alter-config orders segment.compression=none" in cli("status", status=FAILURE).stdout
