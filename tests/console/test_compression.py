@@ -98,6 +98,10 @@ def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, mon
     assert "Waiting to be compressed" in cli("topic", "describe", "clicks").stdout
     assert "topic alter-config orders segment.compression=none" in cli("status", status=FAILURE).stdout
 
+    with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(0):
+        assert producer.produce("clicks", b"x").exception()
+        wait_until(lambda: reported() == [[]])  # Only the full disk is a finding.
+
     cli("topic", "alter-config", "orders", "segment.compression=none")
     wait_until(lambda: reported() == [["clicks", "views"]])
     errors.clear()
