@@ -58,7 +58,7 @@ MAX_DISK_BACKOFF_S = 5.0
 # A follower's errors are reported in `status` only after this time, because a few are normal during an election.
 FETCH_ERROR_REPORT_DELAY_S = 2.0
 # A follower outside the ISR pauses when more of its new segments than this wait for their compression.
-MAX_WAITING_SEGMENTS = 1
+MAX_WAITING_SEGMENTS = 2
 
 
 class FollowerTransport(Protocol):

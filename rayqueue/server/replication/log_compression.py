@@ -16,13 +16,14 @@ from collections.abc import Callable
 from rayqueue._internal.backoff import doubled
 from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
 from rayqueue.errors import CorruptRecord, StorageError
-from rayqueue.format.log.segment import Segment
+from rayqueue.format.log.segment import CompressionState, Segment
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import PartitionState
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.compression import compress_segment, plain_bytes, waiting_segments
+from rayqueue.server.storage.disk_space import LOW_SPACE
 from rayqueue.server.storage.log import Log
 
 logger = logging.getLogger(__name__)
@@ -64,7 +65,6 @@ class LogCompression:
         self._on_progress = on_progress
         self._task: asyncio.Task[None] | None = None
         self._expiring_offset = 0  # At the last check, retention was about to delete the records below this offset.
-        self._is_disk_low = False
         self._failures = 0
         self._error = ""
         self._retry_timer: asyncio.TimerHandle | None = None
@@ -80,7 +80,7 @@ class LogCompression:
         return self._error if self._failures >= REPORTED_FAILURES else ""
 
     def backlog(self, offset: int) -> int:
-        """Returns the number of waiting segments that end above an offset, or 0 while the compression fails."""
+        """Returns the number of waiting or running segments above an offset, or 0 while the compression fails."""
         return 0 if self._failures else len(self._waiting_segments(max(offset, self._expiring_offset)))
 
     def _waiting_segments(self, offset: int = 0) -> list[Segment]:
@@ -119,7 +119,8 @@ class LogCompression:
         errors: dict[Segment, str] = {}
         self._expiring_offset = 0  # A stage or a longer retention may keep those records now.
         while len(errors) < REPORTED_FAILURES:
-            waiting = [segment for segment in self._waiting_segments(self._expiring_offset) if segment not in errors]
+            untried = (segment for segment in self._waiting_segments(self._expiring_offset) if segment not in errors)
+            waiting = [segment for segment in untried if segment.compression is not CompressionState.RUNNING]
             if not waiting:
                 break
             if error := await self._compress(waiting[-1]):
@@ -142,9 +143,10 @@ class LogCompression:
         context = self._context
         log = self._unified.log
         assert log is not None
-        is_urgent = self._is_disk_low or context.broker_id not in self._partition.record.isr
-        pool = context.urgent_compression_pool if is_urgent else context.compression_pool
         try:
+            is_catching_up = context.broker_id not in self._partition.record.isr
+            is_urgent = is_catching_up or not context.disk_space.leaves_free(0, LOW_SPACE)
+            pool = context.urgent_compression_pool if is_urgent else context.compression_pool
             await context.loop.run_in_executor(pool, self._compress_unless_expiring, log, segment)
         except CorruptRecord as error:
             if self._unified.is_usable(log) and segment in log.segments:
@@ -158,7 +160,6 @@ class LogCompression:
     def _compress_unless_expiring(self, log: Log, segment: Segment) -> None:
         """This runs on a compression pool."""
         disk_space = self._context.disk_space
-        self._is_disk_low = disk_space.is_low()
-        self._expiring_offset = 0 if self._is_disk_low else self._retention.expiring_offset(log, EXPIRY_WINDOW_MS)
+        self._expiring_offset = 0 if disk_space.is_low() else self._retention.expiring_offset(log, EXPIRY_WINDOW_MS)
         if segment.next_offset > self._expiring_offset and compress_segment(log, segment, disk_space.room_for_copy()):
             logger.debug("Compressed %s", segment.data_path)

@@ -42,7 +42,7 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
 )
 from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.log.segment import CompressionState, LogSlice
+from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import NO_LEADER, PartitionRecord
@@ -62,7 +62,6 @@ from rayqueue.server.replication.pending_appends import AppendOrigin, PendingBat
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.remote_log import RemoteCache, RemoteLog
 from rayqueue.server.replication.unified_log import UnifiedLog, end_of_epoch
-from rayqueue.server.storage.compression import plain_bytes
 from rayqueue.server.storage.finished_segments import FinishedRanges
 from rayqueue.server.storage.log import Log
 
@@ -260,7 +259,6 @@ class Partition:
     def describe_log(self, log: Log, path: str) -> LogDescription:
         """Describes the open log, with the given path."""
         usage = log.disk_usage(self.last_marker_offset)
-        running = [segment for segment in log.segments if segment.compression is CompressionState.RUNNING]
         return LogDescription(
             *self.key,
             path=path,
@@ -275,7 +273,7 @@ class Partition:
             local_start=max(log.start_offset, self.log_start_offset),
             usage=None if usage is None else DiskUsage(*usage),
             disk_size=log.stored_bytes,
-            compression_backlog=self.compression.waiting_bytes + sum(map(plain_bytes, running)),
+            compression_backlog=self.compression.waiting_bytes,
         )
 
     def not_leader_error(self) -> RayQueueError:
@@ -545,6 +543,7 @@ class Partition:
         self.unified_log.after_sends()
         if self.follower is not None:
             self.follower.advance()
+            self.follower.resume_after_compression()  # The cleaner may have compressed the last waiting segment.
         self.compression.schedule()
         if self._finished_ranges():
             self.retention.schedule()  # A follower may have caught up with them, or an attempt may have failed.

@@ -52,12 +52,12 @@ class _Incompressible(Exception):
 
 
 def waiting_segments(log: Log) -> list[Segment]:
-    """Returns the segments that `compress_segment` should try, oldest first. It does no I/O."""
+    """Returns the segments whose compression is due or running, oldest first. It does no I/O."""
     return [segment for segment in log.segments if _is_waiting(log, segment)]
 
 
 def _is_waiting(log: Log, segment: Segment) -> bool:
-    if log.config.segment_compression == "none" or segment.compression is not CompressionState.POSSIBLE:
+    if log.config.segment_compression == "none" or segment.compression is CompressionState.DECLINED:
         return False
     is_final = segment is not log.active_segment and segment.next_offset <= log.high_watermark
     has_small_batches = BLOCK_BYTES < segment.size <= SMALL_BATCH_BYTES * segment.batch_count
@@ -72,7 +72,8 @@ def plain_bytes(segment: Segment) -> int:
 def compress_segment(log: Log, segment: Segment, room_bytes: int = sys.maxsize) -> bool:
     """Compresses a segment if it is among `waiting_segments` and shrinks to half its size. It blocks.
 
-    The call ends early if the log is truncated or closed, or if the segment is deleted or replaced.
+    The call ends early if the log is truncated or closed, or if the segment is deleted or replaced. It does nothing
+    if another thread is compressing the segment.
 
     Args:
         log: The log. This function flushes it if no checkpoint covers the segment yet.
@@ -87,7 +88,7 @@ def compress_segment(log: Log, segment: Segment, room_bytes: int = sys.maxsize) 
         StorageError: A file cannot be read or written, or its copy differs from it. The segment is complete.
     """
     with log.lock:
-        if not _is_waiting(log, segment):
+        if not _is_waiting(log, segment) or segment.compression is CompressionState.RUNNING:
             return False
         segment.compression = CompressionState.RUNNING
         compression = _Compression(log, segment, room_bytes)

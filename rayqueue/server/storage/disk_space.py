@@ -2,12 +2,14 @@
 
 The *reserve* is the space that they leave free. The metadata log, the internal topics and the checkpoints use it, so
 they keep working when the disk is full for producers. Deleting records uses it too. A segment that is only partly
-deleted frees its space when the rest has been copied to a new file. Dead letters may use half of the reserve, because a
+deleted frees its space when the rest has been copied to a new file. A segment's compressed copy may use the reserve,
+and so may the plain copy that a truncation needs. Dead letters may use half of the reserve, because a
 failed item keeps its space until its dead letter has been written.
 
 As a disk fills up, writers stop in this order. The figures are the free space as a multiple of the reserve:
 
     2       Sources pause. Retention deletes single batches, and tiered topics delete their uploaded records.
+            The compression of closed segments no longer gives way to clients.
     1.5     A leader rejects the writes to a partition in which a stage holds records beyond the retention.
     1.25    A follower stops copying such a partition. On equal disks, the leader has stopped it before.
     1       All user topics reject writes.
