@@ -372,6 +372,11 @@ class TopicConfig(Config, kind="topic"):
         return RetentionLimits(ms, size, total.records, "local.")
 
     @classmethod
+    def parse_known(cls, configs: Mapping[str, str]) -> TopicConfig:
+        """Parses the settings that a cluster has described. It skips those that only a newer release has."""
+        return cls.parse({name: value for name, value in configs.items() if name in cls.settings()})
+
+    @classmethod
     def parse(cls, given: Mapping[str, Any]) -> TopicConfig:
         """Validates the settings and adds the defaults.
 

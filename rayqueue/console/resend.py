@@ -94,7 +94,7 @@ def _convert_bytes(record: pa.Table, target: TopicInfo) -> pa.Table:
     now = pa.array([wall_ms()], TIMESTAMP_TYPE)
     (batch,) = pa.table([*table.columns, now], schema=DEFAULT_SCHEMA).to_batches()
     try:
-        converted = JsonCodec(schema).to_batch(batch, TopicConfig.parse(target.configs))
+        converted = JsonCodec(schema).to_batch(batch, TopicConfig.parse_known(target.configs))
     except InvalidJsonRecord as error:
         raise SchemaMismatch(f"The record does not fit topic {target.name!r}. {error}") from None
     return with_declared_types(pa.Table.from_batches([converted]), schema.declared)

@@ -134,7 +134,7 @@ def _check_targets(session: Session, stage: StageStatus) -> None:
     """Raises `ConfigError` if a stage writes to a compacted topic."""
     for name in stage.targets:
         target = session.driver.run(session.admin.find_topic(name))
-        if target is not None and TopicConfig.parse(target.configs).compacted:
+        if target is not None and TopicConfig.parse_known(target.configs).compacted:
             raise ConfigError(
                 f"The stage's target {name!r} is compacted, so the result of an old record could replace a newer "
                 f"one with its key. Run {advised('stage describe', stage.label)} to see how to repair them."
@@ -347,7 +347,7 @@ class _TopicTarget:
             for partition, batch in partitions.items():
                 if topic is None or partition is None or partition >= len(topic.partitions):
                     obstacles |= dict.fromkeys(batch, "The input partition no longer exists.")
-                elif TopicConfig.parse(topic.configs).compacted:
+                elif TopicConfig.parse_known(topic.configs).compacted:
                     reason = f"Topic {name!r} is compacted, so the record could replace a newer one with its key."
                     obstacles |= dict.fromkeys(batch, reason)
                 elif topic.typed:
@@ -378,7 +378,7 @@ def _noting_size(index: int, letter: DeadLetter, obstacles: dict[int, str]) -> I
 def _typed_tables(topic: TopicInfo, letters: Mapping[int, DeadLetter], obstacles: dict[int, str]) -> list[pa.Table]:
     """Converts dead letters as if a Kafka client had produced them. Adds those that do not fit to `obstacles`."""
     schema = LogSchema(topic.schema)
-    config = TopicConfig.parse(topic.configs)
+    config = TopicConfig.parse_known(topic.configs)
     codec = JsonCodec(schema)
     now_ms = wall_ms()
 

@@ -9,13 +9,19 @@ import enum
 from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
+# The settings that the previous release does not know. Its highest feature level is the lowest one of this release.
+_NEW_SETTINGS = {
+    name for name, setting in BrokerConfig.all_settings().items() if setting.level > THIS_RELEASE.min_level
+}
 
 # --- Metadata ---
 
@@ -115,6 +121,11 @@ class PartitionInfo(ApiMessage):
         return not set(self.replicas) - set(self.adding) <= set(self.isr)
 
 
+def without_new_settings(values: dict[str, str]) -> dict[str, str]:
+    """Returns the topic settings and the cluster settings that the previous release knows. It rejects all others."""
+    return {name: value for name, value in values.items() if name not in _NEW_SETTINGS}
+
+
 class TopicInfo(ApiMessage):
     """The metadata of a topic.
 
@@ -160,6 +171,11 @@ class TopicInfo(ApiMessage):
     def key_column(self) -> str:
         """The key column of a typed topic, or ""."""
         return self.schema.key_column
+
+    def for_older_peer(self) -> TopicInfo:
+        """Returns a copy without the settings that the previous release does not know."""
+        configs = without_new_settings(self.configs)
+        return replace(self, configs=configs, overrides=[name for name in self.overrides if name in configs])
 
 
 class MetadataRequest(ApiMessage):
@@ -396,6 +412,10 @@ class ClusterConfigResponse(ChangeResponse):
 
     values: dict[str, str]
     token: TokenSource
+
+    def for_older_peer(self) -> ClusterConfigResponse:
+        """Returns a copy without the settings that the previous release does not know."""
+        return replace(self, values=without_new_settings(self.values))
 
 
 # --- Partitions ---

@@ -14,8 +14,8 @@ segments and the backup compresses its slices.
 #   `feature-level.json` only keeps an older release out.
 # Reason: The directory of one member can be behind the cluster. A member that was down while the level rose must be
 #   able to catch up.
-# Cost: `rayqueue doctor` and `rayqueue log` do not report a level that is too low. The format of the logs is the same
-#   at both levels.
+# Cost: `rayqueue doctor` and `rayqueue log` do not report a level that is too low. This release reads the logs of
+#   every lower level.
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ version that both ends support. A released struct changes in only one way, by a 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
 `ignorable`. A receiver rejects a field that it does not know.
+
+A struct whose values an older peer would reject has a method `for_older_peer`, which returns a copy without them.
 """
 
 from __future__ import annotations
@@ -71,6 +73,8 @@ def in_version(value: Any, version: int) -> Any:
 
 
 def _fields_in_version(message: msgspec.Struct, version: int) -> list[Any]:
+    if hasattr(message, "for_older_peer"):
+        message = message.for_older_peer()
     tag = message.__struct_config__.tag
     values = [] if tag is None else [tag]
     for field, since in versioned_fields(type(message)):

@@ -11,7 +11,9 @@ client keeps no state for it. A change that has already been sent may still take
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from rayqueue.client.arguments import check_text, topic_names
@@ -22,7 +24,14 @@ from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment
 from rayqueue.config.names import check_topic_name, is_topic_name
 from rayqueue.config.settings import merge
-from rayqueue.errors import ConfigError, NotGroupCoordinator, RayQueueError, RemoteStorageError, from_code
+from rayqueue.errors import (
+    ConfigError,
+    NotGroupCoordinator,
+    RayQueueError,
+    RemoteStorageError,
+    UnsupportedVersion,
+    from_code,
+)
 from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable
 from rayqueue.protocol.api import Api
 from rayqueue.protocol.controller import (
@@ -58,6 +67,20 @@ CHANGE_MARGIN_S = 5.0
 PROPAGATION_TIMEOUT_S = 2.0
 # The number of queues, groups or transactions that are looked up at the same time.
 CONCURRENT_LOOKUPS = 32
+
+
+@contextmanager
+def requiring_known_settings() -> Iterator[None]:
+    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
+    try:
+        yield
+    except ConfigError as error:
+        if not (unknown := re.match(r"Unknown (?:broker|topic|group) setting ('[^']+')", str(error))):
+            raise
+        raise UnsupportedVersion(
+            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
+            "'rayqueue upgrade --finalize'."
+        ) from None
 
 
 class AdminCore:
@@ -131,7 +154,8 @@ class AdminCore:
 
     async def ask_coordinator(self, api: Api[Any, T], request: Any) -> T:
         """Sends a request that changes nothing to the active coordinator."""
-        return await self.bounded(self.metadata.call_coordinator(api, request, self.network.request_timeout))
+        with requiring_known_settings():
+            return await self.bounded(self.metadata.call_coordinator(api, request, self.network.request_timeout))
 
     async def change(self, api: Api[Any, ChangeT], request: Any) -> ChangeT:
         """Sends a change to the active coordinator, and waits until the live brokers have replayed it."""
@@ -142,7 +166,8 @@ class AdminCore:
         while True:
             try:
                 call = self.metadata.call_coordinator(api, request, timeout)
-                response = await self.scheduler.with_timeout(call, timeout)
+                with requiring_known_settings():
+                    response = await self.scheduler.with_timeout(call, timeout)
                 break
             except RemoteStorageError as error:  # The coordinator checks an object store before it makes the change.
                 if not is_unavailable(error) or self.scheduler.now() >= deadline_s:
@@ -177,6 +202,7 @@ class AdminCore:
         return await self.metadata.call_with_failover(locate, NotGroupCoordinator, api, request)
 
 
+@requiring_known_settings()
 def check_results(results: list[NamedError], verb: str) -> None:
     """Raises the first error. If there are several results, the message lists the outcome of each."""
     failed = [result for result in results if result.error]

@@ -25,7 +25,7 @@ from rayqueue.client.admin.descriptions import (
 )
 from rayqueue.client.admin.groups import share_progress
 from rayqueue.client.admin.leader_queries import count_skipped, describe_logs, find_timestamps
-from rayqueue.client.admin.settings import describe_group_config, requiring_known_settings
+from rayqueue.client.admin.settings import describe_group_config
 from rayqueue.client.admin.stages import describe_stage, entry_of, list_stages, stage_of
 from rayqueue.client.arguments import duration_ms, topic_names
 from rayqueue.config.group import MAX_DELAY_MS, SOURCES_SETTING, GroupConfig
@@ -350,8 +350,7 @@ def _time_limit_ms(seconds: Duration | None) -> int | None:
 async def create_queue(core: AdminCore, request: OpenQueueRequest, exist_ok: bool) -> None:
     if not exist_ok and request.name in await core.all_topics():
         raise TopicAlreadyExists(f"A queue or a topic with the name {request.name!r} already exists.")
-    with requiring_known_settings():
-        check_results((await core.change(OPEN_QUEUE, request)).results, "create")
+    check_results((await core.change(OPEN_QUEUE, request)).results, "create")
 
 
 async def delete_queue(core: AdminCore, name: str) -> None:

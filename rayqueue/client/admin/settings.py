@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -20,7 +18,7 @@ from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
-from rayqueue.errors import ConfigError, UnsupportedVersion
+from rayqueue.errors import ConfigError
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
@@ -215,20 +213,6 @@ class RetentionChange:
         return min(records, max(expired))
 
 
-@contextmanager
-def requiring_known_settings() -> Iterator[None]:
-    """Raises `UnsupportedVersion` if the cluster does not know a setting that this client has validated."""
-    try:
-        yield
-    except ConfigError as error:
-        if not (unknown := re.match(r"Unknown (?:topic|group) setting ('[^']+')", str(error))):
-            raise
-        raise UnsupportedVersion(
-            f"The cluster's release does not have the setting {unknown[1]}. Upgrade the cluster, and run "
-            "'rayqueue upgrade --finalize'."
-        ) from None
-
-
 async def describe_topic_config(core: AdminCore, name: str) -> dict[str, ConfigEntry]:
     return topic_config_entries(await core.topic(name))
 
@@ -249,8 +233,7 @@ async def alter_group_config(core: AdminCore, group: str, config: Mapping[str, A
     if not isinstance(config, Mapping) or not config:
         raise ConfigError("config must be a dict of group settings. A value of None restores the default.")
     request = AlterGroupConfigRequest(check_text(group, "The group id"), GroupConfig.to_changes(config))
-    with requiring_known_settings():
-        await core.change(ALTER_GROUP_CONFIG, request)
+    await core.change(ALTER_GROUP_CONFIG, request)
 
 
 async def describe_cluster_config(core: AdminCore) -> dict[str, ConfigEntry]:
@@ -324,7 +307,7 @@ def _config_changes(config: Mapping[str, Any], topic: TopicInfo) -> dict[str, st
     if both := removed.intersection(changed):
         raise ConfigError(f"Cannot both set and reset {', '.join(sorted(both))}.")
     kept = {name: topic.configs[name] for name in topic.overrides if name in topic.configs and name not in removed}
-    TopicConfig.parse(kept | changed)
+    TopicConfig.parse_known(kept | changed)
     if changed.get("partition.by"):
         check_column(
             changed["partition.by"],

@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from rayqueue.client.admin.core import requiring_known_settings
 from rayqueue.client.admin.queues import delete_queue_request
-from rayqueue.client.admin.settings import requiring_known_settings
 from rayqueue.client.consumer.completed_fetch import Deserializers
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.serialization import record_too_large

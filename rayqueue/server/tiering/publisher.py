@@ -11,6 +11,7 @@ from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor
 from rayqueue.format.tiered.store import optional_cleanup
 from rayqueue.metadata.records import FIRST_GENERATION, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
+from rayqueue.protocol.controller import without_new_settings
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.tiering.restore import RETENTION_SETTINGS
 from rayqueue.server.tiering.subjects import SubjectUploader
@@ -84,6 +85,6 @@ def first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:
         partitions=len(topic.partitions),
         replication_factor=topic.replication_factor,
         schema=topic.schema,
-        overrides=dict(topic.overrides),
+        overrides=without_new_settings(topic.overrides),  # A cluster of the previous release may read the topic.
         retention={name: configs[name] for name in RETENTION_SETTINGS},
     )

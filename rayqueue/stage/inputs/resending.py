@@ -178,7 +178,7 @@ class LetterConverter:
         records = as_records(letters, [timestamp_of(letter) for letter in letters])
         if source.typed:
             current = layout.schemas.current
-            stored = JsonCodec(current).to_batch(records, TopicConfig.parse(source.configs), limits_values=False)
+            stored = JsonCodec(current).to_batch(records, TopicConfig.parse_known(source.configs), limits_values=False)
             to_deployed = projection(current, current.attributes_of(stored), layout.schema, layout.stored_columns)
             records = to_deployed.apply(stored)
         offsets = np.array([_offset_of(letter) for letter in letters], np.int64)

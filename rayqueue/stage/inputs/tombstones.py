@@ -96,7 +96,8 @@ def check_tombstones(spec: StageSpec, source: TopicInfo, targets: Sequence[Topic
                 f"The key columns of {source.name!r} and {target.name!r} have different types, so a forwarded "
                 "tombstone would not delete its key. Add 'tombstone' to columns to handle them in the function."
             )
-    if policy is TombstonePolicy.STOP and spec.on_tombstone is None and TopicConfig.parse(source.configs).compacted:
+    is_compacted = TopicConfig.parse_known(source.configs).compacted
+    if policy is TombstonePolicy.STOP and spec.on_tombstone is None and is_compacted:
         raise ConfigError(
             f"The input topic {source.name!r} is compacted, so it can contain tombstones. The stage forwards them by "
             f"default only to a single target with the same keys. {describe_choices(spec)}"

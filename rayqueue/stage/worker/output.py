@@ -62,7 +62,7 @@ def check_rows(target: ProducerTopic, rows: pa.RecordBatch) -> None:
 
 @lru_cache
 def _parse_settings(settings: tuple[tuple[str, str], ...]) -> TopicConfig:
-    return TopicConfig.parse(dict(settings))
+    return TopicConfig.parse_known(dict(settings))
 
 
 class OutputProducer(InternalProducer):
