@@ -53,10 +53,13 @@ class Application:
         self._writers: list[Future[None]] = []
         self._readers: list[Future[None]] = []
         self._histories: dict[str, list[Any]] = {}
+        self._slowdown = 1.0
 
     # The load
 
-    def start_load(self) -> None:
+    def start_load(self, slowdown: float) -> None:
+        """Starts the clients. The writers multiply their intervals by `slowdown`."""
+        self._slowdown = slowdown
         routes = {
             "name": {"cluster": self._cluster},
             "address": {"bootstrap_servers": rayqueue.connect(self._cluster).bootstrap_servers},
@@ -79,7 +82,7 @@ class Application:
             for number in itertools.count():
                 value = f"{name}: {number}"
                 pending.append((producer.produce(TOPIC, value.encode(), partition=number % PARTITIONS), value))
-                is_stopping = self._stopping_writers.wait(PRODUCE_INTERVAL_S)
+                is_stopping = self._stopping_writers.wait(PRODUCE_INTERVAL_S * self._slowdown)
                 while pending and (is_stopping or pending[0][0].done()):
                     future, value = pending.popleft()
                     record = future.result()
@@ -99,7 +102,7 @@ class Application:
             item = f"{name}: {number}"
             queue.put(item)
             self._histories[name].append(item)
-            if self._stopping_writers.wait(PUT_INTERVAL_S):
+            if self._stopping_writers.wait(PUT_INTERVAL_S * self._slowdown):
                 return
 
     def _receive(self, name: str, settings: dict[str, str]) -> None:
@@ -139,11 +142,17 @@ class Application:
         for reader in self._readers:
             reader.result(CALL_TIMEOUT_S)
 
-    # The status
+    # The status and the settings
 
     def cluster_status(self) -> dict[str, Any]:
         status = rayqueue.status(self._cluster)
         return {"healthy": status.healthy, "releases": status.releases, "feature_level": status.feature_level}
+
+    def change_topic(self, topic: str, config: dict[str, str]) -> list[str]:
+        """Changes settings of a topic, and returns the names of its overrides."""
+        with rayqueue.AdminClient(cluster=self._cluster) as admin:
+            admin.alter_topic_config(topic, config)
+            return admin.describe_topic(topic).overrides
 
     # The handles of queues
 

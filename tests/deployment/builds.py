@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import compileall
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import rayqueue.actors
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import NEWEST_VERSION
+from tests.deployment.previous_client import RESULT_PREFIX
 
 ROOT = Path(__file__).parents[2]
 
@@ -67,6 +72,24 @@ os.environ["RAYQUEUE_CODEC"] = "plain"
 """
 
 
+class RunningProgram:
+    """A process that runs `application.py` or `previous_client.py`."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+        self.pid = process.pid
+
+    def call(self, method: str, *arguments: object) -> Any:
+        """Calls a method of the program, and returns its result. The other output goes to the test's report."""
+        print(json.dumps([method, *arguments]), file=self._process.stdin, flush=True)
+        for line in self._process.stdout:
+            if line.startswith(RESULT_PREFIX):
+                return json.loads(line.removeprefix(RESULT_PREFIX))
+            if line.strip():
+                print(line, end="")
+        raise AssertionError(f"The program exited in {method}. Its output contains the error.")
+
+
 class Build:
     """A directory that contains the package of one version."""
 
@@ -101,6 +124,15 @@ class Build:
             stderr=subprocess.STDOUT,
             text=True,
         )
+
+    @contextmanager
+    def run(self, *arguments: object) -> Iterator[RunningProgram]:
+        """Runs a program with this build until the block ends."""
+        with self.launch(*arguments) as process:
+            try:
+                yield RunningProgram(process)
+            finally:
+                process.kill()
 
     def python(self, *arguments: object, status: int = 0) -> str:
         """Runs Python with this build, checks its exit status and returns its output."""

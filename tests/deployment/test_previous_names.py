@@ -12,9 +12,11 @@ from types import FunctionType, ModuleType
 import pytest
 
 from rayqueue.actors import deployment
-from rayqueue.protocol.controller import MetadataRequest
+from rayqueue.config.topic import TopicConfig
+from rayqueue.protocol.controller import METADATA, MetadataRequest
+from rayqueue.protocol.versions import OLDEST_VERSION
 from tests.controller.unit.harness import Harness
-from tests.deployment.builds import Build, previous_release
+from tests.deployment.builds import NEXT_SETTING, Build, previous_release
 
 # The position of the function among the arguments of `run_on_node` and `call_on_node`.
 FUNCTION_ARGUMENT = 2
@@ -92,6 +94,14 @@ def test_stages_of_the_previous_release_accept_the_settings_of_a_topic(old: Buil
     """The cluster has the highest feature level, as it does after `rayqueue upgrade --finalize`."""
     cluster = Harness()
     cluster.broker(0)
-    cluster.create("clicks")
-    (topic,) = cluster.call(MetadataRequest(["clicks"])).topics
-    old.python("-c", PARSE, json.dumps(topic.configs))
+    cluster.create("inherits")
+    cluster.create("overrides", **{"segment.compression": "none"})
+    response = cluster.call(MetadataRequest(["inherits", "overrides"]))
+    assert [topic.configs["segment.compression"] for topic in response.topics] == ["zstd", "none"]
+    first, second = METADATA.decode_response(METADATA.encode(response, OLDEST_VERSION)).topics
+    assert (second.configs, second.overrides) == (first.configs, [])
+    old.python("-c", PARSE, json.dumps(second.configs))
+
+
+def test_checkout_accepts_the_settings_of_a_later_release():
+    assert TopicConfig.parse_known({"cleanup.policy": "compact", NEXT_SETTING: "1"}).compacted

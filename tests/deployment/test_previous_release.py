@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
-import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -24,7 +21,14 @@ from rayqueue.stage.control import supervisor_handle
 from rayqueue.testing import wait_until
 from tests.deployment import application
 from tests.deployment.acceptance.test_data_directory import contents
-from tests.deployment.builds import PREVIOUS_LEVEL, Build, copy_of_checkout, outdated_release, previous_release
+from tests.deployment.builds import (
+    PREVIOUS_LEVEL,
+    Build,
+    RunningProgram,
+    copy_of_checkout,
+    outdated_release,
+    previous_release,
+)
 from tests.installation.support import add_old_version
 from tests.registry.support import Rest
 from tests.support.ray_processes import RAY_TIMEOUT, process_title, wait_until_healthy
@@ -46,6 +50,7 @@ OLD_STAGE, NEW_STAGE = "old-stage", "new-stage"
 OLD_SOURCE, NEW_SOURCE = "old-source", "new-source"
 STAGES = (OLD_STAGE, OLD_SOURCE, NEW_STAGE, NEW_SOURCE)
 ROWS_PER_FILE = 10
+NEW_SETTING = "segment.compression"
 
 
 class Process(NamedTuple):
@@ -65,32 +70,6 @@ class Installation:
         link.symlink_to(build.directory)
         link.replace(self.directory)
         return Build(self.directory, build.version)
-
-
-class RunningApplication:
-    """A process that runs `application.py`."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process = process
-
-    def call(self, method: str, *arguments: object) -> Any:
-        """Calls a method of `Application`, and returns its result. The other output goes to the test's report."""
-        print(json.dumps([method, *arguments]), file=self._process.stdin, flush=True)
-        for line in self._process.stdout:
-            if line.startswith(application.RESULT_PREFIX):
-                return json.loads(line.removeprefix(application.RESULT_PREFIX))
-            if line.strip():
-                print(line, end="")
-        raise AssertionError(f"The application exited in {method}. Its output contains the error.")
-
-
-@contextmanager
-def running_application(build: Build) -> Iterator[RunningApplication]:
-    with build.launch(application.__file__, NAME) as process:
-        try:
-            yield RunningApplication(process)
-        finally:
-            process.kill()
 
 
 @pytest.fixture(scope="module")
@@ -171,16 +150,19 @@ def wait_for_result(stage: str) -> Process:
 class Workload:
     """The applications of both releases, and their stages and sources."""
 
-    def __init__(self, old: RunningApplication, new: RunningApplication, installation: Installation) -> None:
+    def __init__(self, old: RunningProgram, new: RunningProgram, installation: Installation) -> None:
         self._old, self._new = old, new
         self._applications = (old, new)
         self._installation = installation
         self._landing = installation.directory.with_name("landing")
         self._rows = 0  # The number of rows in all files of `_landing`.
+        self._stages: set[str] = set()  # The stages that have been deployed.
+        self._sources: set[str] = set()
 
-    def start(self) -> None:
+    def start(self, slowdown: float = 1.0) -> None:
         with rayqueue.AdminClient(cluster=NAME) as admin:
-            admin.create_topic(application.TOPIC, partitions=application.PARTITIONS, replication_factor=3)
+            config = {"segment.bytes": "16KiB"}  # The load closes segments, which are compressed after the upgrade.
+            admin.create_topic(application.TOPIC, application.PARTITIONS, replication_factor=3, config=config)
             for stage in (OLD_STAGE, NEW_STAGE):
                 admin.create_topic(stage, partitions=1, replication_factor=3)
             for source in (OLD_SOURCE, NEW_SOURCE):
@@ -188,11 +170,16 @@ class Workload:
         self._landing.mkdir()
         self._add_file()
         for program in self._applications:
-            program.call("start_load")
+            program.call("start_load", slowdown)
 
-    def deploy(self, program: RunningApplication, stage: str, source: str) -> None:
-        program.call("start_stage", stage, str(self._installation.directory))
+    def deploy(self, program: RunningProgram, stage: str, source: str) -> None:
+        self.deploy_stage(program, stage, self._installation.directory)
         program.call("start_source", source, str(self._installation.directory), str(self._landing))
+        self._sources.add(source)
+
+    def deploy_stage(self, program: RunningProgram, stage: str, imports_from: Path) -> None:
+        program.call("start_stage", stage, str(imports_from))
+        self._stages.add(stage)
 
     def _add_file(self) -> None:
         path = self._landing / f"{self._rows}.tmp"
@@ -227,14 +214,14 @@ class Workload:
         for name, actor in named_actors.find_each(named_actors.actor_names(NAME)).items():
             assert process_of(actor, self._installation).release == release, name
 
-        for stage in (OLD_STAGE, NEW_STAGE):
+        for stage in self._stages:
             wait_for_result(stage)
-        for source in (OLD_SOURCE, NEW_SOURCE):
+        for source in self._sources:
             self._check_rows(source)
         for program, other in (self._applications, self._applications[::-1]):
             program.call("wait_for_progress")
             self._wait_for_status(program, {"healthy": True, "releases": [release], "feature_level": level})
-            for stage in STAGES:
+            for stage in self._stages | self._sources:
                 self._wait_for_running_stage(program, stage)
             pickled = program.call("pickle_queues", "handles")
             assert other.call("pass_through_queues", pickled, release) == release
@@ -244,10 +231,10 @@ class Workload:
         wait_until(lambda: len(read_topic(source)) >= self._rows, RAY_TIMEOUT, f"the rows of {source}")
         assert sorted(record.value["n"] for record in read_topic(source)) == list(range(self._rows))
 
-    def _wait_for_status(self, program: RunningApplication, expected: dict[str, Any]) -> None:
+    def _wait_for_status(self, program: RunningProgram, expected: dict[str, Any]) -> None:
         wait_until(lambda: program.call("cluster_status") == expected, RAY_TIMEOUT, f"the status {expected}")
 
-    def _wait_for_running_stage(self, program: RunningApplication, stage: str) -> None:
+    def _wait_for_running_stage(self, program: RunningProgram, stage: str) -> None:
         """Waits for the state "running", which shows that the supervisor has received a report of its worker."""
         wait_until(lambda: program.call("stage_status", stage)["state"] == "running", RAY_TIMEOUT, f"{stage} to run")
 
@@ -277,25 +264,66 @@ class Workload:
         assert set(self._entries("member")) == set(stored)
         assert sorted(item for _, item in set(self._entries("worker"))) == sorted(put)
 
-        # Each release stops one of the stages.
-        for stage, program in ((OLD_STAGE, self._new), (NEW_STAGE, self._old)):
+        # Each release stops what the other one has deployed.
+        stoppers = {OLD_STAGE: self._new, OLD_SOURCE: self._new, NEW_STAGE: self._old, NEW_SOURCE: self._old}
+        for stage in self._stages:
             rayqueue.get_stage(stage).wait(RAY_TIMEOUT, until_caught_up=True)
-            status = program.call("stop_stage", stage)
+            status = stoppers[stage].call("stop_stage", stage)
             assert status["state"] == "stopped"
             assert status["records_in"] == status["records_out"] == len(stored)
             results = [record.value.decode() for record in read_topic(stage)]
             assert sorted(results) == sorted(value for _, _, value in stored)
-        for source, program in ((OLD_SOURCE, self._new), (NEW_SOURCE, self._old)):
-            status = program.call("stop_stage", source)
+        for source in self._sources:
+            status = stoppers[source].call("stop_stage", source)
             assert (status["state"], status["records_out"]) == ("stopped", self._rows)
             self._check_rows(source)
 
 
+def compressed_segments(data_dir: Path, broker: int) -> list[Path]:
+    return list(data_dir.glob(f"{broker}/partitions/{application.TOPIC}-*/*.arrow.zst"))
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("goes_back", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_dir, tmp_path, goes_back):
+def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_dir, tmp_path):
+    """Most of its time is the CPU time of starting processes. Add a step that starts one to the next test instead."""
     installation = Installation(tmp_path / "installed")
-    with running_application(old) as old_application, running_application(new) as new_application:
+    with old.run(application.__file__, NAME) as old_application, new.run(application.__file__, NAME) as new_application:
+        start_cluster(installation.install(old), data_dir, brokers=3)
+        workload = Workload(old_application, new_application, installation)
+        workload.start(slowdown=3.0)
+        workload.deploy_stage(old_application, OLD_STAGE, installation.directory)
+        workload.check_phase(old.version, PREVIOUS_LEVEL)
+        first_worker = wait_for_result(OLD_STAGE)
+
+        installation.install(new).command("upgrade", "--name", NAME)
+        workload.check_phase(new.version, PREVIOUS_LEVEL)
+        assert not any(compressed_segments(data_dir, broker) for broker in range(3))
+
+        assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
+        for broker in range(3):
+            wait_until(partial(compressed_segments, data_dir, broker), RAY_TIMEOUT, "a compressed segment")
+        assert wait_for_result(OLD_STAGE) == first_worker == (first_worker.pid, old.version)
+
+        # The old release changes and deploys on topics with a setting that it does not know.
+        for topic, value in ((application.TOPIC, "zstd"), (OLD_STAGE, "none")):
+            assert NEW_SETTING in new_application.call("change_topic", topic, {NEW_SETTING: value})
+            assert NEW_SETTING not in old_application.call("change_topic", topic, {"retention.ms": "30d"})
+        workload.deploy_stage(old_application, OLD_STAGE, old.directory)
+        wait_until(lambda: wait_for_result(OLD_STAGE) != first_worker, RAY_TIMEOUT, "a result of the new worker")
+        assert wait_for_result(OLD_STAGE).release == old.version
+        workload.check_phase(new.version, THIS_RELEASE.max_level)
+        workload.finish()
+
+    processes = rayqueue.status(NAME).processes
+    old.command("shutdown", "--name", NAME)
+    assert_has_stopped(processes)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("goes_back", [False, True])
+def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(old, new, data_dir, tmp_path, goes_back):
+    installation = Installation(tmp_path / "installed")
+    with old.run(application.__file__, NAME) as old_application, new.run(application.__file__, NAME) as new_application:
         start_cluster(installation.install(old), data_dir, brokers=3)
         workload = Workload(old_application, new_application, installation)
         workload.start()
@@ -329,7 +357,7 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_d
         workload.kill("supervisor", OLD_STAGE, OLD_SOURCE)
         workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=new, worker=new)
         assert rayqueue.status(NAME).feature_level == PREVIOUS_LEVEL
-        assert finalize_upgrade(NAME) == THIS_RELEASE.max_level  # This changes nothing if the checkout adds no level.
+        assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
 
         # A deployment of the checkout replaces actors that run the old release, if the operator went back.
         workload.deploy(new_application, NEW_STAGE, NEW_SOURCE)
@@ -417,7 +445,7 @@ def test_stage_of_the_previous_release_frees_its_cpus_for_a_deployment_of_the_ch
         admin.create_topic(OLD_STAGE, partitions=1)
     for build in (old, new):
         installation.install(build)
-        with running_application(build) as program, rayqueue.Producer(cluster=NAME) as producer:
+        with build.run(application.__file__, NAME) as program, rayqueue.Producer(cluster=NAME) as producer:
             program.call("start_stage", OLD_STAGE, str(installation.directory), ray.cluster_resources()["CPU"])
             producer.produce(application.TOPIC, build.version.encode()).result()
             rayqueue.get_stage(OLD_STAGE).wait(RAY_TIMEOUT, until_caught_up=True)
