@@ -143,9 +143,10 @@ def test_mapping_consumer_of_the_previous_release_skips_nothing_through_the_comp
     assert len(others) >= 3
     # One consumer stops in the middle of the first segment, and another one at the end of the log.
     assert read("behind", 10) == list(range(10))
-    assert read("ahead", EVENTS) == list(range(EVENTS))
     if sys.platform == "linux":
-        assert str(first) in Path(f"/proc/{old.pid}/maps").read_text()
+        maps = Path(f"/proc/{old.pid}/maps").read_text()
+        assert [path for path in (first, *others) if str(path) in maps] == [first]
+    assert read("ahead", EVENTS) == list(range(EVENTS))
 
     replica = env.cluster._replicas[0, 0]
     replica.call_coroutine(replica.manager.clean_up)
