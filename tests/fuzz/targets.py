@@ -38,8 +38,8 @@ from rayqueue.format.batch_header import (
     parse_entries,
 )
 from rayqueue.format.codec import plain, wire_crc
-from rayqueue.format.log import seekable
 from rayqueue.format.codec.types import KAFKA_CODECS
+from rayqueue.format.log import seekable
 from rayqueue.format.log.batches import encode_batch, with_offsets
 from rayqueue.format.log.projection import layout_converter
 from rayqueue.format.schema.column_types import ColumnType, offset_width
