@@ -3,7 +3,7 @@
 A cluster on Ray and an `InProcessCluster` share this code. Each broker's node works in a staging directory::
 
     <data_dir>/restore-<broker id>/
-        pieces/        the downloaded pieces, which a repeated restore uses again
+        pieces/        the downloaded pieces, which a repeated restore uses again. A shorter file is a zstd frame.
         broker/        becomes <data_dir>/<broker id>
         coordinator/   becomes <data_dir>/coordinator-0, which completes the restore
 
@@ -38,7 +38,7 @@ from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, StorageError
-from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, extents_by_object
+from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, count_batches, extents_by_object
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.format.tiered.retries import StorePool
@@ -47,6 +47,7 @@ from rayqueue.metadata.records import BrokerRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup import restore, tiered
+from rayqueue.server.backup.compression import compress_batches, decompress
 from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings
@@ -281,7 +282,8 @@ class ClusterRestore:
             for name in sorted(objects, reverse=True):  # A running owner replaces its newest objects soonest.
                 if extents := [extent for extent in objects[name] if extent not in self._downloaded[broker]]:
                     work[broker].append((sum(extent.size for extent in extents), extents))
-        download = partial(_download_objects, chosen.uri, self._mode == "salvage")
+        snapshots = {stored.producers for stored in chosen.index.logs}
+        download = partial(_download_objects, chosen.uri, self._mode == "salvage", snapshots)
         lost: set[Extent] = set()
         for broker, done, damaged in self._run_steps("Downloaded", download, work):
             self._downloaded[broker].update(set[Extent]().union(*done) - damaged)
@@ -312,7 +314,7 @@ class ClusterRestore:
                 topic = state.topics_by_id[stored.topic_id]
                 loss_epoch = topic.partitions[stored.partition].last_loss_epoch
                 new_log = _NewLog(topic.name, topic.schema, configs[topic.topic_id], loss_epoch, stored)
-                work[broker].append((sum(extent.size for extent in stored.extents()), new_log))
+                work[broker].append((sum(piece.plain_size for piece in stored.pieces), new_log))
         build = partial(_write_logs, state.config.log_disk_reserved_bytes)
         for broker, done, _ in self._run_steps("Restored", build, work):
             log.debug("Broker %d has restored %d logs", broker.broker_id, len(done))
@@ -445,17 +447,25 @@ def _piece_path(broker: NewBroker, extent: Extent) -> Path:
 
 def _read_piece(broker: NewBroker, extent: Extent) -> bytes | None:
     data = read_file(_piece_path(broker, extent))
+    if data and len(data) < extent.size:
+        data = decompress(data, extent.size)
     return data if data is not None and google_crc32c.value(data) == extent.crc else None
 
 
-def _download_objects(uri: str, is_salvage: bool, broker: NewBroker, objects: list[list[Extent]]) -> set[Extent]:
-    """Downloads extents of some objects. A salvage returns the damaged ones, instead of raising an error."""
+def _download_objects(
+    uri: str, is_salvage: bool, snapshots: set[Extent | None], broker: NewBroker, objects: list[list[Extent]]
+) -> set[Extent]:
+    """Downloads extents of some objects. A salvage returns the damaged ones, instead of raising an error.
+
+    `snapshots` has the extents with producer states. All others are pieces.
+    """
     store = BackupStore.open(uri)
 
     def download(extents: list[Extent]) -> set[Extent]:
         missing = [extent for extent in extents if _read_piece(broker, extent) is None]
         try:
-            contents = store.read(missing) if missing else []
+            contents = zip(missing, store.read(missing) if missing else [], strict=True)
+            checked = [(one, data, 0 if one in snapshots else count_batches(one, data)) for one, data in contents]
         except CorruptRemoteObject:
             if not is_salvage:
                 raise
@@ -463,9 +473,11 @@ def _download_objects(uri: str, is_salvage: bool, broker: NewBroker, objects: li
                 return set(missing)
             # An object has pieces of many topics, and a flipped bit damages only one of them.
             return set[Extent]().union(*(download([extent]) for extent in missing))
-        for extent, data in zip(missing, contents, strict=True):
+        for extent, data, batch_count in checked:
+            # The pieces from before feature level 5 are plain, and can be larger than the disk that has their logs.
+            frame = compress_batches(data, batch_count)
             with storage_errors(f"Failed to write to {broker.staging}"):
-                replace_file(OsFiles(), str(_piece_path(broker, extent)), data, durable=False)
+                replace_file(OsFiles(), str(_piece_path(broker, extent)), frame or data, durable=False)
         return set()
 
     with StorePool(THREADS, "restore") as pool:

@@ -10,7 +10,10 @@
         requested/<sequence>                     an empty mark: a user has requested the backup with this number
 
 A piece of a log is a series of slices. Each slice has two 32-bit lengths, the index entries of some batches, and their
-messages as the segment had them.
+messages as the segment had them. From feature level 5 on, a slice can be compressed. Its first length is then 0::
+
+    plain        | size of the entries | size of the messages | entries | messages |
+    compressed   | 0 | size of the rest | size of the entries | size of the messages | zstd frame of both |
 
 Source: Litestream's snapshots and increments.
 """
@@ -23,18 +26,24 @@ import re
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
+from typing import Annotated
 
 import google_crc32c
 import msgspec
+import pyarrow as pa
 
+from rayqueue._internal.since import Since
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, UnsupportedVersion
-from rayqueue.format.batch_header import parse_entries
+from rayqueue.format.batch_header import ENTRY_SIZE, count_valid_entries, parse_entries
 from rayqueue.format.ipc import Bytes, LogBatch
+from rayqueue.format.log.batches import unpack_entries
 from rayqueue.format.tiered.manifests import VERSION, Journal, own_objects
 from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
 
 RETAINED_BACKUPS = 2
 SLICE_HEADER = struct.Struct("<II")
+# No compressed slice has more plain bytes, which bounds the memory that a forged one can take.
+MAX_COMPRESSED_SLICE_BYTES = 4 << 20
 
 _OBJECT_NAME = re.compile(r"(?P<sequence>\d{20})-[0-9a-f]{16}\.(data|index)")
 _REQUEST_NAME = re.compile(r"(?P<sequence>\d{20})")
@@ -53,11 +62,21 @@ class Extent(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields
 
 
 class Piece(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, gc=False):
-    """The batches with the offsets from `start_offset` up to `end_offset`. A batch can reach beyond either offset."""
+    """The batches with the offsets from `start_offset` up to `end_offset`. A batch can reach beyond either offset.
+
+    Attributes:
+        saved_bytes: The bytes that the compression of its slices has saved. If it is 0, the index omits it. Release 0.6
+            can therefore read an index unless it has a compressed slice.
+    """
 
     start_offset: int
     end_offset: int
     extent: Extent
+    saved_bytes: Annotated[int, Since(6)] = 0
+
+    @property
+    def plain_size(self) -> int:
+        return self.extent.size + self.saved_bytes
 
     def __post_init__(self) -> None:
         """Lets other threads take the GIL. The decoder of a large index would otherwise hold it for a second."""
@@ -224,16 +243,41 @@ def extents_by_object(logs: Iterable[StoredLog]) -> dict[str, list[Extent]]:
     return objects
 
 
-def slices_of(piece: bytes) -> Iterator[tuple[bytes, memoryview]]:
-    """Yields the index entries and the messages of each slice of a piece whose CRC has been checked."""
-    view = memoryview(piece)
-    position = 0
-    while position < len(piece):
-        entries_size, data_size = SLICE_HEADER.unpack_from(piece, position)
-        entries_at = position + SLICE_HEADER.size
-        message_at = entries_at + entries_size
-        position = message_at + data_size
-        yield piece[entries_at:message_at], view[message_at:position]
+def slices_of(extent: Extent, piece: bytes) -> Iterator[tuple[bytes, memoryview]]:
+    """Yields the index entries and the messages of each slice of a piece. It decompresses one slice at a time.
+
+    Raises:
+        CorruptRemoteObject: A slice is invalid. A writer to the store can forge one together with the piece's CRC.
+    """
+    rest = memoryview(piece)
+    while rest:
+        try:
+            entries, data, rest = _split_slice(rest)
+        except (OSError, ValueError, struct.error) as error:
+            raise CorruptRemoteObject(f"The object {extent.name} of the backup has an invalid slice: {error}") from None
+        yield entries, data
+
+
+def _split_slice(piece: memoryview) -> tuple[bytes, memoryview, memoryview]:
+    """Returns the index entries and the messages of the first slice, and the remaining slices."""
+    entries_size, data_size = SLICE_HEADER.unpack_from(piece)
+    end = SLICE_HEADER.size + entries_size + data_size
+    content = piece[SLICE_HEADER.size : end]
+    if not entries_size:
+        entries_size, data_size = SLICE_HEADER.unpack_from(content)
+        if entries_size + data_size > MAX_COMPRESSED_SLICE_BYTES:
+            raise ValueError(f"It claims to have {entries_size + data_size} bytes.")
+        content = memoryview(pa.decompress(content[SLICE_HEADER.size :], entries_size + data_size, "zstd", True))
+    entries, data = content[:entries_size].tobytes(), content[entries_size:]
+    has_valid_entries = count_valid_entries(entries) * ENTRY_SIZE == entries_size > 0
+    if not has_valid_entries or unpack_entries(entries)["length"].sum() != len(data):
+        raise ValueError("Its index entries do not describe its messages.")
+    return entries, data, piece[end:]
+
+
+def count_batches(extent: Extent, piece: bytes) -> int:
+    """Checks all slices of a piece, and returns the number of their batches. It raises the errors of `slices_of`."""
+    return sum(len(entries) for entries, _ in slices_of(extent, piece)) // ENTRY_SIZE
 
 
 def batches_of(entries: bytes, data: memoryview) -> Iterator[LogBatch]:
@@ -243,6 +287,11 @@ def batches_of(entries: bytes, data: memoryview) -> Iterator[LogBatch]:
         body_at = message_at + entry.header_length
         yield LogBatch(entry.header(), data[message_at:body_at].tobytes(), data[body_at : message_at + entry.length])
         message_at += entry.length
+
+
+def _encode_log(log: StoredLog) -> bytes:
+    pieces = [one if one.saved_bytes else (one.start_offset, one.end_offset, one.extent) for one in log.pieces]
+    return msgspec.msgpack.encode(msgspec.structs.replace(log, pieces=pieces))
 
 
 class BackupStore:
@@ -321,7 +370,7 @@ class BackupStore:
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
         # One call for all logs would hold the GIL for too long.
-        logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
+        logs = [msgspec.Raw(_encode_log(log)) for log in index.logs]
         data = zlib.compress(msgspec.msgpack.encode({"records": index.records, "logs": logs}), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from rayqueue.format.backup import Extent, PartitionKey, Piece, SegmentTimes
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import BackupReport
-from rayqueue.protocol.versions import ApiMessage
+from rayqueue.protocol.versions import ApiMessage, Since
 
 # From the active coordinator to the replica actors
 
@@ -76,12 +78,14 @@ class WantedLog(ApiMessage):
     Attributes:
         ranges: The first offset and the offset after the last one of each missing range.
         producers_offset: The offset below which the producer states are wanted, or None.
+        may_compress: Whether the feature level of the cut and the topic's settings allow compressed slices.
     """
 
     topic_id: bytes
     partition: int
     ranges: list[tuple[int, int]]
     producers_offset: int | None
+    may_compress: Annotated[bool, Since(6, ignorable=True)] = False
 
 
 class UploadRequest(ApiMessage):

@@ -15,11 +15,11 @@ A struct whose values an older peer would reject has a method `for_older_peer`, 
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
 from typing import Any, get_args
 
 import msgspec
 
+from rayqueue._internal.since import Since as Since
 from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
@@ -33,19 +33,6 @@ class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
 
 class FrozenApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     """The base of the frozen structs in a request or a response. Type checkers need a frozen base for them."""
-
-
-@dataclass(frozen=True)
-class Since:
-    """Marks a field that older versions of its message do not have.
-
-    Attributes:
-        version: The first version with the field.
-        ignorable: Whether a peer works correctly without the field's value, as it does without a hint or a metric.
-    """
-
-    version: int
-    ignorable: bool = False
 
 
 @functools.cache

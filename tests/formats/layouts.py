@@ -242,10 +242,13 @@ def _object_store() -> Layouts:
     entry = encoding(journal._kind)
     yield f"{label}: {journal.key(1)}", re.sub(r", history: .* = absent", "", entry)
     yield f"{label}: {journal.key(1)} with older instants", f"level 4: {entry}"
-    index = encoding(backup.BackupIndex)
+    newest_index = encoding(backup.BackupIndex)
+    index = newest_index.replace(", saved_bytes: int = 0", "")
     yield f"{label}: index of a backup", re.sub(r", segments: .*, refreshed_ms: int = 0", "", index)
     yield f"{label}: index of a backup with the times of segments", f"level 4: {index}"
+    yield f"{label}: index of a backup with compressed slices", f"level 5: {newest_index}"
     yield f"{label}: slice of a backup", backup.SLICE_HEADER.format
+    yield f"{label}: compressed slice of a backup", f"level 5: zstd of up to {backup.MAX_COMPRESSED_SLICE_BYTES} bytes"
     yield f"{label}: object of a backup", backup.object_name(2, 255, "data")
     yield f"{label}: mark of a requested backup", backup.request_key(2)
     yield from _constants("Iceberg", iceberg_catalog, "CATALOG_NAME")

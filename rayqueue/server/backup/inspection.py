@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
-from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, extents_by_object
+from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, count_batches, extents_by_object
 from rayqueue.format.tiered.retries import StorePool, is_unavailable
 from rayqueue.server.backup.pieces import missing_ranges
 from rayqueue.server.backup.relocation import state_to_verify
@@ -102,7 +103,8 @@ class Verifier:
         with contextlib.ExitStack() as cleanup:
             pool = StorePool(CONCURRENT_READS, "verify")
             cleanup.callback(pool.shutdown, wait=False, cancel_futures=True)
-            for problem in pool.map(self._verify_object, extents_by_object(index.logs).values()):
+            verify = partial(self._verify_object, {stored.producers for stored in index.logs})
+            for problem in pool.map(verify, extents_by_object(index.logs).values()):
                 self._count(result, problem)
         for uri, _, problem in verify_tiered(state, self._intact_tiered):
             if is_unavailable(problem):  # An outage is no damage, and each further file would wait for it again.
@@ -118,10 +120,12 @@ class Verifier:
             result.problems.append(problem)
         self._on_object()
 
-    def _verify_object(self, extents: list[Extent]) -> str:
+    def _verify_object(self, snapshots: set[Extent | None], extents: list[Extent]) -> str:
         if not self._intact.issuperset(extents):
             try:
-                self._store.read(extents)
+                for extent, data in zip(extents, self._store.read(extents), strict=True):
+                    if extent not in snapshots:
+                        count_batches(extent, data)
             except CorruptRemoteObject as error:
                 return str(error)
             self._intact.update(extents)

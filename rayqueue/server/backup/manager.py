@@ -428,7 +428,7 @@ class BackupManager:
         async def upload_from(actor: ReplicaActorRecord, keys: list[PartitionKey]) -> None:
             nonlocal uploaded_bytes
             self._failing_actors.add((actor.broker_id, actor.slot))
-            while wanted := await on_thread(pieces.wanted_logs, logs, keys):
+            while wanted := await on_thread(pieces.wanted_logs, logs, keys, cut.state):
                 progress.activity = f"The upload to {progress.uri} is running, and has sent {uploaded_bytes >> 20} MiB."
                 request = rpc.UploadRequest(cut.cut_id, progress.uri, ownership.next_sequence, wanted)
                 response = await self._upload_with_retries(actor, request, ownership, progress)

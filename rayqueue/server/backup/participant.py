@@ -1,7 +1,7 @@
 """A replica actor's part in a backup: it holds its high watermarks, pins its logs and uploads their batches."""
 
 # Decision: Unlike tiered storage, the backup does not send the batches to the broker's process.
-# Reason: The batches need no conversion. Reading them, checking them and sending them mostly runs without the
+# Reason: The batches need no conversion. Reading, checking, compressing and sending them mostly runs without the
 #   interpreter's lock.
 # Cost: Each replica actor writes a separate object, and needs about 100 MB while it uploads a backlog.
 
@@ -26,6 +26,7 @@ from rayqueue.format.tiered.manifests import check_marker
 from rayqueue.format.tiered.store import DirectoryStore
 from rayqueue.protocol import backup as rpc
 from rayqueue.protocol.api import Empty
+from rayqueue.server.backup.compression import pack_slice
 from rayqueue.server.backup.cut import gather_all
 from rayqueue.server.network.server import Server
 from rayqueue.server.replication.leader import Leader
@@ -39,6 +40,7 @@ PREPARE_WAIT_S = 1.0
 PREPARE_POLL_INTERVAL_S = 0.005
 # One request writes this many objects at the same time, which bounds the memory of a backup.
 OBJECTS_PER_REQUEST = 4
+# It counts plain bytes, so that compression makes neither a request nor the restore of a piece take longer.
 OBJECT_BYTES = 16 << 20
 READ_BYTES = 1 << 20
 # Each removed segment that a pin keeps needs two file descriptors.
@@ -344,6 +346,7 @@ class _Part:
     key: PartitionKey
     offsets: range | None
     chunks: list[bytes]
+    plain_size: int
 
     def absorb(self, following: _Part) -> bool:
         """Appends a part if it continues this piece, and returns whether it does."""
@@ -353,6 +356,7 @@ class _Part:
             return False
         self.offsets = range(self.offsets.start, following.offsets.stop)
         self.chunks += following.chunks
+        self.plain_size += following.plain_size
         return True
 
 
@@ -361,7 +365,7 @@ def _parts(
 ) -> Iterator[_Part]:
     """Yields the snapshots, and then one part for each slice of the wanted ranges."""
     for key, snapshot in snapshots.items():
-        yield _Part(key, None, [snapshot])
+        yield _Part(key, None, [snapshot], len(snapshot))
     for log in wanted:
         key = log.topic_id, log.partition
         for offset, end in log.ranges:
@@ -370,8 +374,9 @@ def _parts(
                     found = _read_intact(logs[key].pin, offset, end)
                 except CorruptRecord as error:
                     raise _CorruptBatch(key, error) from error
-                header = SLICE_HEADER.pack(len(found.entries), len(found.data))
-                yield _Part(key, range(offset, min(end, found.next_offset)), [header, found.entries, bytes(found.data)])
+                chunks = pack_slice(found.entries, bytes(found.data), log.may_compress)
+                plain_size = SLICE_HEADER.size + len(found.entries) + len(found.data)
+                yield _Part(key, range(offset, min(end, found.next_offset)), chunks, plain_size)
                 offset = found.next_offset
 
 
@@ -389,12 +394,13 @@ def _read_intact(pin: LogPin, offset: int, end: int) -> LogSlice:
 def _pack_object(name: str, parts: Iterator[_Part], response: rpc.UploadResponse) -> bytes:
     """Returns the content of the next object, and adds its extents to the response."""
     packed: list[_Part] = []
-    object_size = 0
+    object_size = plain_size = 0
     for part in parts:
         object_size += sum(map(len, part.chunks))
+        plain_size += part.plain_size
         if not packed or not packed[-1].absorb(part):
             packed.append(part)
-        if object_size >= OBJECT_BYTES:
+        if plain_size >= OBJECT_BYTES:
             break
     chunks = []
     position = 0
@@ -406,7 +412,8 @@ def _pack_object(name: str, parts: Iterator[_Part], response: rpc.UploadResponse
         if part.offsets is None:
             response.producers.append((part.key, extent))
         else:
-            response.pieces.append((part.key, Piece(part.offsets.start, part.offsets.stop, extent)))
+            piece = Piece(part.offsets.start, part.offsets.stop, extent, part.plain_size - extent.size)
+            response.pieces.append((part.key, piece))
         chunks += part.chunks
         position += extent.size
     return b"".join(chunks)

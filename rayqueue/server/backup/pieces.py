@@ -2,6 +2,9 @@
 
 There is one mechanism for increments, merges, rewrites and repairs. The plan drops the pieces that it does not want,
 and the leaders upload every range that the remaining ones do not cover.
+
+Logs and pieces count with their plain bytes, on which the work of an upload and of a restore depends. Only the rule
+about sparse objects counts stored bytes.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
 from rayqueue.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
@@ -80,7 +84,7 @@ def _continue_log(
         return replace(log, refreshed_ms=now_ms)
     pieces = [piece for piece in previous.pieces if piece.end_offset > start]
     # The first piece does not count if it is partly deleted. Retention would otherwise cause a rewrite in every cut.
-    if sum(piece.extent.size for piece in pieces if piece.start_offset >= start) > MAX_AMPLIFICATION * held.size:
+    if sum(piece.plain_size for piece in pieces if piece.start_offset >= start) > MAX_AMPLIFICATION * held.size:
         return log
     if end > previous.end_offset:
         pieces = pieces[: _first_to_merge(pieces)]
@@ -127,7 +131,7 @@ def _first_to_merge(pieces: Sequence[Piece]) -> int:
     first = len(pieces)
     total = 0
     for position in reversed(range(len(pieces))):
-        size = pieces[position].extent.size
+        size = pieces[position].plain_size
         if size >= FULL_PIECE_BYTES:
             break
         total += size
@@ -182,16 +186,23 @@ def missing_ranges(log: StoredLog) -> list[tuple[int, int]]:
     return ranges
 
 
-def wanted_logs(logs: StoredLogs, keys: Collection[PartitionKey]) -> list[WantedLog]:
-    """Returns what the store lacks of some logs."""
+def wanted_logs(logs: StoredLogs, keys: Collection[PartitionKey], state: ClusterState) -> list[WantedLog]:
+    """Returns what the store lacks of some logs. `state` is the metadata of their cut."""
     wanted = []
     for key in keys:
         log = logs[key]
         ranges = missing_ranges(log)
         lacks_producers = log.start_offset > 0 and log.producers is None
         if ranges or lacks_producers:
-            wanted.append(WantedLog(*key, ranges, log.start_offset if lacks_producers else None))
+            producers_offset = log.start_offset if lacks_producers else None
+            wanted.append(WantedLog(*key, ranges, producers_offset, may_compress(state, log.topic_id)))
     return wanted
+
+
+def may_compress(state: ClusterState, topic_id: bytes) -> bool:
+    """Returns whether a backup may compress the slices of a topic, and a restore its segments."""
+    config = state.topic_config(state.topics_by_id[topic_id])
+    return state.feature_level >= SEGMENT_COMPRESSION_LEVEL and config.segment_compression == "zstd"
 
 
 def add_uploads(logs: StoredLogs, uploads: UploadResponse) -> None:

@@ -373,7 +373,7 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
     is_empty = True
     for piece in stored.pieces:
         start = max(stored.start_offset, log.end_offset)
-        for entries, data in slices_of(read(piece.extent)):
+        for entries, data in slices_of(piece.extent, read(piece.extent)):
             if stored.segments and _continue_segment(log, entries, data, stored.segments):
                 continue
             batches = [batch for batch in batches_of(entries, data) if batch.header.last_offset >= start]

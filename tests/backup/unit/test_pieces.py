@@ -36,7 +36,7 @@ class Partition:
 
     def upload(self, **changes: Any) -> tuple[list[tuple[int, int]], int | None]:
         """Returns the ranges that the leader must upload, and the offset of the wanted producer snapshot."""
-        (wanted,) = pieces.wanted_logs({self.key: self.plan(**changes)}, [self.key])
+        (wanted,) = pieces.wanted_logs({self.key: self.plan(**changes)}, [self.key], self.state)
         return wanted.ranges, wanted.producers_offset
 
 
@@ -106,7 +106,7 @@ def test_gap_is_not_filled_below_the_tombstone_horizon_of_the_pieces(partition: 
 def test_content_of_missing_objects_is_uploaded_again(partition: Partition) -> None:
     key = partition.key
     logs = pieces.without_objects({key: partition.previous}, {"from 10", "producers"})
-    assert pieces.wanted_logs(logs, [key]) == [WantedLog(*key, [(10, 20)], 10)]
+    assert pieces.wanted_logs(logs, [key], partition.state) == [WantedLog(*key, [(10, 20)], 10, True)]
 
     pieces.add_uploads(logs, UploadResponse([(key, piece(10, 20))], [(key, PRODUCERS)]))
     assert logs == {key: partition.previous}
