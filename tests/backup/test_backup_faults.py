@@ -58,7 +58,8 @@ def deleted_open_files(cluster: InProcessCluster) -> list[str]:
     for descriptor in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
             paths.append(os.readlink(descriptor))
-    return [path for path in paths if path.startswith(str(cluster.data_dir)) and path.endswith(".arrow (deleted)")]
+    suffixes = ".arrow (deleted)", ".arrow.zst (deleted)"
+    return [path for path in paths if path.startswith(str(cluster.data_dir)) and path.endswith(suffixes)]
 
 
 def test_hanging_store_delays_no_write_or_deletion_and_the_backup_keeps_its_instant(site: Site) -> None:

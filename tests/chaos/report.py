@@ -41,6 +41,7 @@ class Report:
         errors: The number of errors in the histories, by the type of the event and the type of the error.
         problems: The failures that are not anomalies, such as a cluster that did not recover or a client that crashed.
         compactions: The number of compactions in all topics, including the internal ones.
+        compressed_segments: The number of compressed segments on all nodes at the end of the run.
         recovery_s: The time from the end of the last fault until all processes were running and all replicas were in
             the ISR. It is None if the cluster did not recover.
         duration_s: The duration of the whole run.
@@ -58,6 +59,7 @@ class Report:
     anomalies: list[Anomaly] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     compactions: int = 0
+    compressed_segments: int = 0
     recovery_s: float | None = None
     duration_s: float = 0.0
     final_status: str = ""
@@ -120,6 +122,7 @@ class Report:
             "errors": self.errors,
             "longest_ack_gap_s": round(self.longest_ack_gap_s, 3),
             "compactions": self.compactions,
+            "compressed_segments": self.compressed_segments,
             "recovery_s": self.recovery_s,
             "anomalies": {kind: counts[kind] for kind in self.anomaly_kinds},
             "examples": {kind: self._examples(kind) for kind in counts},
@@ -159,6 +162,7 @@ class Report:
             f"Errors           {_format_counts(self.errors)}",
             f"Longest ack gap  {self.longest_ack_gap_s:.2f} s in one partition",
             f"Compactions      {self.compactions}",
+            f"Compressed       {self.compressed_segments} segments at the end",
             f"Recovery         {recovery}",
         ]
 

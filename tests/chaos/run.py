@@ -14,11 +14,14 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+import pyarrow as pa
+
 import rayqueue
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
 from tests.chaos import features, nemesis
 from tests.chaos.context import FaultContext
+from tests.chaos.faults.files import COMPRESSED_SEGMENTS, segment_files
 from tests.chaos.group_member import SESSION_TIMEOUT_MS
 from tests.chaos.log_workload import LogWorkload
 from tests.chaos.proxy import Proxy
@@ -113,6 +116,7 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
         if registrar is not None:
             report.problems += registrar.check(admin)
         _inspect_cluster(context, report)
+        _check_compressed_segments(context, report)
     events = workload.events()
     report.add_histories(events, workload.check(events))
     report.duration_s = time.monotonic() - started
@@ -150,6 +154,24 @@ def _check_recovery(context: FaultContext, report: Report) -> None:
     node_count = len(context.cluster.nodes)
     if len(broker_ids) != node_count:
         report.problems.append(f"Expected one broker on each of {node_count} nodes, but found {sorted(broker_ids)}.")
+
+
+def _check_compressed_segments(context: FaultContext, report: Report) -> None:
+    """Counts the compressed segments, and reads those that no fault has damaged with pyarrow alone."""
+    has_flipped_bits = any(entry.fault == "flip-bits" for entry in report.injected)
+    for node in context.cluster.nodes:
+        paths = segment_files(node.data_dir, (COMPRESSED_SEGMENTS,))
+        report.compressed_segments += len(paths)
+        if has_flipped_bits and node is context.cluster.nodes[0]:
+            continue
+        for path in paths:
+            try:
+                with contextlib.suppress(FileNotFoundError):  # Retention and compaction are still running.
+                    pa.ipc.open_stream(pa.input_stream(str(path))).read_all()
+            except (OSError, pa.ArrowException) as error:
+                report.problems.append(f"{path} is unreadable: {error}")
+    if not report.compressed_segments:
+        report.problems.append("No segment was compressed.")
 
 
 def _inspect_cluster(context: FaultContext, report: Report) -> None:

@@ -75,10 +75,12 @@ class Job(Site):
             cluster.stop(timeout_s=120)  # On a busy machine, the default can end the uploads early.
         table = load_catalog("rayqueue", uri=rides.iceberg_catalog).load_table(rides.iceberg_table)
         seen["table"] = sorted(table.scan().to_arrow()["day"].to_pylist())
+        # The plain bytes do not depend on whether a replica has compressed a segment before the shutdown.
+        segments = [pa.input_stream(str(path)).read() for path in segment_files(disks)]
         self.sizes.append(
             {
-                "logs": size_of(disks, "*.arrow"),
-                "records": sum(pa.ipc.open_stream(path).read_all().num_rows for path in disks.rglob("*.arrow")),
+                "logs": sum(map(len, segments)),
+                "records": sum(pa.ipc.open_stream(data).read_all().num_rows for data in segments),
                 # A kept metadata log grows until its next snapshot.
                 "metadata": 0 if self.keeps_disks else size_of(disks / "coordinator-0"),
                 "backup": size_of(self.store),
@@ -109,8 +111,12 @@ class Job(Site):
             assert queue.get(timeout=TIMEOUT) == day
 
 
-def size_of(directory: Path, pattern: str = "*") -> int:
-    size = sum(path.stat().st_size for path in directory.rglob(pattern) if path.is_file())
+def segment_files(directory: Path) -> list[Path]:
+    return [*directory.rglob("*.arrow"), *directory.rglob("*.arrow.zst")]
+
+
+def size_of(directory: Path) -> int:
+    size = sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
     assert size
     return size
 
@@ -126,7 +132,7 @@ def test_restored_cluster_behaves_like_one_that_kept_its_disks(tmp_path: Path, m
     for day in range(1, days + 1):
         seen = restored.run(day)
         assert seen == kept.run(day), f"day {day}"
-        for path in kept.root.rglob("*.arrow"):
+        for path in segment_files(kept.root):
             if path.stat().st_mtime < real_time() + DAY_S / 2:  # The kernel has used the real clock.
                 os.utime(path, (time.time(), time.time()))
         assert seen["table"] == sorted([*range(max(1, day - 1), day + 1)] * 10)

@@ -33,11 +33,13 @@ TIERED = {
     "segment.ms": 1000,
     "local.retention.ms": 1000,
 }
+# A segment of small batches closes several times a second, so the replicas and each restore compress all the time.
+SMALL_SEGMENTS = {"segment.bytes": 4096}
 TOPICS = {
-    "rows": (pa.schema({"id": pa.int64()}), {}),
+    "rows": (pa.schema({"id": pa.int64()}), SMALL_SEGMENTS),
     "squares": (SQUARES, TIERED),
-    "results": (SQUARES.append(pa.field("call", pa.int64())), {}),
-    "receipts": (pa.schema({"id": pa.int64(), "call": pa.int64()}), {}),
+    "results": (SQUARES.append(pa.field("call", pa.int64())), SMALL_SEGMENTS),
+    "receipts": (pa.schema({"id": pa.int64(), "call": pa.int64()}), SMALL_SEGMENTS),
 }
 
 

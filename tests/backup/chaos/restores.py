@@ -15,7 +15,9 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from rayqueue.format.backup import BackupStore
 from tests.backup.chaos.restore_checker import Observations, find_anomalies, summarize
+from tests.chaos.faults.files import COMPRESSED_SEGMENTS, segment_files
 from tests.chaos.interruption import INTERRUPTED_STATUS, Interrupted, Interruption
 from tests.chaos.processes import ROOT, python_environment
 from tests.chaos.waiting import pause
@@ -41,11 +43,13 @@ class Run:
     Attributes:
         rows: The number of rows in the files.
         lives: What each finished life has observed.
+        compressed_segments: The number of compressed segments on the disks at the end of the last life.
     """
 
     def __init__(self, args: argparse.Namespace, directory: Path, store: str, interruption: Interruption) -> None:
         self.rows = 0
         self.lives: list[Observations] = []
+        self.compressed_segments = 0
         self._args = args
         self._directory = directory
         self._store = store
@@ -85,9 +89,11 @@ class Run:
         for path in directory.glob("disks/*/data/logs/*.log"):
             assert "\nAssertionError" not in path.read_text(), f"{path} has a failed assertion."
             path.rename(directory / f"{path.parents[2].name}-{path.name}")
+        self.compressed_segments = len(segment_files(directory / "disks", (COMPRESSED_SEGMENTS,)))
         shutil.rmtree(directory / "disks")
         observed = {path.stem: json.loads(path.read_text()) for path in directory.glob("*.json")}
-        log(f"Life {len(self.lives)} has ended. The files have {self.rows} rows. {summarize(observed)}")
+        counts = f"The files have {self.rows} rows, and {self.compressed_segments} segments are compressed."
+        log(f"Life {len(self.lives)} has ended. {counts} {summarize(observed)}")
         self.lives.append(observed)
 
     def _feed_until(self, process: subprocess.Popen[bytes], condition: Callable[[], bool]) -> None:
@@ -105,6 +111,12 @@ class Run:
         temporary.write_text("id\n" + "".join(f"{self.rows + number}\n" for number in range(ROWS_PER_FILE)))
         temporary.rename(self._directory / "files" / f"{self.rows:08}.csv")
         self.rows += ROWS_PER_FILE
+
+
+def count_compressed_pieces(store: BackupStore) -> int:
+    """Returns the number of pieces with a compressed slice in the newest backup."""
+    index = store.read_index(store.newest().backups[0])
+    return sum(piece.saved_bytes > 0 for stored in index.logs for piece in stored.pieces)
 
 
 def main() -> int:
@@ -127,7 +139,10 @@ def main() -> int:
             run.run()
         except Interrupted:
             return INTERRUPTED_STATUS
+        pieces = count_compressed_pieces(BackupStore.open(f"{store}/backup"))
     anomalies = find_anomalies(run.rows, run.lives)
+    if not run.compressed_segments or not pieces:
+        anomalies["no-compression"] = f"Only {run.compressed_segments} segments and {pieces} pieces are compressed."
     for kind, description in anomalies.items():
         log(f"{kind}: {description}")
     if not anomalies:

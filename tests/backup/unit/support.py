@@ -34,14 +34,14 @@ COUNTERS = Counters(epoch=10, producer_id=20, metadata_index=30, schema_id=40)
 
 
 class StoredCluster:
-    """The metadata of a cluster with one partition, and the store of its backups.
+    """The metadata of a cluster with one topic, and the store of its backups.
 
     Attributes:
         disks: The data directory of the restored cluster.
     """
 
-    def __init__(self, root: Path) -> None:
-        cluster = Cluster()
+    def __init__(self, root: Path, partitions: int = 1) -> None:
+        cluster = Cluster(partitions=partitions)
         (root / "backup").mkdir()
         self.store = BackupStore.open(str(root / "backup"))
         self.disks = root / "disks"
@@ -74,11 +74,11 @@ class StoredCluster:
         records = [one for one in self.state.snapshot_records() if not isinstance(one, DeploymentRecord)]
         return BackupIndex(list(map(encode_record, records)), list(logs))
 
-    def back_up(self, log: StoredLog | None = None, is_clean: bool = False) -> None:
-        """Commits a backup of `state`. By default, the log has one record."""
+    def back_up(self, *logs: StoredLog, is_clean: bool = False) -> None:
+        """Commits a backup of `state`. By default, it has one log with one record."""
         previous = self.store.newest()
         sequence = 1 if previous is None else previous.sequence + 1
-        index = self.store.write_index(object_name(sequence, 0, "index"), self.index(log or self.log_with(1)))
+        index = self.store.write_index(object_name(sequence, 0, "index"), self.index(*logs or [self.log_with(1)]))
         backup = Backup(number=sequence, taken_ms=0, size=0, index=index)
         entry = BackupEntry(
             sequence=sequence,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue.format.backup import Extent, Piece, StoredLog
-from rayqueue.metadata.records import RemoteLogRecord, RemotePointerRecord
+from rayqueue.metadata.records import ConfigRecord, RemoteLogRecord, RemotePointerRecord
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
 from rayqueue.server.backup import pieces
 from tests.controller.unit.harness import Cluster
@@ -123,6 +123,24 @@ def test_small_pieces_are_merged(partition: Partition) -> None:
     partition.previous = replace(partition.previous, pieces=tuple(piece(n, n + 2) for n in range(10, 30, 2)))
 
     assert partition.upload() == ([(10, 40)], None)
+
+
+def test_compressed_pieces_count_with_their_plain_size(partition: Partition) -> None:
+    full = [replace(piece(n, n + 2), saved_bytes=pieces.FULL_PIECE_BYTES) for n in range(10, 30, 2)]
+    partition.previous = replace(partition.previous, pieces=tuple(full))
+
+    assert partition.upload(size=10 * pieces.FULL_PIECE_BYTES) == ONLY_NEW
+    assert partition.upload(size=4 * pieces.FULL_PIECE_BYTES) == EVERYTHING
+
+
+@pytest.mark.parametrize(("level", "setting", "expected"), [(5, "zstd", True), (4, "zstd", False), (5, "none", False)])
+def test_compression_needs_the_level_and_the_setting(partition: Partition, level, setting, expected) -> None:
+    partition.state.feature_level = level
+    partition.state.replay(ConfigRecord(partition.record.topic_id, "segment.compression", setting))
+
+    (wanted,) = pieces.wanted_logs({partition.key: partition.plan()}, [partition.key], partition.state)
+
+    assert wanted.may_compress == expected
 
 
 @pytest.mark.parametrize("change", ["compacted_offset", "tombstone_horizon"])
