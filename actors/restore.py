@@ -48,6 +48,7 @@ from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup import restore, tiered
 from rayqueue.server.backup.compression import compress_batches, decompress
+from rayqueue.server.backup.pieces import may_compress
 from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings
@@ -306,6 +307,9 @@ class ClusterRestore:
     def _build_logs(self, claimed: ChosenBackup, state: ClusterState) -> None:
         work: dict[NewBroker, list[tuple[int, _NewLog]]] = {}
         configs = {topic_id: state.configs(topic) for topic_id, topic in state.topics_by_id.items()}
+        for topic_id, config in configs.items():
+            if not may_compress(state, topic_id):  # A log does not know the feature level.
+                config["segment.compression"] = "none"
         for broker in self._brokers:
             work[broker] = []
             for stored in _logs_of(broker, claimed, state):
@@ -489,7 +493,10 @@ def _download_objects(
 
 def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> None:
     files = OsFiles()
-    max_segment_bytes = DiskSpace(files, broker.data_dir, lambda: reserved_bytes).max_segment_bytes()
+    disk = DiskSpace(files, broker.data_dir, lambda: reserved_bytes)
+    max_segment_bytes = disk.max_segment_bytes()
+    # The logs will take about the space that their pieces have now. Each thread also needs room for a plain segment.
+    threads = max(1, min(THREADS, disk.spare_bytes() // max_segment_bytes))
 
     def take_piece(extent: Extent) -> bytes:
         data = _read_piece(broker, extent)
@@ -507,7 +514,7 @@ def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> 
         with contextlib.closing(target):
             restore.fill_log(target, new.stored, take_piece, wall_ms())
 
-    with StorePool(THREADS, "restore") as pool:
+    with StorePool(threads, "restore") as pool:
         list(pool.map(write, logs))
 
 

@@ -7,8 +7,7 @@ import pyarrow as pa
 from rayqueue.errors import StorageError
 from rayqueue.format.backup import MAX_COMPRESSED_SLICE_BYTES, SLICE_HEADER
 from rayqueue.format.batch_header import ENTRY_SIZE
-
-SMALL_BATCH_BYTES = 32 << 10
+from rayqueue.server.storage.compression import MAX_SIZE_SHARE, SMALL_BATCH_BYTES
 
 
 def compress_batches(data: bytes, batch_count: int) -> bytes | None:
@@ -20,7 +19,7 @@ def compress_batches(data: bytes, batch_count: int) -> bytes | None:
     if len(data) > batch_count * SMALL_BATCH_BYTES:
         return None
     frame: bytes = pa.Codec("zstd", 1).compress(data, asbytes=True)
-    if 2 * len(frame) > len(data):
+    if len(frame) > MAX_SIZE_SHARE * len(data):
         return None
     if decompress(frame, len(data)) != data:
         raise StorageError("Batches have changed during their compression. Check the memory of the node.")

@@ -59,12 +59,15 @@ from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller.placement import ReplicaPlacer
 from rayqueue.server.controller.recovery import PRODUCER_ID_GAP
 from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings, plan_start
+from rayqueue.server.storage.compression import compress_segment, waiting_segments
 from rayqueue.server.storage.log import Log
 
 logger = logging.getLogger(__name__)
 
 # An owner is assumed to use fewer values than these after its last entry. They allow more than 20,000 restores.
 GAPS = Counters(epoch=100_000, producer_id=PRODUCER_ID_GAP, metadata_index=1_000_000_000, schema_id=10_000)
+# From this size on, the last segment of a log is compressed too. Those of many partitions could otherwise fill a disk.
+LARGE_SEGMENT_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -365,7 +368,8 @@ def without_expiry(state: ClusterState) -> list[Record]:
 def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_ms: int) -> None:
     """Writes a partition of a backup to a new log. The caller must close the log, which makes it durable.
 
-    The segments get the boundaries and the ages of the original ones, so that retention and compaction continue.
+    The segments get the boundaries and the ages of the original ones, so that retention and compaction continue. If the
+    log's settings allow it, each closed segment is compressed before the next slice is written.
 
     Raises:
         StorageError: The disk is full or has failed, or the pieces do not form the log.
@@ -374,6 +378,8 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
     for piece in stored.pieces:
         start = max(stored.start_offset, log.end_offset)
         for entries, data in slices_of(piece.extent, read(piece.extent)):
+            if log.rolled:
+                _compress_closed_segments(log)
             if stored.segments and _continue_segment(log, entries, data, stored.segments):
                 continue
             batches = [batch for batch in batches_of(entries, data) if batch.header.last_offset >= start]
@@ -396,6 +402,9 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
         log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
     log.high_watermark = stored.end_offset
     log.delete_before(stored.start_offset)
+    if log.segments and log.segments[-1].size >= LARGE_SEGMENT_BYTES:
+        log.roll()  # If the segment stays plain, the broker appends to it again.
+    _compress_closed_segments(log)
     if log.segments and stored.compacted_offset:
         with log.lock:
             log.mark_compacted(min(stored.compacted_offset, log.flush()))
@@ -407,6 +416,13 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
             # The last segment stays new, or the state of a running producer with old timestamps would expire.
             elif segment is not log.segments[-1] and segment.load_timestamps().largest >= 0:
                 log.files.set_modified_ms(segment.data_path, segment.appended_ms)
+
+
+def _compress_closed_segments(log: Log) -> None:
+    log.rolled = False
+    log.high_watermark = log.end_offset
+    for segment in waiting_segments(log):
+        compress_segment(log, segment)
 
 
 def _segment_at(segments: Sequence[SegmentTimes], offset: int) -> SegmentTimes:

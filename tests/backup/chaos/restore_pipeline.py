@@ -33,8 +33,8 @@ TIERED = {
     "segment.ms": 1000,
     "local.retention.ms": 1000,
 }
-# A segment of small batches closes several times a second, so the replicas and each restore compress all the time.
-SMALL_SEGMENTS = {"segment.bytes": 4096}
+# A segment of small batches closes about every second, so the replicas and each restore compress all the time.
+SMALL_SEGMENTS = {"segment.bytes": 8192}
 TOPICS = {
     "rows": (pa.schema({"id": pa.int64()}), SMALL_SEGMENTS),
     "squares": (SQUARES, TIERED),

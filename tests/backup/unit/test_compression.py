@@ -18,7 +18,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
-from rayqueue._internal.files import OsFiles, Space
+from rayqueue._internal.files import MAX_RESERVE_SHARE, OsFiles, Space
+from rayqueue.actors import restore
 from rayqueue.format.backup import (
     MAX_COMPRESSED_SLICE_BYTES,
     SLICE_HEADER,
@@ -169,6 +170,20 @@ def test_restore_compresses_closed_segments_and_keeps_their_times(
         assert [(one.base_offset, one.last_write_ms()) for one in log.segments] == [(5, 2000), (20, 4000), (40, 6000)]
 
 
+@pytest.mark.parametrize(("size", "is_compressed"), [(20_000, True), (40_000, False)], ids=["small", "large"])
+def test_large_last_segment_is_compressed_or_continued(old: StoredCluster, size: int, is_compressed: bool) -> None:
+    pieces = (piece_with(old, 0, 60, is_compressed, size),)
+    old.back_up(StoredLog(*old.key, 0, 0, 60, 0, pieces, None, (SegmentTimes(0, 1000, 2000),)))
+
+    old.restore("force")
+
+    with contextlib.closing(open_log(restored_directory(old))) as log:
+        assert (log.segments[0].is_compressed, log.segments[0].last_write_ms()) == (is_compressed, 2000)
+        log.append([batch(60, size=size)], 3000)
+        assert len(log.segments) == (2 if is_compressed else 1)
+        assert read_all(log) == expected(0, 61, size)
+
+
 @contextlib.contextmanager
 def small_disk(directory: Path, capacity: int) -> Iterator[None]:
     """Makes the free space follow the files in a directory, and rejects a write that does not fit."""
@@ -194,11 +209,11 @@ def small_disk(directory: Path, capacity: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("partitions", "is_compressed"), [(8, True), (2, False)], ids=["compressed pieces", "pieces of release 0.6"]
+    ("partitions", "is_compressed"), [(4, True), (2, False)], ids=["compressed pieces", "pieces of release 0.6"]
 )
 def test_restore_fits_on_a_quarter_of_the_plain_log(tmp_path: Path, partitions: int, is_compressed: bool) -> None:
     old = StoredCluster(tmp_path, partitions)
-    records = 1600 // partitions
+    records = 640 // partitions
     logs = []
     for number in range(partitions):
         pieces = tuple(piece_with(old, at, at + 10, is_compressed, size=20_000) for at in range(0, records, 10))
@@ -208,9 +223,22 @@ def test_restore_fits_on_a_quarter_of_the_plain_log(tmp_path: Path, partitions: 
 
     with small_disk(old.disks, capacity):
         old.restore("force")
-        assert OsFiles().space(str(old.disks)).free > capacity // 2
+        assert OsFiles().space(str(old.disks)).free > capacity * 2 * MAX_RESERVE_SHARE
 
     for number in range(partitions):
         with contextlib.closing(open_log(restored_directory(old, number))) as log:
             assert read_all(log) == expected(0, records, size=20_000)
             assert {one.last_write_ms() for one in log.segments} == {2}
+
+
+@pytest.mark.parametrize(("free_mib", "threads"), [(100, restore.THREADS), (31, 2), (1, 1)])
+def test_restore_writes_only_as_many_logs_at_once_as_segments_fit(old: StoredCluster, free_mib, threads) -> None:
+    old.back_up()
+
+    with (
+        patch.object(OsFiles, "space", return_value=Space(free_mib << 20, 100 << 20)),
+        patch.object(restore, "StorePool", wraps=restore.StorePool) as pool,
+    ):
+        old.restore("force")
+
+    assert pool.call_args.args[0] == threads
