@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue import errors
-from rayqueue.format.backup import BackupStore, Counters, StoredLog, extents_by_object, object_name
+from rayqueue.format.backup import BackupStore, Counters, StoredLog, extents_by_object, object_name, slices_of
 from rayqueue.health.backup import describe_backup
 from rayqueue.metadata.records import DeploymentRecord, ProducerIdsRecord, decode_record
 from rayqueue.protocol.backup import ReleaseResponse
@@ -234,7 +234,9 @@ def test_corrupt_batch_is_uploaded_from_another_replica(cluster: ScriptedCluster
     cluster.start_manager()
     cluster.back_up()
 
-    assert b"p0:0001" in cluster.store.read(cluster.stored_log.extents())[0]
+    (extent,) = cluster.stored_log.extents()
+    ((_, messages),) = slices_of(extent, *cluster.store.read([extent]))
+    assert b"p0:0001" in bytes(messages)
 
 
 def test_ranges_of_lost_objects_are_uploaded_again(owner: ScriptedCluster) -> None:
