@@ -40,7 +40,7 @@ class LogWorkload(Workload):
     planted_bugs: ClassVar = {ACKS_1: PlantedBug("lost-write")}
     client_libraries = tuple(PRODUCERS)
     coordinator_topic = GROUPS_TOPIC
-    coordinator_segment_bytes = 4 << 10
+    coordinator_segment_bytes = 6 << 10  # A segment of up to 4 KiB would not be compressed.
 
     def create_topics(self, admin: rayqueue.AdminClient) -> None:
         config = {**TOPIC_CONFIG, "min.insync.replicas": 1} if self.settings.planted == ACKS_1 else TOPIC_CONFIG
