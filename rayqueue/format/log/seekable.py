@@ -106,7 +106,7 @@ class SeekableReader:
             frame = stored[starts[index] - starts[0] : starts[index + 1] - starts[0]]
             size = min(FRAME_BYTES, self.size - frame_at)
             is_read_in_part = frame_at < position or end < frame_at + size  # Another read will need the rest.
-            plain = _decompress_cached(_CacheKey(frame), size) if is_read_in_part else _decompress(frame, size)
+            plain = _decompress_cached(frame, size) if is_read_in_part else _decompress(frame, size)
             if plain is None and not fills_damage:
                 break
             pieces.append(memoryview(plain or bytes(size))[max(0, position - frame_at) : end - frame_at])
@@ -121,13 +121,7 @@ def _decompress(frame: bytes, size: int) -> pa.Buffer | None:
         return None
 
 
-class _CacheKey(bytes):
-    """A stored frame. The cache compares all of its bytes, so it never hides a change of the file."""
-
-    def __hash__(self) -> int:
-        return len(self)  # Hashing a frame of the index would take a fifth of the time of a small read.
-
-
+# The key is the stored frame, so the cache never hides a change of the file.
 _decompress_cached = functools.lru_cache(_CACHED_FRAMES)(_decompress)
 
 
