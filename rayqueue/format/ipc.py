@@ -394,19 +394,18 @@ def read_header(metadata: bytes) -> BatchHeader:
 def check_version(metadata: bytes, body: Bytes) -> None:
     """Checks that a stored message was not written in another format version.
 
-    A flipped bit can also change the version. The CRC identifies that case, because it matches again once the version
-    is restored. This function then returns normally, and the caller's CRC check fails.
+    Damage can also change the version, together with any other bytes. Another version therefore counts only if the
+    message matches its CRC, which every version must keep in its place. Otherwise this function returns normally, and
+    the caller's CRC check fails.
 
     Raises:
         UnsupportedVersion: The message has another format version.
     """
     digits = metadata[VALUE_AT : VALUE_AT + 2]
-    if digits == VERSION_DIGITS or b"rayqueue" not in metadata[:VALUE_AT]:
+    if digits == VERSION_DIGITS or len(digits) < 2 or digits.strip(b"0123456789abcdef"):
         return
-    if len(digits) < 2 or digits.strip(b"0123456789abcdef"):
-        return
-    restored = metadata[:VALUE_AT] + VERSION_DIGITS + metadata[VALUE_AT + 2 : CRC_AT] + _ZERO_CRC + metadata[CRC_END:]
-    if b"%08x" % google_crc32c.extend(crc_of(body), restored) != metadata[CRC_AT:CRC_END]:
+    without_crc = metadata[:CRC_AT] + _ZERO_CRC + metadata[CRC_END:]
+    if b"%08x" % google_crc32c.extend(crc_of(body), without_crc) == metadata[CRC_AT:CRC_END]:
         raise UnsupportedVersion(
             f"A batch has format version {int(digits, 16)}, but this release supports only version {FORMAT_VERSION}. "
             "Upgrade rayqueue."

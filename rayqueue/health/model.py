@@ -8,7 +8,6 @@ admin client, so they are in `client.admin.group_findings`.
 from __future__ import annotations
 
 import dataclasses
-import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
 from itertools import islice
@@ -335,17 +334,16 @@ def _disk_findings(processes: list[ProcessStatus]) -> list[Finding]:
 
 
 def _compression_findings(report: ClusterReport) -> list[Finding]:
-    """Describes the compressions that keep failing, once for each broker and each error of its operating system."""
+    """Describes the compressions that keep failing, once for each broker."""
     reports = [(process.member_id, one) for process, one in report.processes if one and process.role == "replica"]
     # The finding about a disk that rejects all writes has the same cause and the same way out.
     unwritable = {broker_id for broker_id, one in reports if one.disk_problem}
-    causes: defaultdict[tuple[int, str], dict[str, str]] = defaultdict(dict)
+    failures: defaultdict[int, dict[str, str]] = defaultdict(dict)
     for broker_id, one in reports:
-        for topic, error in one.compression_failures.items() if broker_id not in unwritable else ():
-            # The rest of an error names a file, so it differs between partitions.
-            causes[broker_id, "".join(re.findall(r"\[Errno \d+\]", error))][topic] = error
+        if one.compression_failures and broker_id not in unwritable:
+            failures[broker_id] |= one.compression_failures
     findings = []
-    for (broker_id, _), errors in sorted(causes.items()):
+    for broker_id, errors in sorted(failures.items()):
         topics = sorted(errors)
         others = f" and {len(topics) - MAX_LISTED} more topics" if len(topics) > MAX_LISTED else ""
         description = (

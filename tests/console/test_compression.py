@@ -66,7 +66,7 @@ def test_every_view_has_the_sizes_of_compressed_segments(env: Monitored) -> None
     assert "Waiting" not in cli("topic", "describe", "events").stdout
 
 
-def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_compression_is_reported_once_for_each_broker(env: Monitored, monkeypatch: pytest.MonkeyPatch) -> None:
     errors = {"clicks": errno.EDQUOT, "views": errno.EDQUOT, "orders": errno.EMFILE}
     write = FaultyDisk.write
 
@@ -85,7 +85,7 @@ def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, mon
     monkeypatch.setattr(log_compression, "MAX_RETRY_S", 0.2)
     for topic in errors:
         write_single_events(env, topic)
-    wait_until(lambda: reported() == [["clicks", "views"], ["orders"]])
+    wait_until(lambda: reported() == [["clicks", "orders", "views"]])
 
     status = env.admin.describe_health()
     assert status.ready and not status.offline
@@ -96,7 +96,7 @@ def test_failing_compression_is_reported_once_for_each_cause(env: Monitored, mon
     assert 0 < scrape.value("rayqueue_topic_compression_backlog_bytes", topic="clicks") < clicks.disk_size
     cli = Cli(env.cluster.bootstrap_servers)
     assert "Waiting to be compressed" in cli("topic", "describe", "clicks").stdout
-    assert "topic alter-config orders segment.compression=none" in cli("status", status=FAILURE).stdout
+    assert "topic alter-config clicks segment.compression=none" in cli("status", status=FAILURE).stdout
 
     with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(0):
         assert producer.produce("clicks", b"x").exception()

@@ -142,7 +142,7 @@ def test_consumer_streams_a_log_whose_disk_format_it_does_not_know(cluster, wire
     checkpoint.write_checkpoint(OsFiles(), str(tmp_path), checkpoint.Checkpoint(version=checkpoint.VERSION + 1))
     read_checkpoint = Mock(side_effect=lambda files, _: checkpoint.read_checkpoint(files, str(tmp_path)))
     monkeypatch.setattr("rayqueue.format.log.mapped.read_checkpoint", read_checkpoint)
-    monkeypatch.setattr(MappedLog, "_read", read_segment := Mock())
+    monkeypatch.setattr(MappedLog, "_slice", read_segment := Mock())
     with Consumer(bootstrap_servers=cluster.bootstrap_servers) as consumer:
         consumer.assign([(topic.name, 0, 0)])
         assert [consumer.poll(TIMEOUT_S).value for _ in values] == values

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import enum
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -98,20 +97,6 @@ class Timestamps(NamedTuple):
     delete_horizon: int = NEVER_MS
 
 
-class CompressionState(enum.Enum):
-    """Whether a thread may start to compress a segment. The state is not stored, so each process decides again.
-
-    Attributes:
-        POSSIBLE: It may, if the segment has a plain file.
-        RUNNING: Another thread is compressing the segment.
-        DECLINED: An attempt has shown that the segment should stay plain.
-    """
-
-    POSSIBLE = enum.auto()
-    RUNNING = enum.auto()
-    DECLINED = enum.auto()
-
-
 class CorruptIndex(Exception):
     """A segment's index is missing or corrupt. The data file may be intact. This error does not leave the package."""
 
@@ -140,6 +125,7 @@ class Segment:
         checkpointed: Whether the file names and the index were durable at the last checkpoint, and have not changed.
         timestamps: The result of the last call to `load_timestamps`.
         skipped_counts: The results that `Log.count_skipped` remembers for parts of the index.
+        stays_plain: Whether an attempt in this process has shown that the segment should not be compressed.
     """
 
     __slots__ = (
@@ -150,7 +136,6 @@ class Segment:
         "appended_ms",
         "base_offset",
         "checkpointed",
-        "compression",
         "created_ms",
         "data_file",
         "index",
@@ -159,6 +144,7 @@ class Segment:
         "next_offset",
         "size",
         "skipped_counts",
+        "stays_plain",
         "synced_size",
         "timestamps",
     )
@@ -179,7 +165,7 @@ class Segment:
         self.checkpointed = False
         self.timestamps = Timestamps()
         self.skipped_counts: dict[tuple[int, bool], tuple[list[int], int]] = {}
-        self.compression = CompressionState.POSSIBLE
+        self.stays_plain = False
 
     @classmethod
     def find(cls, files: FileSystem, directory: str, base_offset: int) -> Segment:
@@ -202,7 +188,7 @@ class Segment:
     @property
     def is_compressed(self) -> bool:
         """Whether both files are compressed."""
-        return self.data_file.is_compressed and self.index_file.is_compressed
+        return self.data_file.compressed is not None and self.index_file.compressed is not None
 
     @property
     def stored_size(self) -> int:

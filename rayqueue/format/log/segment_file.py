@@ -1,4 +1,4 @@
-"""The data file or the index of a segment, in its plain or its compressed form. No other module knows the difference.
+"""The data file or the index of a segment, in its plain or its compressed form. Readers see no difference.
 
 ::
 

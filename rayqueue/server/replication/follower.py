@@ -139,8 +139,9 @@ class Follower:
         self._fetch_failures = 0
         self._fetch_failing_since_s = 0.0
         self._fetch_error = ""
-        self._is_paused = False  # The follower waits for the compression.
-        self._catch_up_offset = self._log.end_offset  # It has copied the records from here on while outside the ISR.
+        self._is_paused = False  # Whether the follower waits for the compression.
+        # The follower has copied the records from this offset on while it was outside the ISR.
+        self._catch_up_offset = self._log.end_offset
 
     def __repr__(self) -> str:
         return repr(self._partition)
@@ -236,7 +237,8 @@ class Follower:
             self._fetch_failures = 0
             self._fetch_error = ""
         self._adopt_watermarks(log, part)
-        if self._context.broker_id in self._partition.record.isr:
+        is_in_sync = self._context.broker_id in self._partition.record.isr
+        if is_in_sync:
             self._catch_up_offset = log.end_offset
         elif self._compression.backlog(self._catch_up_offset) > MAX_WAITING_SEGMENTS:
             self.stop_fetching()

@@ -3,20 +3,19 @@
 The work normally runs on a thread with a low priority, so it gives way to clients. It is *urgent*, and runs at the
 normal priority, while the disk is low or while the replica copies the partition from its leader.
 
-The newest segment goes first. The history from before an upgrade therefore delays no follower, and the segments that
-are deleted next wait longest.
+The partition schedules the work when a segment is closed, and at each periodic check. The newest segment goes first.
+The history from before an upgrade therefore delays no follower, and the segments that are deleted next wait longest.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
-from rayqueue.errors import CorruptRecord, StorageError
-from rayqueue.format.log.segment import CompressionState, Segment
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
+from rayqueue.format.log.segment import Segment
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
@@ -26,11 +25,9 @@ from rayqueue.server.storage.compression import compress_segment, plain_bytes, w
 from rayqueue.server.storage.disk_space import LOW_SPACE
 from rayqueue.server.storage.log import Log
 
-logger = logging.getLogger(__name__)
-
 # A segment stays plain if retention will delete it within this time, unless the disk is low.
 EXPIRY_WINDOW_MS = 60_000
-MIN_RETRY_S = 1.0
+MIN_RETRY_S = 0.5
 MAX_RETRY_S = 60.0
 # The status reports a compression that has failed this many times in a row.
 REPORTED_FAILURES = 3
@@ -67,7 +64,7 @@ class LogCompression:
         self._expiring_offset = 0  # At the last check, retention was about to delete the records below this offset.
         self._failures = 0
         self._error = ""
-        self._retry_timer: asyncio.TimerHandle | None = None
+        self._retry_at_s = 0.0
 
     @property
     def waiting_bytes(self) -> int:
@@ -80,33 +77,25 @@ class LogCompression:
         return self._error if self._failures >= REPORTED_FAILURES else ""
 
     def backlog(self, offset: int) -> int:
-        """Returns the number of waiting or running segments above an offset, or 0 while the compression fails."""
-        return 0 if self._failures else len(self._waiting_segments(max(offset, self._expiring_offset)))
+        """Returns the number of waiting segments that end above an offset, or 0 while the compression fails."""
+        return 0 if self._failures else len(list(self._waiting_segments(max(offset, self._expiring_offset))))
 
-    def _waiting_segments(self, offset: int = 0) -> list[Segment]:
+    def _waiting_segments(self, offset: int = 0) -> Iterator[Segment]:
+        """Yields the segments that are due, newest first. They include the one that is being compressed."""
         log = self._unified.log
-        if log is None or self._context.metadata.feature_level < SEGMENT_COMPRESSION_LEVEL:
-            return []
-        if not self._unified.is_usable(log) or self._unified.busy or self._health.suspect:
-            return []
-        return [segment for segment in waiting_segments(log) if segment.next_offset > offset]
+        is_allowed = self._context.metadata.feature_level >= SEGMENT_COMPRESSION_LEVEL
+        is_stable = not (self._unified.busy or self._health.suspect)
+        if log is not None and self._unified.is_usable(log) and is_allowed and is_stable:
+            yield from waiting_segments(log, offset)
 
     def schedule(self) -> None:
-        """Starts to compress the waiting segments, unless that is running or waits for a retry."""
-        if self._task is None and self._retry_timer is None and (self._failures or self._waiting_segments()):
+        """Starts to compress the waiting segments, unless that is running or has failed a short time ago."""
+        if self._task is not None:
+            return
+        if not any(self._waiting_segments()):
+            self._failures = 0
+        elif not self._failures or self._context.loop.time() >= self._retry_at_s:
             self._task = self._context.spawn(self._run())
-
-    def schedule_when_committed(self) -> None:
-        """Works like `schedule`, and repeats that until all closed segments are committed."""
-        self._context.tick(self._schedule_committed)
-
-    def _schedule_committed(self, now_s: float) -> bool:
-        self.schedule()
-        log = self._unified.log
-        if log is None or not self._unified.is_usable(log):
-            return False
-        active = log.active_segment
-        return log.high_watermark < (log.end_offset if active is None else active.base_offset)
 
     async def compress_now(self) -> None:
         """Works like `schedule`, and returns when the segments are compressed or an attempt has failed."""
@@ -116,50 +105,47 @@ class LogCompression:
 
     async def _run(self) -> None:
         """Tries each waiting segment once. A segment that fails does not hold up the others."""
-        errors: dict[Segment, str] = {}
-        self._expiring_offset = 0  # A stage or a longer retention may keep those records now.
-        while len(errors) < REPORTED_FAILURES:
-            untried = (segment for segment in self._waiting_segments(self._expiring_offset) if segment not in errors)
-            waiting = [segment for segment in untried if segment.compression is not CompressionState.RUNNING]
-            if not waiting:
+        failed: set[Segment] = set()
+        first_offset = 0  # A stage or a longer retention may keep the records that were about to expire.
+        while len(failed) < REPORTED_FAILURES:
+            segment = next((one for one in self._waiting_segments(first_offset) if one not in failed), None)
+            if segment is None:
                 break
-            if error := await self._compress(waiting[-1]):
-                errors[waiting[-1]] = self._error = error
+            log = self._unified.log
+            assert log is not None
+            try:
+                first_offset = self._expiring_offset = await self._compress(log, segment)
+            except RayQueueError as error:
+                failed.add(segment)
+                self._handle_error(log, segment, error)
             self._on_progress()
         self._task = None
-        self._failures = self._failures + 1 if errors else 0
-        if errors:
-            delay_s = doubled(MIN_RETRY_S, self._failures - 1, MAX_RETRY_S)
-            self._retry_timer = self._context.loop.call_later(delay_s, self._retry)
+        self._failures = self._failures + 1 if failed else 0
+        self._retry_at_s = self._context.loop.time() + doubled(MIN_RETRY_S, self._failures, MAX_RETRY_S)
         self._on_progress()
 
-    def _retry(self) -> None:
-        self._retry_timer = None
-        if self._partition.closed is None:
-            self.schedule()
-
-    async def _compress(self, segment: Segment) -> str:
-        """Compresses a segment unless it will soon be deleted. Returns the error, or ""."""
+    async def _compress(self, log: Log, segment: Segment) -> int:
+        """Compresses a segment unless it will soon be deleted. Returns the offset below which that applies."""
         context = self._context
-        log = self._unified.log
-        assert log is not None
-        try:
-            is_catching_up = context.broker_id not in self._partition.record.isr
-            is_urgent = is_catching_up or not context.disk_space.leaves_free(0, LOW_SPACE)
-            pool = context.urgent_compression_pool if is_urgent else context.compression_pool
-            await context.loop.run_in_executor(pool, self._compress_unless_expiring, log, segment)
-        except CorruptRecord as error:
-            if self._unified.is_usable(log) and segment in log.segments:
-                self._health.become_suspect(str(error), max(log.start_offset, error.offset or 0))
-        except StorageError as error:
-            if log.failed or not log.closed:
-                self._health.handle_disk_error(log, "compress a segment", error)
-                return str(error)
-        return ""
 
-    def _compress_unless_expiring(self, log: Log, segment: Segment) -> None:
-        """This runs on a compression pool."""
-        disk_space = self._context.disk_space
-        self._expiring_offset = 0 if disk_space.is_low() else self._retention.expiring_offset(log, EXPIRY_WINDOW_MS)
-        if segment.next_offset > self._expiring_offset and compress_segment(log, segment, disk_space.room_for_copy()):
-            logger.debug("Compressed %s", segment.data_path)
+        def compress() -> int:
+            is_low = context.disk_space.is_low()
+            try:
+                expiring_offset = 0 if is_low else self._retention.expiring_offset(log, EXPIRY_WINDOW_MS)
+            except OffsetOutOfRange:
+                return 0  # Records were deleted during the check, so the caller must choose again.
+            if segment.next_offset > expiring_offset:
+                compress_segment(log, segment, context.disk_space.room_for_copy())
+            return expiring_offset
+
+        is_catching_up = context.broker_id not in self._partition.record.isr
+        is_urgent = is_catching_up or not context.disk_space.leaves_free(0, LOW_SPACE)
+        pool = context.urgent_compression_pool if is_urgent else context.compression_pool
+        return await context.loop.run_in_executor(pool, compress)
+
+    def _handle_error(self, log: Log, segment: Segment, error: RayQueueError) -> None:
+        self._error = str(error)
+        if isinstance(error, CorruptRecord) and self._unified.is_usable(log) and segment in log.segments:
+            self._health.become_suspect(str(error), max(log.start_offset, error.offset or 0))
+        elif log.failed or not log.closed:
+            self._health.handle_disk_error(log, "compress a segment", error)

@@ -543,7 +543,6 @@ class Partition:
         self.unified_log.after_sends()
         if self.follower is not None:
             self.follower.advance()
-            self.follower.resume_after_compression()  # The cleaner may have compressed the last waiting segment.
         self.compression.schedule()
         if self._finished_ranges():
             self.retention.schedule()  # A follower may have caught up with them, or an attempt may have failed.
@@ -617,7 +616,7 @@ class Partition:
 
     def _log_rolled(self) -> None:
         self.retention.schedule()
-        self.compression.schedule_when_committed()
+        self.compression.schedule()
 
     def _compression_advanced(self) -> None:
         if self.follower is not None:

@@ -29,7 +29,7 @@ from collections.abc import Iterator
 from rayqueue.errors import OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.format.log import seekable
-from rayqueue.format.log.segment import CompressionState, Segment
+from rayqueue.format.log.segment import Segment
 from rayqueue.format.log.segment_file import CompressedCopy
 from rayqueue.server.storage.log import Log
 
@@ -51,17 +51,18 @@ class _Incompressible(Exception):
     """The segment should stay plain."""
 
 
-def waiting_segments(log: Log) -> list[Segment]:
-    """Returns the segments whose compression is due or running, oldest first. It does no I/O."""
-    return [segment for segment in log.segments if _is_waiting(log, segment)]
+def waiting_segments(log: Log, offset: int = 0) -> Iterator[Segment]:
+    """Yields the segments that are due for compression and end above an offset, newest first. It does no I/O."""
+    for segment in reversed(log.segments):
+        if segment.next_offset <= offset or log.config.segment_compression == "none":
+            return
+        if not (segment.stays_plain or segment.is_compressed) and _is_due(log, segment):
+            yield segment
 
 
-def _is_waiting(log: Log, segment: Segment) -> bool:
-    if log.config.segment_compression == "none" or segment.compression is CompressionState.DECLINED:
-        return False
+def _is_due(log: Log, segment: Segment) -> bool:
     is_final = segment is not log.active_segment and segment.next_offset <= log.high_watermark
-    has_small_batches = BLOCK_BYTES < segment.size <= SMALL_BATCH_BYTES * segment.batch_count
-    return is_final and has_small_batches and not segment.is_compressed
+    return is_final and BLOCK_BYTES < segment.size <= SMALL_BATCH_BYTES * segment.batch_count
 
 
 def plain_bytes(segment: Segment) -> int:
@@ -72,8 +73,8 @@ def plain_bytes(segment: Segment) -> int:
 def compress_segment(log: Log, segment: Segment, room_bytes: int = sys.maxsize) -> bool:
     """Compresses a segment if it is among `waiting_segments` and shrinks to half its size. It blocks.
 
-    The call ends early if the log is truncated or closed, or if the segment is deleted or replaced. It does nothing
-    if another thread is compressing the segment.
+    The segment stays as it is if the log is truncated or closed in the meantime, or if the segment is deleted or
+    replaced. The call waits for any other compression of the log, because two could have the same temporary names.
 
     Args:
         log: The log. This function flushes it if no checkpoint covers the segment yet.
@@ -87,23 +88,19 @@ def compress_segment(log: Log, segment: Segment, room_bytes: int = sys.maxsize) 
         CorruptRecord: The segment is corrupt. It is unchanged.
         StorageError: A file cannot be read or written, or its copy differs from it. The segment is complete.
     """
-    with log.lock:
-        if not _is_waiting(log, segment) or segment.compression is CompressionState.RUNNING:
-            return False
-        segment.compression = CompressionState.RUNNING
+    with log.compression_lock:
         compression = _Compression(log, segment, room_bytes)
-    state = CompressionState.POSSIBLE
-    try:
-        compression.run()
-        return True
-    except _Incompressible:
-        state = CompressionState.DECLINED
-    except (_Interrupted, OffsetOutOfRange, StorageError, OSError) as error:
-        if log.failed or not compression.is_interrupted:
-            raise StorageError(f"Failed to compress {segment.data_path}: {error}") from error
-    finally:
-        segment.compression = state
-    return False
+        if segment not in waiting_segments(log, segment.base_offset):
+            return False
+        try:
+            compression.run()
+            return True
+        except _Incompressible:
+            segment.stays_plain = True
+        except (_Interrupted, OffsetOutOfRange, StorageError, OSError) as error:
+            if log.failed or not compression.is_interrupted:
+                raise StorageError(f"Failed to compress {segment.data_path}: {error}") from error
+        return False
 
 
 class _Compression:
@@ -112,7 +109,8 @@ class _Compression:
     def __init__(self, log: Log, segment: Segment, room_bytes: int) -> None:
         self._log = log
         self._segment = segment
-        self._generation = log.generation
+        with log.lock:  # The caller checks the segment afterwards, so no truncation can fall in between unnoticed.
+            self._generation = log.generation
         self._room_bytes = room_bytes
         self._written_bytes = 0
 
@@ -159,11 +157,9 @@ class _Compression:
         """Rebuilds a corrupt index, and raises `_Incompressible` if that is clear without writing a file."""
         log = self._log
         segment = self._segment
-        if not _sample_shrinks(segment):
-            raise _Incompressible
         last_offset = segment.next_offset - 1
-        log.verify(last_offset)  # This notices a data file that has lost its end.
-        if log.with_segment(last_offset, _largest_batch) > seekable.MAX_READ_BYTES:
+        log.verify(last_offset)  # This notices a data file that is missing or has lost its end.
+        if not _sample_shrinks(segment) or log.with_segment(last_offset, _largest_batch) > seekable.MAX_READ_BYTES:
             raise _Incompressible
 
     def _count_frame(self, size: int) -> None:

@@ -3,8 +3,8 @@
 The *reserve* is the space that they leave free. The metadata log, the internal topics and the checkpoints use it, so
 they keep working when the disk is full for producers. Deleting records uses it too. A segment that is only partly
 deleted frees its space when the rest has been copied to a new file. A segment's compressed copy may use the reserve,
-and so may the plain copy that a truncation needs. Dead letters may use half of the reserve, because a
-failed item keeps its space until its dead letter has been written.
+and so may the plain copy that a truncation needs. Dead letters may use half of the reserve, because a failed item
+keeps its space until its dead letter has been written.
 
 As a disk fills up, writers stop in this order. The figures are the free space as a multiple of the reserve:
 

@@ -69,6 +69,8 @@ from rayqueue.format.schema.schemas import (
 
 STAGING_SUFFIX = ".salvage"
 ORIGINAL_SUFFIX = ".original-"
+# An operator can put segments into a directory with this suffix, from which salvage takes only the schemas.
+SCHEMAS_SUFFIX = ".schemas"
 
 # The time that a running broker gets to complete a change before a problem is checked again.
 _RECHECK_DELAY_S = 0.2
@@ -492,15 +494,15 @@ def _find_source(directory: str) -> SalvagePlan:
     return SalvagePlan(directory, directory, None)
 
 
-def _source_segments(plan: SalvagePlan) -> Iterator[_SegmentFiles]:
-    bases = segment_offsets(_files.list_directory(plan.source) or [], DATA_SUFFIX)
-    return _open_segments([offset_path(plan.source, base, DATA_SUFFIX) for base in bases])
+def _segments_in(directory: str) -> Iterator[_SegmentFiles]:
+    bases = segment_offsets(_files.list_directory(directory) or [], DATA_SUFFIX)
+    return _open_segments([offset_path(directory, base, DATA_SUFFIX) for base in bases])
 
 
 def _salvageable_batches(plan: SalvagePlan) -> Iterator[ScannedBatch]:
     """Yields the valid batches in offset order without overlaps, and the corrupt batches between them."""
     next_offset = 0
-    for segment in _source_segments(plan):
+    for segment in _segments_in(plan.source):
         for item in segment.walk():
             if isinstance(item, Problem):
                 continue
@@ -518,7 +520,7 @@ def _find_schemas(plan: SalvagePlan, samples: dict[BatchLayout, ipc.LogBatch]) -
     """Returns the schema of each layout. It is the most common one among the layout's segments that fits the sample."""
     candidates: defaultdict[BatchLayout, Counter[bytes]] = defaultdict(Counter)
     candidates[BatchLayout()][serialize_schema(DEFAULT_SCHEMA)] = 0
-    for segment in _source_segments(plan):
+    for segment in itertools.chain(_segments_in(plan.source), _segments_in(plan.directory + SCHEMAS_SUFFIX)):
         first = next((item for item in segment.walk() if not isinstance(item, Problem) and item.valid), None)
         layouts = [first.batch.header.layout] if first else [entry.layout for entry in segment.entries.values()]
         if (schema := segment.schema) is not None and len(schema) and layouts:
@@ -535,8 +537,10 @@ def _find_schemas(plan: SalvagePlan, samples: dict[BatchLayout, ipc.LogBatch]) -
         else:
             raise CorruptLog(
                 f"No segment in {plan.source} has a valid schema for the batch at offset {sample.header.base_offset}, "
-                f"which has schema version {layout.schema_version}. Restore the start of its segment from a segment "
-                "with the same columns in another partition of the topic."
+                f"which has schema version {layout.schema_version}. Create the directory "
+                f"{plan.directory}{SCHEMAS_SUFFIX}, copy a segment with the same version and columns into it, and run "
+                "the salvage again. The segment can be from another partition or replica, or from a new topic with the "
+                "same schema. Its records are not used."
             )
     return schemas
 

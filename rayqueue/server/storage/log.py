@@ -188,6 +188,7 @@ class Log:
         segments: The segments in offset order. The tuple is replaced as a whole.
         active_segment: The last segment if it can be appended to. Otherwise the next append creates a segment.
         lock: Held by every blocking operation that changes files. The event loop never takes it.
+        compression_lock: Held while a segment is compressed. A thread that needs both locks takes this one first.
     """
 
     def __init__(
@@ -220,6 +221,7 @@ class Log:
         self.corrupt_offset = checkpoint.corrupt_offset
         self.failed = self.closed = self.rolled = self.has_buffered_index = False
         self.lock = threading.RLock()
+        self.compression_lock = threading.Lock()
         # Protects the active segment and the list of segments. Only the event loop holds it during I/O.
         self._append_lock = threading.Lock()
         self._marker = marker
@@ -1324,10 +1326,12 @@ class Log:
             old[0].drop_files()
             old[0].index_file.remove()
             self.files.sync_directory(self.directory)
-            for temporary, path in writer.paths:
-                self.files.replace(temporary, path)
-                self.files.sync_directory(self.directory)
-                old[0].data_file.remove_compressed()
+            data_paths, index_paths = writer.paths
+            self.files.replace(*data_paths)
+            self.files.sync_directory(self.directory)
+            old[0].data_file.remove_compressed()  # A consumer that has opened that file must not find the new index.
+            self.files.replace(*index_paths)
+            self.files.sync_directory(self.directory)
             self._finish_replacement(old, writer.segment)
 
     def _finish_replacement(self, old: Sequence[Segment], new: Segment) -> None:

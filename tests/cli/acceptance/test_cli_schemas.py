@@ -249,7 +249,14 @@ def test_salvage_does_not_read_a_batch_with_the_schema_of_another_version(single
     cli("topic", "produce", topic, input='{"city": "Rome", "tip": 2}')
     directory = single.partition(topic).path
     single.cluster.stop_broker(0)
-    with min(Path(directory).glob("*.arrow")).open("r+b") as segment:
+    first = min(Path(directory).glob("*.arrow"))
+    intact = first.read_bytes()
+    with first.open("r+b") as segment:
         segment.write(bytes(64))
     cli("log", "verify", directory, status=FAILURE)
-    assert "schema version 1" in cli("log", "salvage", directory, "--yes", status=FAILURE).stderr
+    advice = cli("log", "salvage", directory, "--yes", status=FAILURE).stderr
+    assert "schema version 1" in advice and f"{directory}.schemas" in advice
+
+    Path(f"{directory}.schemas").mkdir()
+    Path(f"{directory}.schemas", first.name).write_bytes(intact)
+    assert "Keep 2 records" in cli("log", "salvage", directory, "--yes").stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import tracemalloc
 from pathlib import Path
@@ -12,6 +13,8 @@ import pytest
 import rayqueue
 from rayqueue import TopicPartition
 from rayqueue._internal.files import Space
+from rayqueue.errors import OffsetOutOfRange
+from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.testing import wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.support.env import TIMEOUT, Env, numbers, take
@@ -91,12 +94,13 @@ def test_consumer_keeps_few_decompressed_runs(start_cluster):
 
 def test_queue_delivers_compressed_items(start_cluster):
     env = start_cluster()
-    with contextlib.closing(rayqueue.Queue(name="tasks", bootstrap_servers=env.servers)) as queue:
-        env.admin.alter_topic_config("tasks", SMALL_SEGMENTS)
-        for number in range(80):
-            queue.put(number)
-        wait_until_compressed(env, "tasks")
-        assert [queue.get(timeout=TIMEOUT) for _ in range(80)] == list(range(80))
+    queue = rayqueue.Queue(name="tasks", bootstrap_servers=env.servers)
+    env.admin.alter_topic_config("tasks", SMALL_SEGMENTS)
+    for number in range(80):
+        queue.put(number)
+    wait_until_compressed(env, "tasks")
+    assert [queue.get(timeout=TIMEOUT) for _ in range(80)] == list(range(80))
+    queue.shutdown()
 
 
 @pytest.mark.slow
@@ -120,6 +124,23 @@ def test_retention_counts_plain_bytes(start_cluster):
     for topic in topics:
         env.admin.alter_topic_config(topic, {"retention.bytes": 40_000})
     wait_until(lambda: 0 < env.partition(topics[0]).start_offset == env.partition(topics[1]).start_offset, TIMEOUT)
+
+
+def test_deletion_during_the_check_for_expiry_is_no_error(start_cluster, monkeypatch, caplog):
+    env = start_cluster()
+    topic = env.topic(config=SMALL_SEGMENTS | {"segment.compression": "none"})
+    env.fill_batches(topic, 80)
+    expiring_offset, errors = LogRetention.expiring_offset, [OffsetOutOfRange("The segment was just deleted.")]
+
+    def fail_once(*arguments):
+        if errors:
+            raise errors.pop()
+        return expiring_offset(*arguments)
+
+    monkeypatch.setattr(LogRetention, "expiring_offset", fail_once)
+    env.admin.alter_topic_config(topic, {"segment.compression": "zstd"})
+    wait_until_compressed(env, topic)
+    assert not errors and not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 def test_segments_that_expire_soon_stay_plain_until_their_retention_grows(start_cluster):

@@ -6,12 +6,14 @@ import os
 import random
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
 
 from rayqueue.errors import CorruptLog, CorruptRecord, StorageError
+from rayqueue.format import ipc
 from rayqueue.format.log import seekable
 from rayqueue.format.log.mapped import MappedLog
 from rayqueue.format.log.seekable import FRAME_BYTES
@@ -20,6 +22,7 @@ from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.compression import compress_segment, waiting_segments
 from rayqueue.server.storage.log import Log
+from rayqueue.testing import wait_until
 from tests.storage.unit.harness import (
     NO_LIMIT,
     FastFiles,
@@ -84,18 +87,18 @@ def test_files_keep_their_bytes_and_their_time(directory: Path) -> None:
     assert [os.stat(f"{path}.zst").st_mtime for path in paths] == [1000, 1000]
     on_disk = sum(len(data) for name, data in contents(directory).items() if name != "checkpoint")
     assert log.size_bytes == size and log.stored_bytes == on_disk < size / 5
-    assert not waiting_segments(log) and not problems(directory)
+    assert not any(waiting_segments(log)) and not problems(directory)
 
 
 def test_only_closed_and_committed_segments_wait(directory: Path) -> None:
     log = closed_log(directory, count=20)
-    assert waiting_segments(log) == [log.segments[0]] and not compress_segment(log, log.segments[1])
+    assert list(waiting_segments(log)) == [log.segments[0]] and not compress_segment(log, log.segments[1])
     log.high_watermark = 19
-    assert not waiting_segments(log) and not compress_segment(log, log.segments[0])
+    assert not any(waiting_segments(log)) and not compress_segment(log, log.segments[0])
 
 
 def test_setting_turns_the_compression_off(directory: Path) -> None:
-    assert not waiting_segments(closed_log(directory, count=20, segment_compression="none"))
+    assert not any(waiting_segments(closed_log(directory, count=20, segment_compression="none")))
 
 
 @pytest.mark.parametrize(
@@ -112,7 +115,7 @@ def test_segment_that_gains_little_stays_plain(directory: Path, values: list[byt
     log.roll()
     log.high_watermark = log.end_offset
     assert not compress_segment(log, log.segments[0])
-    assert first_files(directory) == [".arrow", ".index"] and not waiting_segments(log)
+    assert first_files(directory) == [".arrow", ".index"] and not any(waiting_segments(log))
 
 
 def test_segment_stays_plain_if_its_sample_misleads(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,11 +183,26 @@ def test_change_of_the_log_ends_the_compression(directory: Path, operation, star
     assert not list(directory.glob("*.zst*"))
 
 
-def test_second_thread_leaves_a_running_compression_alone(directory: Path) -> None:
-    files, results = Interrupting(), []
-    log = closed_log(directory, files)
-    files.operation = lambda: results.append(compress_segment(log, log.segments[0]))
-    assert compress_segment(log, log.segments[0]) and results == [False]
+def test_cleaner_compresses_its_result_after_the_compression_of_the_old_segment(directory: Path) -> None:
+    """Both compressions would use the same temporary names."""
+    files = Interrupting()
+    log = open_log(directory, files, cleanup_policy="compact")
+    for base in (0, 20):
+        log.append([batch_of(offset, [(b"%d" % (offset // 2), b"value")]) for offset in range(base, base + 20)], 0)
+        log.roll()
+    log.high_watermark = 40
+    assert compress_segment(log, log.segments[1])
+    with ThreadPoolExecutor(1) as pool:
+        cleanings = []
+
+        def clean() -> None:
+            cleanings.append(pool.submit(LogCleaner(1 << 20, None, (1, 2)).clean, log, 0, 40, None))
+            wait_until(lambda: log.compaction_count)
+            assert not wait(cleanings, timeout=0.3).done
+
+        files.operation = clean
+        assert not compress_segment(log, log.segments[0])
+    assert cleanings[0].result() and first_files(directory) == [".arrow.zst", ".index.zst"] and not log.failed
 
 
 def test_corrupt_index_is_rebuilt_first_and_a_short_file_is_reported(directory: Path) -> None:
@@ -193,6 +211,9 @@ def test_corrupt_index_is_rebuilt_first_and_a_short_file_is_reported(directory: 
     assert compress_segment(log, log.segments[0]) and not problems(directory)
     log.roll()
     os.truncate(log.segments[1].data_path, log.segments[1].size - 8)
+    with pytest.raises(CorruptRecord):
+        compress_segment(log, log.segments[1])
+    os.remove(log.segments[1].data_path)
     with pytest.raises(CorruptRecord):
         compress_segment(log, log.segments[1])
 
@@ -338,6 +359,19 @@ def test_damaged_seek_table_is_reported_and_loses_nothing(directory: Path) -> No
     flip_bit(path, path.stat().st_size - 1)
     assert read_all(open_log(directory)) == expected(0, TOTAL)
     assert [problem.path for problem in problems(directory)] == [str(path)]
+
+
+def test_flipped_bit_within_a_frame_is_never_taken_for_a_newer_format(directory: Path) -> None:
+    log = closed_log(directory, count=12)
+    compress_segment(log, log.segments[0])
+    log.close()
+    path = Path(log.segments[0].data_path)
+    stored, plain = path.read_bytes(), pa.input_stream(str(path)).read()
+    version_at = plain.index(ipc.SIGNATURE) - ipc.SIGNATURE_AT + ipc.VALUE_AT
+    # One bit of a frame changes many plain bytes. Here they include the version of the first batch.
+    damaged = plain[:version_at] + b"25" + plain[version_at + 2 : version_at + 9] + b"f" + plain[version_at + 10 :]
+    path.write_bytes(b"".join(seekable.compress([damaged])))
+    assert stored != path.read_bytes() and inspection.plan_salvage(str(directory)).lost == [(0, 0)]
 
 
 def test_damaged_frame_loses_only_its_batches(directory: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -15,11 +16,12 @@ from rayqueue.errors import CorruptLog, CorruptRecord, StorageError
 from rayqueue.format.batch_header import parse_valid_entries
 from rayqueue.format.log import seekable, segment_file
 from rayqueue.format.log.checkpoint import read_checkpoint
-from rayqueue.server.storage import compression, inspection
+from rayqueue.server.storage import cleaner, compression, inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.finished_segments import find_finished_segments, free_segments
 from rayqueue.server.storage.log import Log
 from tests.simulation.framework import soak_but
+from tests.simulation.pinned_seeds import FindSeed
 from tests.storage.unit.harness import Crash, PowerLoss, Record, batch_of, log_directory, open_log, read_all
 from tests.support.seeds import seeded_random
 
@@ -173,19 +175,19 @@ class History:
     def compact(self) -> None:
         self.committed = self.rng.randint(self.committed, self.log.end_offset)
         self.log.high_watermark = self.log.end_offset
-        cleaner = LogCleaner(self.rng.choice([200, 1 << 20]), None, (1, 2))
-        self.events["compactions"] += cleaner.clean(self.log, self.now, self.committed, ())
+        log_cleaner = LogCleaner(self.rng.choice([200, 1 << 20]), None, (1, 2))
+        self.events["compactions"] += log_cleaner.clean(self.log, self.now, self.committed, ())
 
     def compress(self) -> None:
         """Compresses a segment, even one that is truncated later, as happens after an unclean election."""
         log = self.log
         log.high_watermark = log.end_offset
-        if not (waiting := compression.waiting_segments(log)):
+        if not (waiting := list(compression.waiting_segments(log))):
             return
         is_garbled = self.files.garbles_copy = self.rng.random() < 0.15
         try:
             with self.interrupted(self.rng.choice([self.truncate] * 4 + self.other_operations)):
-                self.events["compressions"] += compression.compress_segment(log, self.rng.choice(waiting[-2:]))
+                self.events["compressions"] += compression.compress_segment(log, self.rng.choice(waiting[:2]))
         except StorageError:
             self.events["rejected copies" if is_garbled else "unexplained errors"] += 1
         finally:
@@ -202,7 +204,8 @@ class History:
             steps_left -= 1
             if steps_left == -1:
                 self.events[f"{operation.__name__} during a compression"] += 1
-                operation()
+                with mock.patch.object(cleaner, "compress_segment"):  # The cleaner would wait for this compression.
+                    operation()
 
         def finish_with_interruption(copy: segment_file.CompressedCopy) -> None:
             step()
@@ -343,30 +346,20 @@ def skipped_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segment_file.CompressedCopy, "_compare", lambda self: None)
 
 
-def compressed_form_outlives_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(segment_file.SegmentFile, "remove_compressed", lambda self: setattr(self, "compressed", None))
-    monkeypatch.setattr(segment_file.SegmentFile, "remove", lambda self: self.files.remove(self.path))
-
-
 @pytest.mark.parametrize(
-    "plant",
-    [
-        swap_before_fsync,
-        swap_before_directory_fsync,
-        skipped_comparison,
-        pytest.param(swap_after_truncation, marks=pytest.mark.slow),
-        pytest.param(compressed_form_outlives_truncation, marks=pytest.mark.slow),
-    ],
+    "plant", [swap_before_fsync, swap_before_directory_fsync, swap_after_truncation, skipped_comparison]
 )
-def test_histories_detect_a_bug_in_the_compression(broker: Path, plant: Callable[[pytest.MonkeyPatch], None]) -> None:
-    def fails(root: Path, seed: int) -> bool:
+def test_histories_detect_a_bug_in_the_compression(
+    broker: Path, find_seed: FindSeed, plant: Callable[[pytest.MonkeyPatch], None]
+) -> None:
+    def fails(seed: int) -> bool:
         try:
-            History(root / str(seed), seed).run(60)
+            History(Path(tempfile.mkdtemp(dir=broker)), seed).run(60)
         except (AssertionError, CorruptLog, CorruptRecord):
             return True
         return False
 
     with pytest.MonkeyPatch.context() as planted:
         plant(planted)
-        seed = next(seed for seed in range(200) if fails(broker / "planted", seed))
-    assert not fails(broker / "intact", seed)
+        seed = find_seed(fails, range(200))
+    assert not fails(seed)

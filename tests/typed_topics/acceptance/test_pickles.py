@@ -64,6 +64,7 @@ def read_in_every_way(env: Env, topic: str, **settings) -> None:
 def test_nothing_unpickles_without_the_setting(start_cluster, marker: Path, tmp_path: Path, part):
     env, table = start_cluster(config={"log.retention.check.interval.ms": 50}), hostile_table(marker, part)
     config = {"cleanup.policy": "compact", "segment.bytes": 8192, "min.cleanable.dirty.ratio": 0}
+    config["segment.compression"] = "none"  # The test opens a segment's file at several times.
     topic = env.topic(schema=table.schema, key_column="id", config=config)
     env.write_table(topic, table)
     for _ in range(20):
