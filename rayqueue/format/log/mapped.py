@@ -147,7 +147,7 @@ class MappedLog:
     def _slice(self, position: int, length: int) -> pa.Buffer:
         assert self._segment is not None
         file = self._segment.data_file
-        copy = pa.py_buffer(file.read(position, length)) if file.is_compressed else None
+        copy = None if file.compressed is None else file.compressed.read_buffer(position, length)
         # The index and the copy were read before this check. An unchanged inode proves that they belong to the mapped
         # file, because the mapping prevents the reuse of its inode number.
         status = os.stat(file.path)

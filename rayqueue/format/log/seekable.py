@@ -28,6 +28,7 @@ MAX_READ_BYTES = 64 << 20
 _MAX_STORED_FRAME_BYTES = 2 * FRAME_BYTES
 _MAX_FRAMES = 16_384  # This allows twice the largest `segment.bytes`.
 _CACHED_FRAMES = 32
+_MIN_LONG_READ_BYTES = 3 * FRAME_BYTES  # A shorter read gains more from the cache of frames.
 _FRAME_MAGIC = b"\x28\xb5\x2f\xfd"
 _SKIPPABLE_MAGIC = 0x184D2A5E
 _SEEKABLE_MAGIC = 0x8F92EAB1
@@ -112,9 +113,23 @@ class SeekableReader:
             pieces.append(memoryview(plain or bytes(size))[max(0, position - frame_at) : end - frame_at])
         return b"".join(pieces)
 
+    def read_buffer(self, position: int, length: int) -> pa.Buffer:
+        """Works like `read`, but decompresses a long range in one call and does not copy the result.
+
+        That halves the cost of decompressing the batches of a table.
+        """
+        end = min(position + length, self.size)
+        if _MIN_LONG_READ_BYTES <= end - position <= MAX_READ_BYTES:
+            first, stop = position // FRAME_BYTES, (end - 1) // FRAME_BYTES + 1
+            frames = self._read_stored(int(self._starts[first]), int(self._starts[stop] - self._starts[first]))
+            plain = _decompress(frames, min(stop * FRAME_BYTES, self.size) - first * FRAME_BYTES)
+            if plain is not None:
+                return plain.slice(position - first * FRAME_BYTES, end - position)
+        return pa.py_buffer(self.read(position, length))
+
 
 def _decompress(frame: bytes, size: int) -> pa.Buffer | None:
-    """Returns the `size` plain bytes of a frame, or None if it is damaged. zstd writes no more than that."""
+    """Returns the `size` plain bytes of one or more frames, or None after damage. zstd writes no more than that."""
     try:
         return _codec.decompress(frame, size)
     except OSError:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import struct
 import tracemalloc
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -43,6 +44,18 @@ def test_any_range_is_read_back(size: int) -> None:
     ranges = [(rng.randrange(size + 10), rng.choice([0, 7, FRAME_BYTES, 2 * size])) for _ in range(30)]
     for position, length in [(0, size), (FRAME_BYTES, FRAME_BYTES), *ranges]:
         assert reader.read(position, length) == data[position : position + length]
+
+
+def test_long_range_is_decompressed_in_one_call_unless_it_is_damaged() -> None:
+    data = text(5 * FRAME_BYTES + 8)
+    stored = bytearray(compress(data))
+    reader = reader_of(bytes(stored))
+    for position, length in [(0, len(data)), (8, 4 * FRAME_BYTES), (FRAME_BYTES, 3 * FRAME_BYTES), (16, 1 << 30)]:
+        with mock.patch.object(seekable, "_decompress", wraps=seekable._decompress) as decompress:
+            assert reader.read_buffer(position, length).to_pybytes() == data[position : position + length]
+        assert decompress.call_count == 1
+    stored[reader.frame_start(4 * FRAME_BYTES)] ^= 1
+    assert reader_of(bytes(stored)).read_buffer(8, len(data)).to_pybytes() == data[8 : 4 * FRAME_BYTES]
 
 
 def test_file_is_an_ordinary_zstd_stream_with_a_standard_seek_table() -> None:
