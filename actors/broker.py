@@ -17,8 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from rayqueue.actors.actor import BrokerActor
-from rayqueue.actors.supervisor import Supervised, Supervisor
+from rayqueue.actors.runtime.actor import BrokerActor
+from rayqueue.actors.runtime.supervisor import Supervised, Supervisor
 from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.metadata.records import Record

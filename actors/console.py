@@ -12,7 +12,7 @@ from typing import Any
 
 from aiohttp import web
 
-from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.runtime.actor import BrokerActor
 from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext

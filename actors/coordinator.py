@@ -27,8 +27,8 @@ from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue._internal.files import FileSystem, OsFiles
 from rayqueue._internal.validation import validate
-from rayqueue.actors.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
-from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
+from rayqueue.actors.runtime.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
+from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
@@ -55,8 +55,7 @@ from rayqueue.net.addresses import format_addresses
 from rayqueue.net.connection import ClientConnection
 from rayqueue.net.framing import Buffer
 from rayqueue.net.tls import load_contexts
-from rayqueue.protocol import backlog, registry, security, tiering
-from rayqueue.protocol import controller as rpc
+from rayqueue.protocol import backlog, controller as rpc, registry, security, tiering
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
 from rayqueue.protocol.health import BackupReport, ControllerReport, ProcessReport

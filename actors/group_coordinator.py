@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from rayqueue._internal.clock import boot_ms, wall_ms
-from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.runtime.actor import BrokerActor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import (
@@ -29,8 +29,7 @@ from rayqueue.errors import (
 from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
 from rayqueue.net.framing import Buffer
-from rayqueue.protocol import groups as rpc
-from rayqueue.protocol import kafka_groups, share, transactions
+from rayqueue.protocol import groups as rpc, kafka_groups, share, transactions
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.backlog import CHECK_ROOM
 from rayqueue.protocol.controller import (

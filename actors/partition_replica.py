@@ -21,7 +21,7 @@ import pyarrow as pa
 import pyarrow.compute  # The first cast of a column would import it on the event loop.
 
 from rayqueue._internal.files import FileSystem, OsFiles
-from rayqueue.actors.actor import BrokerActor
+from rayqueue.actors.runtime.actor import BrokerActor
 from rayqueue.config.names import SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.errors import BrokerNotAvailable, StorageError
 from rayqueue.metadata.records import Record

@@ -21,116 +21,73 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from rayqueue import errors
+from rayqueue import errors as errors, types  # noqa: F401
 from rayqueue._internal import forks, stable_names  # noqa: F401
-from rayqueue._internal.version import __version__
-from rayqueue.errors import ConfigError, RayQueueError
-from rayqueue.types import (
-    OFFSET_BEGINNING,
-    OFFSET_END,
-    ConsumerGroupMetadata,
-    RecordMetadata,
-    TopicPartition,
-    Watermarks,
-)
+from rayqueue._internal.version import __version__ as __version__
 
+# Each name occurs in two places. A type checker reads these imports, in which `as` marks a name as public.
 if TYPE_CHECKING:
-    from rayqueue import aio, testing
-    from rayqueue.admin import AdminClient, NewTopic
-    from rayqueue.client.consumer.message import Message
-    from rayqueue.cluster import connect, shutdown, start, status
-    from rayqueue.consumer import Consumer, OffsetAndTimestamp
-    from rayqueue.data.datasink import write_topic
-    from rayqueue.data.datasource import read_topic
-    from rayqueue.data.stream import stream_topic
-    from rayqueue.data.topic_range import TopicRange, topic_range
-    from rayqueue.data.train import train_iterator
-    from rayqueue.data.writer import TopicWrite, written_by
-    from rayqueue.health.stages import StageStatus
-    from rayqueue.ingest.files_api import ingest_files
-    from rayqueue.ingest.kafka_api import ingest_kafka
-    from rayqueue.producer import Producer
-    from rayqueue.queue import Empty, Full, Queue
-    from rayqueue.security.acls import Acl
-    from rayqueue.share_consumer import ShareConsumer
-    from rayqueue.stage.api import Stage, get_stage, map_topic
+    from rayqueue import aio as aio, testing as testing
+    from rayqueue.admin import AdminClient as AdminClient, NewTopic as NewTopic
+    from rayqueue.client.consumer.message import Message as Message
+    from rayqueue.cluster import connect as connect, shutdown as shutdown, start as start, status as status
+    from rayqueue.consumer import Consumer as Consumer, OffsetAndTimestamp as OffsetAndTimestamp
+    from rayqueue.data.datasink import write_topic as write_topic
+    from rayqueue.data.datasource import read_topic as read_topic
+    from rayqueue.data.stream import stream_topic as stream_topic
+    from rayqueue.data.topic_range import TopicRange as TopicRange, topic_range as topic_range
+    from rayqueue.data.train import train_iterator as train_iterator
+    from rayqueue.data.writer import TopicWrite as TopicWrite, written_by as written_by
+    from rayqueue.errors import ConfigError as ConfigError, RayQueueError as RayQueueError
+    from rayqueue.health.stages import StageStatus as StageStatus
+    from rayqueue.ingest.files_api import ingest_files as ingest_files
+    from rayqueue.ingest.kafka_api import ingest_kafka as ingest_kafka
+    from rayqueue.producer import Producer as Producer
+    from rayqueue.queue import Empty as Empty, Full as Full, Queue as Queue
+    from rayqueue.security.acls import Acl as Acl
+    from rayqueue.share_consumer import ShareConsumer as ShareConsumer
+    from rayqueue.stage.api import Stage as Stage, get_stage as get_stage, map_topic as map_topic
+    from rayqueue.types import (
+        OFFSET_BEGINNING as OFFSET_BEGINNING,
+        OFFSET_END as OFFSET_END,
+        ConsumerGroupMetadata as ConsumerGroupMetadata,
+        RecordMetadata as RecordMetadata,
+        TopicPartition as TopicPartition,
+        Watermarks as Watermarks,
+    )
 
-__all__ = [
-    "OFFSET_BEGINNING",
-    "OFFSET_END",
-    "Acl",
-    "AdminClient",
-    "ConfigError",
-    "Consumer",
-    "ConsumerGroupMetadata",
-    "Empty",
-    "Full",
-    "Message",
-    "NewTopic",
-    "OffsetAndTimestamp",
-    "Producer",
-    "Queue",
-    "RayQueueError",
-    "RecordMetadata",
-    "ShareConsumer",
-    "Stage",
-    "StageStatus",
-    "TopicPartition",
-    "TopicRange",
-    "TopicWrite",
-    "Watermarks",
-    "__version__",
-    "aio",
-    "connect",
-    "errors",
-    "get_stage",
-    "ingest_files",
-    "ingest_kafka",
-    "map_topic",
-    "read_topic",
-    "shutdown",
-    "start",
-    "status",
-    "stream_topic",
-    "testing",
-    "topic_range",
-    "train_iterator",
-    "write_topic",
-    "written_by",
-]
-
-# Maps each lazily imported name to the module that defines it.
-_LAZY = {
-    "Acl": "rayqueue.security.acls",
-    "AdminClient": "rayqueue.admin",
-    "Consumer": "rayqueue.consumer",
-    "Empty": "rayqueue.queue",
-    "Full": "rayqueue.queue",
-    "Message": "rayqueue.client.consumer.message",
-    "NewTopic": "rayqueue.admin",
-    "OffsetAndTimestamp": "rayqueue.consumer",
-    "Producer": "rayqueue.producer",
-    "Queue": "rayqueue.queue",
-    "ShareConsumer": "rayqueue.share_consumer",
-    "Stage": "rayqueue.stage.api",
-    "StageStatus": "rayqueue.health.stages",
-    "TopicRange": "rayqueue.data.topic_range",
-    "TopicWrite": "rayqueue.data.writer",
-    "connect": "rayqueue.cluster",
-    "get_stage": "rayqueue.stage.api",
-    "ingest_files": "rayqueue.ingest.files_api",
-    "ingest_kafka": "rayqueue.ingest.kafka_api",
-    "map_topic": "rayqueue.stage.api",
-    "read_topic": "rayqueue.data.datasource",
-    "shutdown": "rayqueue.cluster",
-    "start": "rayqueue.cluster",
-    "status": "rayqueue.cluster",
-    "stream_topic": "rayqueue.data.stream",
-    "topic_range": "rayqueue.data.topic_range",
-    "train_iterator": "rayqueue.data.train",
-    "write_topic": "rayqueue.data.datasink",
-    "written_by": "rayqueue.data.writer",
+# Python imports a name from its module in this table on first use.
+_NAMES_BY_MODULE = {
+    "admin": ["AdminClient", "NewTopic"],
+    "client.consumer.message": ["Message"],
+    "cluster": ["connect", "shutdown", "start", "status"],
+    "consumer": ["Consumer", "OffsetAndTimestamp"],
+    "data.datasink": ["write_topic"],
+    "data.datasource": ["read_topic"],
+    "data.stream": ["stream_topic"],
+    "data.topic_range": ["TopicRange", "topic_range"],
+    "data.train": ["train_iterator"],
+    "data.writer": ["TopicWrite", "written_by"],
+    "errors": ["ConfigError", "RayQueueError"],
+    "health.stages": ["StageStatus"],
+    "ingest.files_api": ["ingest_files"],
+    "ingest.kafka_api": ["ingest_kafka"],
+    "producer": ["Producer"],
+    "queue": ["Empty", "Full", "Queue"],
+    "security.acls": ["Acl"],
+    "share_consumer": ["ShareConsumer"],
+    "stage.api": ["Stage", "get_stage", "map_topic"],
+    "types": [
+        "OFFSET_BEGINNING",
+        "OFFSET_END",
+        "ConsumerGroupMetadata",
+        "RecordMetadata",
+        "TopicPartition",
+        "Watermarks",
+    ],
 }
+_MODULES = {name: f"rayqueue.{module}" for module, names in _NAMES_BY_MODULE.items() for name in names}
+_PACKAGES = ("aio", "errors", "testing")
 
 
 def _find_actors(path: list[str]) -> None:
@@ -145,46 +102,27 @@ def _find_actors(path: list[str]) -> None:
         path.append(root)
 
 
-def _placeholder(name: str) -> type | None:
-    """Returns a class whose call raises `MissingDependency`, or None if Ray and pandas are installed.
-
-    It replaces a name that needs them, so that `from rayqueue import *` and `help` work in a light client.
-    """
-    from rayqueue._internal.dependencies import PANDAS, RAY
-
-    feature = f"rayqueue.{name}"
-    problem = RAY.named(feature).problem() or PANDAS.named(feature).problem()
-    if not problem:
-        return None
-
-    def fail(*_: Any, **__: Any) -> None:
-        raise errors.MissingDependency(problem)
-
-    return type(name, (), {"__new__": fail, "__doc__": problem})
-
-
 _find_actors(__path__)
 stable_names.make_importable()
 
-
-if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.
+# A type checker cannot follow this list, and accepts every misspelled name if it sees a module-level __getattr__.
+if not TYPE_CHECKING:
+    __all__ = [*_MODULES, *_PACKAGES, "__version__"]  # noqa: PLE0604
 
     def __getattr__(name: str) -> Any:
-        if name in _LAZY:
-            try:
-                value = getattr(importlib.import_module(_LAZY[name]), name)
-            except ImportError:
-                if (placeholder := _placeholder(name)) is None:
-                    raise
-                return placeholder
-        elif name in ("aio", "testing"):
-            value = importlib.import_module(f"rayqueue.{name}")
-        else:
+        if name in _PACKAGES:
+            return importlib.import_module(f"rayqueue.{name}")
+        if name not in _MODULES:
             raise AttributeError(f"module 'rayqueue' has no attribute {name!r}")
-        globals()[name] = value
+        try:
+            value = globals()[name] = getattr(importlib.import_module(_MODULES[name]), name)
+        except ImportError:
+            from rayqueue._internal.dependencies import placeholder_for
+
+            if (value := placeholder_for(name)) is None:
+                raise
         return value
 
-
-def __dir__() -> list[str]:
-    """Returns only the public names, to keep tab completion short."""
-    return sorted(__all__)
+    def __dir__() -> list[str]:
+        """Returns only the public names, to keep tab completion short."""
+        return sorted(__all__)

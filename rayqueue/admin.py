@@ -22,9 +22,9 @@ from rayqueue.client.admin import (
     settings,
     stages,
     subjects,
+    topics as topic_operations,
     transactions,
 )
-from rayqueue.client.admin import topics as topic_operations
 from rayqueue.client.admin.core import AdminCore, admin_settings
 from rayqueue.client.admin.descriptions import (
     BrokerDescription,

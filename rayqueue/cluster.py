@@ -18,8 +18,7 @@ import rayqueue
 import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
 from rayqueue._internal.commands import DEFAULT_CLUSTER
 from rayqueue._internal.progress import progress_bar
-from rayqueue.actors.deployment import lifecycle, local_ray, rolling
-from rayqueue.actors.deployment import upgrade as upgrades
+from rayqueue.actors.deployment import lifecycle, local_ray, rolling, upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.deployment.survey import WaitLog
 from rayqueue.client.arguments import epoch_ms, to_seconds

@@ -13,6 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
+from rayqueue._internal.stable_names import reduce_to_call
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.exports import open_stream
@@ -278,7 +279,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         return True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._settings,)
+        return reduce_to_call(type(self), self._settings)
 
     def __repr__(self) -> str:
         state = "" if self._core.sender.error is None else "closed, "

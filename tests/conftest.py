@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from rayqueue.actors.process import GC_THRESHOLDS
+from rayqueue.actors.runtime.process import GC_THRESHOLDS
 from tests.support.local_ray import QUIET_RAY, local_ray
 from tests.support.seeds import RUN_SEED
 

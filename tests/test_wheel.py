@@ -190,5 +190,5 @@ def test_installed_package_works_outside_the_checkout(
 def test_plain_checkout_works_as_the_working_directory(tmp_path: Path) -> None:
     """`python script.py` and Ray's workers put the checkout itself on sys.path, without rayqueue/actors in it."""
     python = create_environment(tmp_path / "venv")
-    code = "import rayqueue.actors.actor, sys; print(rayqueue.actors.__file__)"
+    code = "import rayqueue.actors.runtime.actor, sys; print(rayqueue.actors.__file__)"
     assert run(python, "-c", code, cwd=ROOT).strip() == str(ROOT / "actors" / "__init__.py")

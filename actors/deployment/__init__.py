@@ -1,1 +1,4 @@
-"""Runs the actors on Ray: placement, starting, stopping and status. No other part of the server imports Ray."""
+"""Runs the actors on Ray: placement, starting, stopping and status. No other part of the server imports Ray.
+
+`restore` and `final_uploads` do not import Ray either, because `InProcessCluster` starts and stops in the same way.
+"""

@@ -20,8 +20,7 @@ from functools import partial
 from typing import Any
 
 from rayqueue._internal.commands import advised
-from rayqueue.actors import final_uploads
-from rayqueue.actors.deployment import local_ray, nodes, ray_actors
+from rayqueue.actors.deployment import final_uploads, local_ray, nodes, ray_actors
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
@@ -737,7 +736,7 @@ def recover_quorum(
 
 def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
     """Finds the most advanced metadata log, and returns a function that recovers it, with `dry_run` as its argument."""
-    from rayqueue.actors import coordinator_directory  # See `nodes.find_metadata`.
+    from rayqueue.actors.runtime import coordinator_directory  # See `nodes.find_metadata`.
 
     reports, python_path = nodes.probe_all(data_dir)
     # A node that does not respond may have a newer log or more replicas.

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import ray
 
-from rayqueue.actors.cpus import usable_cpus
-from rayqueue.actors.process import ProcessId, wait_for_exits
+from rayqueue.actors.runtime.cpus import usable_cpus
+from rayqueue.actors.runtime.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, ConfigError, RayQueueError
 from rayqueue.ray_api import private, ray_session
 from rayqueue.ray_api.ray_session import Needs

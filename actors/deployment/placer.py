@@ -17,8 +17,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.deployment import local_ray, rolling
-from rayqueue.actors.deployment import nodes as probes
+from rayqueue.actors.deployment import local_ray, nodes as probes, rolling
 from rayqueue.actors.deployment.nodes import NodeReport, broker_options, node_options
 from rayqueue.errors import ConfigError, NotController, RayQueueError
 from rayqueue.metadata.voter import Voter

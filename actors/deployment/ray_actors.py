@@ -22,7 +22,7 @@ from rayqueue._internal.error_text import first_line
 from rayqueue.actors.deployment import restarts
 from rayqueue.actors.deployment.nodes import NodeReport, runtime_env
 from rayqueue.actors.deployment.portable import Portable
-from rayqueue.actors.process import setting_up_process
+from rayqueue.actors.runtime.process import setting_up_process
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.health import ProcessReport

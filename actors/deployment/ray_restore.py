@@ -1,16 +1,24 @@
-"""Runs `actors.restore` on the nodes of a Ray cluster. `survey` decides when a start may do that."""
+"""Runs `actors.deployment.restore` on the nodes of a Ray cluster. `survey` decides when a start may do that."""
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import ray
 
+from rayqueue._internal.stable_names import StableReference
 from rayqueue.actors.deployment import nodes
+from rayqueue.actors.deployment.restore import (
+    ClusterRestore,
+    NewBroker,
+    discard_unused,
+    find_backup,
+    report_new_cluster,
+)
 from rayqueue.actors.deployment.survey import Survey
-from rayqueue.actors.restore import ClusterRestore, NewBroker, discard_unused, find_backup, report_new_cluster
 from rayqueue.errors import ClusterMismatch, RayQueueError
 from rayqueue.format.tiered.retries import retrying
 from rayqueue.protocol.features import THIS_RELEASE
@@ -46,7 +54,8 @@ class RayRestore:
         for node in survey.reports:
             # An earlier restore was interrupted before these brokers could start.
             if node.unused_brokers:
-                self._run([(node.node_id, partial(discard_unused, node.data_dir))])
+                discard: Any = StableReference(discard_unused)  # The node may have the previous release.
+                self._run([(node.node_id, partial(operator.call, discard, node.data_dir))])
         if chosen is None:
             return False
         survey.check_locks()

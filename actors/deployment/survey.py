@@ -204,7 +204,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
         is_unattended: See `StartRequest`. An unusable node then counts as absent if another node with data is usable.
         backup_uri: The location of the backup that empty disks should get, or "".
     """
-    from rayqueue.actors.coordinator_directory import settings_for_start  # See `nodes.find_metadata`.
+    from rayqueue.actors.runtime.coordinator_directory import settings_for_start  # See `nodes.find_metadata`.
 
     reports, python_path = nodes.probe_all(data_dir)
     is_empty = all(not node.coordinators and node.brokers.keys() <= node.unused_brokers for node in reports)

@@ -25,7 +25,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rayqueue._internal.commands import command_line
 from rayqueue._internal.error_text import first_line
@@ -196,3 +196,19 @@ def find_problems_of_node() -> dict[str, str]:
     """Returns the problem of each feature that a cluster can need, and that this installation lacks."""
     problems = {dependency.feature: dependency.problem() for dependency in (*RECORD_DECODERS.values(), ICEBERG)}
     return {feature: problem for feature, problem in problems.items() if problem}
+
+
+def placeholder_for(name: str) -> type | None:
+    """Returns a class whose call raises `MissingDependency`, or None if Ray and pandas are installed.
+
+    It replaces a public name that needs them, so that `from rayqueue import *` and `help` work in a light client.
+    """
+    feature = f"rayqueue.{name}"
+    problem = RAY.named(feature).problem() or PANDAS.named(feature).problem()
+    if not problem:
+        return None
+
+    def fail(*_: Any, **__: Any) -> None:
+        raise MissingDependency(problem)
+
+    return type(name, (), {"__new__": fail, "__doc__": problem})

@@ -6,7 +6,8 @@ A pickle names a class by its module. Pickles cross Ray between neighbouring rel
 * This release can import every stable name, although the module may no longer exist.
 * `Portable` and the queue's handles write only stable names, so the previous release can read their pickles.
 
-When you move or rename such a class, add it to `_MOVED`. `tests/formats` fails if a published name is missing.
+When you move or rename such a class, add it to `_MOVED`. If its whole module moves, add that to `_MOVED_MODULES`. The
+same applies to a function that another node calls. `tests/formats` fails if a published name is missing.
 """
 
 # Decision: `_internal/stable_names.py` lists the classes that an earlier release pickled or documented under another
@@ -19,9 +20,10 @@ When you move or rename such a class, add it to `_MOVED`. `tests/formats` fails 
 from __future__ import annotations
 
 import importlib.util
+import operator
 import pkgutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
@@ -29,6 +31,8 @@ from typing import Any
 
 # Each entry contains the module of the stable names, the present module, and the names of the classes.
 _MOVED = [
+    ("rayqueue.aio", "rayqueue.aio.admin", ["AdminClient"]),
+    ("rayqueue.aio", "rayqueue.aio.producer", ["Producer"]),
     ("rayqueue.client.share.async_queue", "rayqueue.aio.queue", ["Queue"]),
     ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle"]),
     (
@@ -58,19 +62,31 @@ _MOVED = [
     ("rayqueue.stage.supervisor_handle", "rayqueue.stage.control.supervisor_handle", ["SupervisorName"]),
 ]
 
+# The present name of each module that has moved as a whole, by its former name.
+_MOVED_MODULES = {
+    "rayqueue.actors.actor": "rayqueue.actors.runtime.actor",
+    "rayqueue.actors.coordinator_directory": "rayqueue.actors.runtime.coordinator_directory",
+    "rayqueue.actors.cpus": "rayqueue.actors.runtime.cpus",
+    "rayqueue.actors.final_uploads": "rayqueue.actors.deployment.final_uploads",
+    "rayqueue.actors.process": "rayqueue.actors.runtime.process",
+    "rayqueue.actors.restore": "rayqueue.actors.deployment.restore",
+    "rayqueue.actors.supervisor": "rayqueue.actors.runtime.supervisor",
+}
+_FORMER_MODULES = {present: former for former, present in _MOVED_MODULES.items()}
 
-def stable_name(kind: type) -> tuple[str, str]:
-    """Returns the module and the name by which every release knows a class."""
+
+def stable_name(kind: Callable[..., Any]) -> tuple[str, str]:
+    """Returns the module and the name by which every release knows a class or a function."""
     for former_module, present_module, names in _MOVED:
         if kind.__module__ == present_module and kind.__qualname__ in names:
             return former_module, kind.__qualname__
-    return kind.__module__, kind.__qualname__
+    return _FORMER_MODULES.get(kind.__module__, kind.__module__), kind.__qualname__
 
 
 class StableReference:
-    """Stands for a class in a pickle. The receiver gets the class itself, which it finds by the stable name."""
+    """Stands for a class or a function in a pickle. The receiver gets its own one, which has the stable name."""
 
-    def __init__(self, kind: type) -> None:
+    def __init__(self, kind: Callable[..., Any]) -> None:
         self._name = ":".join(stable_name(kind))
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -82,11 +98,17 @@ def reduce_by_stable_name(instance: object, state: dict[str, Any]) -> tuple[Any,
     return object.__new__, (StableReference(type(instance)),), state
 
 
+def reduce_to_call(kind: type, *arguments: Any) -> tuple[Any, ...]:
+    """Implements `__reduce__` by a call of a class that may have moved. A user's subclass is pickled as usual."""
+    has_moved = stable_name(kind) != (kind.__module__, kind.__qualname__)
+    return (operator.call, (StableReference(kind), *arguments)) if has_moved else (kind, arguments)
+
+
 class _FormerModules:
     """Imports the modules that exist only in stable names. Python uses it after it has failed to find a file."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        for former_module, _, _ in _MOVED:
+        for former_module in (*_MOVED_MODULES, *(entry[0] for entry in _MOVED)):
             if f"{former_module}.".startswith(f"{name}."):
                 return importlib.util.spec_from_loader(name, self, is_package=name != former_module)  # type: ignore[arg-type]
         return None
@@ -95,7 +117,10 @@ class _FormerModules:
         """Makes Python create an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = partial(_moved_class, module.__name__)
+        if present := _MOVED_MODULES.get(module.__name__):
+            sys.modules[module.__name__] = importlib.import_module(present)  # The import returns this entry.
+        else:
+            vars(module)["__getattr__"] = partial(_moved_class, module.__name__)
 
 
 def _moved_class(module: str, name: str) -> Any:

@@ -382,7 +382,7 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
     """Stop a cluster, and pass the result to `show`, both as JSON fields and as a message."""
     from rayqueue import cluster as api
     from rayqueue.actors.deployment import lifecycle
-    from rayqueue.actors.final_uploads import Outcome
+    from rayqueue.actors.deployment.final_uploads import Outcome
     from rayqueue.protocol.controller import TokenSource
     from rayqueue.ray_api import named_actors, ray_session
 

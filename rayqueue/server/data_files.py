@@ -10,7 +10,7 @@
         identity.json           the cluster and the broker that the directory belongs to
         feature-level.json      the last known feature level of the cluster
         coordinators.json       the last known addresses of the coordinators
-        restored-and-unused     exists from a restore until the first start, see `actors.restore`
+        restored-and-unused     exists from a restore until the first start, see `actors.deployment.restore`
         lock, locks/            the locks of the broker and of its other processes
         ports/                  the port of each process
         partitions/, markers/   the logs, see `storage.log`

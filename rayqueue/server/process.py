@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class ServerProcess(Protocol):
-    """A process that belongs to a broker. `rayqueue.actors.actor.BrokerActor` implements it and describes it."""
+    """A process that belongs to a broker. `actors.runtime.actor.BrokerActor` implements it and describes it."""
 
     options: BrokerOptions
     incarnation: str

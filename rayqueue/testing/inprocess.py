@@ -20,14 +20,13 @@ from typing import Any
 import msgspec
 
 from rayqueue._internal.files import OsFiles
-from rayqueue.actors import final_uploads
-from rayqueue.actors import restore as restores
-from rayqueue.actors.actor import Actor, ConnectorFactory
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.coordinator_directory import CoordinatorIdentity, settings_for_start
+from rayqueue.actors.deployment import final_uploads, restore as restores
 from rayqueue.actors.group_coordinator import GroupCoordinator
 from rayqueue.actors.partition_replica import PartitionReplica, ShutdownState, shutdown_file
+from rayqueue.actors.runtime.actor import Actor, ConnectorFactory
+from rayqueue.actors.runtime.coordinator_directory import CoordinatorIdentity, settings_for_start
 from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.config.settings import to_text
 from rayqueue.errors import NotController, RequestTimeout

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.actors import restore
+from rayqueue.actors.deployment import restore
 from rayqueue.format.backup import BackupStore
 from rayqueue.server.backup import manager, participant
 from rayqueue.testing import InProcessCluster, wait_until

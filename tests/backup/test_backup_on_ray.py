@@ -17,8 +17,7 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.actors import restore
-from rayqueue.actors.deployment import lifecycle
+from rayqueue.actors.deployment import lifecycle, restore
 from rayqueue.format.backup import BackupStore
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.testing import InProcessCluster

@@ -11,8 +11,7 @@ import struct
 
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRecord

@@ -9,8 +9,7 @@ import google_crc32c
 import numpy as np
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from rayqueue.errors import CorruptRecord, InvalidRecord, RecordTooLarge

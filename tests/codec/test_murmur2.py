@@ -3,8 +3,7 @@
 import murmurhash2
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.format.codec import partition_of
 

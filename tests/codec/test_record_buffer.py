@@ -10,8 +10,7 @@ import time
 import weakref
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.format.codec import plain
 from rayqueue.format.codec.types import RECORD_OVERHEAD, USUAL_TIMESTAMPS

@@ -21,8 +21,7 @@ from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, 
 from rayqueue.testing import InProcessCluster
 from tests.console.proxy import PREFIX, reverse_proxy
 from tests.console.stored_source import StoredSource
-from tests.registry.support import Rest
-from tests.registry.support import record as avro_record
+from tests.registry.support import Rest, record as avro_record
 from tests.security.support import PASSWORD, TOKEN
 from tests.support.env import TIMEOUT, Env, take, unique_name
 from tests.support.queue_support import reject

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 import fastavro
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.decoding.avro import AvroWriter
 from rayqueue.errors import UndecodableValue

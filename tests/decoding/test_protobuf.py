@@ -12,8 +12,7 @@ import pytest
 from google.protobuf import json_format, message_factory
 from google.protobuf.descriptor import FieldDescriptor as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType
 from tests.decoding.support import bad_rows, decode, frame, message_class, proto_source

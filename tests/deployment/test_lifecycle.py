@@ -12,7 +12,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.actors.deployment import lifecycle, nodes, ray_actors, rolling
-from rayqueue.actors.supervisor import ProcessLock
+from rayqueue.actors.runtime.supervisor import ProcessLock
 from rayqueue.protocol.features import Release
 from rayqueue.ray_api import named_actors
 from rayqueue.testing import InProcessCluster, wait_until

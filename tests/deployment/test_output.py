@@ -90,7 +90,7 @@ def test_start_and_stop_log_no_fault(tmp_path, caplog, monkeypatch):
 
 SERVER = """
 import logging, os, sys
-from rayqueue.actors.process import setting_up_process
+from rayqueue.actors.runtime.process import setting_up_process
 
 logging.basicConfig(level=logging.INFO)
 with setting_up_process(sys.argv[1], sys.argv[2]):

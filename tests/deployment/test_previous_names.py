@@ -5,13 +5,21 @@ from __future__ import annotations
 import ast
 import importlib
 import json
+import pickle
+import pkgutil
 from collections.abc import Iterator
 from pathlib import Path
 from types import FunctionType, ModuleType
+from unittest.mock import Mock
 
 import pytest
+import ray.cloudpickle
 
+from rayqueue import aio
+from rayqueue._internal.stable_names import stable_name
 from rayqueue.actors import deployment
+from rayqueue.actors.deployment import nodes
+from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.versions import OLDEST_VERSION
@@ -21,6 +29,12 @@ from tests.deployment.builds import NEXT_SETTING, Build, previous_release
 # The position of the function among the arguments of `run_on_node` and `call_on_node`.
 FUNCTION_ARGUMENT = 2
 IMPORT = "import sys\nfor path in sys.argv[1:]: exec('from ' + path.replace(':', ' import '))"
+RUN_TASK = """import pathlib, pickle, sys
+path = pathlib.Path(sys.argv[1])
+function, arguments = pickle.loads(path.read_bytes())
+path.write_bytes(pickle.dumps(function(*arguments)))"""
+LIST_ACTORS = """import pkgutil, rayqueue.actors as actors
+print(*(module.name for module in pkgutil.walk_packages(actors.__path__, "rayqueue.actors.")))"""
 PARSE = "import json, sys\nfrom rayqueue.config.topic import TopicConfig\nTopicConfig.parse(json.loads(sys.argv[1]))"
 
 
@@ -29,12 +43,13 @@ def old(tmp_path_factory) -> Build:
     return previous_release(tmp_path_factory.mktemp("releases") / "old")
 
 
-def sent_functions(tree: ast.AST) -> Iterator[ast.expr]:
+def sent_functions(tree: ast.AST) -> Iterator[tuple[ast.expr, bool]]:
+    """Yields each function that some code sends to a node, and whether it is sent by its stable name."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
             callee, *arguments = node.args if ast.unparse(node.func) == "partial" else [node.func, *node.args]
             if ast.unparse(callee).endswith(("run_on_node", "call_on_node")):
-                yield arguments[FUNCTION_ARGUMENT]
+                yield arguments[FUNCTION_ARGUMENT], ast.unparse(callee).endswith("call_on_node")
 
 
 def imported_paths(tree: ast.AST) -> dict[str, str]:
@@ -43,7 +58,7 @@ def imported_paths(tree: ast.AST) -> dict[str, str]:
     return {one.asname or one.name: f"{node.module}:{one.name}" for node in statements for one in node.names}
 
 
-def global_paths(tree: ast.AST, module: ModuleType) -> Iterator[str]:
+def global_paths(tree: ast.AST, module: ModuleType, is_stable: bool = False) -> Iterator[str]:
     """Yields the functions and classes that some code takes from its module. A pickle refers to them by their paths."""
     for node in ast.walk(tree):
         value = None
@@ -52,7 +67,7 @@ def global_paths(tree: ast.AST, module: ModuleType) -> Iterator[str]:
         elif isinstance(node, ast.Attribute):
             value = getattr(vars(module).get(ast.unparse(node.value)), node.attr, None)
         if isinstance(value, type | FunctionType):
-            yield f"{value.__module__}:{value.__qualname__}"
+            yield ":".join(stable_name(value)) if is_stable else f"{value.__module__}:{value.__qualname__}"
 
 
 def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
@@ -60,19 +75,18 @@ def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
     for caller in ast.parse(Path(str(module.__file__)).read_text()).body:
         nested = {node.name: node for node in ast.walk(caller) if isinstance(node, ast.FunctionDef)}
         imported = imported_paths(caller)
-        for function in sent_functions(caller):
+        for function, is_stable in sent_functions(caller):
             name = ast.unparse(function)
             owner, _, attribute = name.partition(".")
             if name in nested:  # Ray sends the code of a nested function.
                 for statement in nested[name].body:
                     yield from imported_paths(statement).values()
                     yield from global_paths(statement, module)
-            elif name in imported:
-                yield imported[name]
             elif owner in imported:
-                yield f"{imported[owner].replace(':', '.')}:{attribute}"
+                path = f"{imported[owner].replace(':', '.')}:{attribute}" if attribute else imported[name]
+                yield ":".join(stable_name(pkgutil.resolve_name(path))) if is_stable else path
             else:
-                yield from global_paths(function, module)
+                yield from global_paths(function, module, is_stable)
 
 
 def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old: Build):
@@ -88,6 +102,34 @@ def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old
         "rayqueue.actors.coordinator_directory:settings_for_start",
     }
     old.python("-c", IMPORT, *sorted(paths))
+
+
+def test_node_of_the_previous_release_runs_a_function_whose_module_has_moved(old: Build, monkeypatch, tmp_path):
+    """Ray is replaced by a process of the previous release, which gets the same pickles as a task."""
+
+    def run_on_old_node(node_id: str, python_path: str, function: FunctionType, *arguments: object) -> object:
+        (tmp_path / "task").write_bytes(ray.cloudpickle.dumps((function, arguments)))
+        old.python("-c", RUN_TASK, str(tmp_path / "task"))
+        return pickle.loads((tmp_path / "task").read_bytes())
+
+    monkeypatch.setattr(nodes, "run_on_node", run_on_old_node)
+    monkeypatch.setattr(nodes.named_actors, "result", lambda task, *_: task)
+    assert nodes.call_on_node(Mock(), "", usable_cpus, 1.0) == usable_cpus(1.0)
+
+
+def test_previous_release_unpickles_the_asyncio_clients(old: Build):
+    clients = [kind(bootstrap_servers="192.0.2.1:9092") for kind in (aio.AdminClient, aio.Producer)]
+    load = "import pickle, sys; print(*(type(one).__name__ for one in pickle.loads(bytes.fromhex(sys.argv[1]))))"
+    assert old.python("-c", load, pickle.dumps(clients).hex()).split() == ["AdminClient", "Producer"]
+
+
+def test_checkout_imports_every_module_of_the_actors_of_the_previous_release(old: Build):
+    """A driver of the previous release sends these names to the nodes that already have the checkout."""
+    names = old.python("-c", LIST_ACTORS).split()
+    assert "rayqueue.actors.coordinator_directory" in names
+    for name in names:
+        assert importlib.import_module(name).__name__.rpartition(".")[2] == name.rpartition(".")[2]
+    assert importlib.import_module("rayqueue.actors.cpus").usable_cpus is usable_cpus
 
 
 def test_stages_of_the_previous_release_accept_the_settings_of_a_topic(old: Build):

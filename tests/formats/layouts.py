@@ -28,10 +28,10 @@ import rayqueue.protocol
 import rayqueue.serve
 from rayqueue import errors
 from rayqueue._internal import dependencies
-from rayqueue.actors import coordinator_directory, cpus
-from rayqueue.actors.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
 from rayqueue.actors.deployment import local_ray, nodes, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
+from rayqueue.actors.runtime import coordinator_directory, cpus
+from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
@@ -54,8 +54,7 @@ from rayqueue.format.tiered import manifests, parquet_files
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
-from rayqueue.metadata import records as metadata_records
-from rayqueue.metadata import state as metadata_state
+from rayqueue.metadata import records as metadata_records, state as metadata_state
 from rayqueue.net import framing
 from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
@@ -63,8 +62,7 @@ from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
 from rayqueue.protocol.ledger import shard_of
 from rayqueue.ray_api import named_actors
 from rayqueue.security.delegation import Delegation
-from rayqueue.serve import messages as serve_messages
-from rayqueue.serve import result_store
+from rayqueue.serve import messages as serve_messages, result_store
 from rayqueue.serve.backlog import BacklogMonitor
 from rayqueue.server import data_files, options
 from rayqueue.server.controller.drains import RemoveBroker
@@ -73,15 +71,13 @@ from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC
 from rayqueue.server.data_files import BrokerIdentity, KnownCoordinators
 from rayqueue.server.groups import records as group_records
-from rayqueue.server.raft import messages as raft_messages
-from rayqueue.server.raft import storage as raft_storage
+from rayqueue.server.raft import messages as raft_messages, storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerSnapshot
 from rayqueue.server.share import coordinator as share_coordinator
 from rayqueue.server.storage import log as storage_log
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
-from rayqueue.stage import api as stage_api
-from rayqueue.stage import messages as stage_messages
+from rayqueue.stage import api as stage_api, messages as stage_messages
 from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.stage.control.supervisor import Supervisor
@@ -332,7 +328,7 @@ def _cluster_on_ray() -> Layouts:
                 yield f"method {describe.present_path(actor)}.{name}", describe.signature(method)
                 annotations += get_type_hints(method).values()
     for function in _CALLED_ON_NODES:
-        yield f"function {describe.present_path(function)}", describe.signature(function)
+        yield f"function {describe.stable_path(function)}", describe.signature(function)
     annotations += [options.MetadataReplica, QuorumRecovery]
     yield from describe.portable_classes(annotations)
     yield f"class {describe.present_path(portable.Portable)}", "importable"

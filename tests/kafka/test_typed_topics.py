@@ -7,8 +7,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 from confluent_kafka import KafkaError, KafkaException
-from confluent_kafka.admin import AdminClient as KafkaAdminClient
-from confluent_kafka.admin import ConfigResource, NewTopic
+from confluent_kafka.admin import AdminClient as KafkaAdminClient, ConfigResource, NewTopic
 
 from rayqueue import errors
 from rayqueue.testing import wait_until

@@ -8,8 +8,7 @@ import sys
 import jsonschema
 import pytest
 from google.protobuf import descriptor_pb2, struct_pb2
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.errors import InvalidSchema
 from rayqueue.schema_registry import protobuf_files

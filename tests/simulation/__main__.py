@@ -17,30 +17,21 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
-from rayqueue.actors.cpus import usable_cpus
-from tests.backlog.simulation import holds, retention
-from tests.backlog.simulation import mutants as holds_mutants
-from tests.backup.simulation import mutants as backups_mutants
-from tests.backup.simulation import simulation as backups
+from rayqueue.actors.runtime.cpus import usable_cpus
+from tests.backlog.simulation import holds, mutants as holds_mutants, retention
+from tests.backup.simulation import mutants as backups_mutants, simulation as backups
 from tests.controller.simulation import simulation as coordinators
-from tests.groups.simulation import mutants as groups_mutants
-from tests.groups.simulation import simulation as groups
-from tests.ingest.simulation import mutants as sources_mutants
-from tests.ingest.simulation import simulation as sources
+from tests.groups.simulation import mutants as groups_mutants, simulation as groups
+from tests.ingest.simulation import mutants as sources_mutants, simulation as sources
 from tests.ingest.simulation.documents import Documents
 from tests.ingest.simulation.files import Files, OverwrittenFiles
 from tests.ingest.simulation.kafka import Kafka
-from tests.queues.simulation import mutants as shares_mutants
-from tests.queues.simulation import simulation as shares
-from tests.raft.simulation import mutants as quorum_mutants
-from tests.raft.simulation import simulation as quorum
-from tests.replication.simulation import mutants as partitions_mutants
-from tests.replication.simulation import simulation as partitions
+from tests.queues.simulation import mutants as shares_mutants, simulation as shares
+from tests.raft.simulation import mutants as quorum_mutants, simulation as quorum
+from tests.replication.simulation import mutants as partitions_mutants, simulation as partitions
 from tests.simulation.framework import Mutants, Result, planted
-from tests.stage.simulation import mutants as stages_mutants
-from tests.stage.simulation import simulation as stages
-from tests.transactions.simulation import mutants as transactions_mutants
-from tests.transactions.simulation import simulation as transactions
+from tests.stage.simulation import mutants as stages_mutants, simulation as stages
+from tests.transactions.simulation import mutants as transactions_mutants, simulation as transactions
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,

@@ -12,8 +12,7 @@ import pytest
 import rayqueue
 from rayqueue.testing import InProcessCluster
 from tests.security.support import TOKEN, SecureEnv
-from tests.support import asyncio_adapters, tiering_support
-from tests.support import env as support
+from tests.support import asyncio_adapters, env as support, tiering_support
 from tests.support.env import Env, unique_name
 
 

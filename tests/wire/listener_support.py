@@ -7,8 +7,7 @@ import socket
 from typing import Any
 
 import confluent_kafka
-from confluent_kafka.admin import AdminClient as KafkaAdminClient
-from confluent_kafka.admin import ConfigResource
+from confluent_kafka.admin import AdminClient as KafkaAdminClient, ConfigResource
 
 import rayqueue
 from tests.support.env import TIMEOUT, take, unique_name

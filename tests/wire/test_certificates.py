@@ -14,7 +14,7 @@ import trustme
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.actors import actor
+from rayqueue.actors.runtime import actor
 from rayqueue.net.addresses import parse_addresses
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.cli_support import FAILURE, Cli

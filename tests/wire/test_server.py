@@ -27,9 +27,13 @@ from rayqueue.net import framing
 from rayqueue.net.connection import Connector
 from rayqueue.protocol.api import HANDSHAKE, Api, Empty, HandshakeRequest, Identity
 from rayqueue.protocol.tunnels import ACCEPT_TUNNEL, AcceptTunnelRequest, ProxyAddress
-from rayqueue.server.network import admission, memory, scheduler
-from rayqueue.server.network import connection as connection_module
-from rayqueue.server.network import server as server_module
+from rayqueue.server.network import (
+    admission,
+    connection as connection_module,
+    memory,
+    scheduler,
+    server as server_module,
+)
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import CpuShare
 from rayqueue.server.network.server import Server

@@ -67,8 +67,8 @@ from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.topic import STORED_CODECS
 from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, OPTIONAL_COLUMNS, BatchLayout
-from rayqueue.format.codec import NAME as CODEC_NAME
 from rayqueue.format.codec import (
+    NAME as CODEC_NAME,
     SMALL_BATCH_BYTES,
     SMALL_BATCH_RECORDS,
     RecordBuffer,

@@ -1,6 +1,6 @@
 """Chooses a backup, claims its store, and turns it into metadata and logs. The functions block.
 
-`actors.restore` calls them in the right order and on the right nodes.
+`actors.deployment.restore` calls them in the right order and on the right nodes.
 """
 
 from __future__ import annotations

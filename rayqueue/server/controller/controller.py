@@ -47,11 +47,13 @@ from rayqueue.metadata.records import (
 )
 from rayqueue.metadata.responses import describe_cluster
 from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.protocol import backlog as backlog_messages
-from rayqueue.protocol import controller as messages
-from rayqueue.protocol import registry as registry_messages
-from rayqueue.protocol import security as security_messages
-from rayqueue.protocol import tiering as tiering_messages
+from rayqueue.protocol import (
+    backlog as backlog_messages,
+    controller as messages,
+    registry as registry_messages,
+    security as security_messages,
+    tiering as tiering_messages,
+)
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
 from rayqueue.server.controller import (

@@ -29,8 +29,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.protocol import groups as rpc
-from rayqueue.protocol import kafka_groups, transactions
+from rayqueue.protocol import groups as rpc, kafka_groups, transactions
 from rayqueue.protocol.api import Api, Response
 from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
 from rayqueue.protocol.kafka import apis

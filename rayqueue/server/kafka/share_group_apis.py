@@ -10,8 +10,7 @@ from functools import partial
 
 from rayqueue.errors import GroupNotFound, ProtocolError, RayQueueError, StaleMemberEpoch, UnknownTopicOrPartition
 from rayqueue.metadata.records import ReplicaActorRecord
-from rayqueue.protocol import groups, replica
-from rayqueue.protocol import share as rpc
+from rayqueue.protocol import groups, replica, share as rpc
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, NO_OFFSET, SHARE_GROUP, GroupPartition
 from rayqueue.protocol.kafka import apis

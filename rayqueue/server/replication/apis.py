@@ -30,8 +30,7 @@ from rayqueue.format.log.runs import RunDecoder
 from rayqueue.format.log.transactions import AbortedTransactions
 from rayqueue.format.tiered.reader import Interval, RemoteLogReader
 from rayqueue.net.framing import Buffer
-from rayqueue.protocol import backlog
-from rayqueue.protocol import replica as rpc
+from rayqueue.protocol import backlog, replica as rpc
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.metrics import BUCKETS_S
 from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import google_crc32c
 
 from rayqueue._internal.files import OsFiles
-from rayqueue.actors import restore
+from rayqueue.actors.deployment import restore
 from rayqueue.format.backup import (
     SLICE_HEADER,
     Backup,

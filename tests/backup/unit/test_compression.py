@@ -19,7 +19,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue._internal.files import MAX_RESERVE_SHARE, OsFiles, Space
-from rayqueue.actors import restore
+from rayqueue.actors.deployment import restore
 from rayqueue.format.backup import (
     MAX_COMPRESSED_SLICE_BYTES,
     SLICE_HEADER,

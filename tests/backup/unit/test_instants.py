@@ -6,8 +6,7 @@ from collections.abc import Collection, Iterable
 from unittest.mock import Mock
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.format.backup import Backup, Extent, History, object_name
 from rayqueue.server.backup.instants import ObjectUsers, count_recent, retain

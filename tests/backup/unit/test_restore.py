@@ -14,7 +14,7 @@ from msgspec.structs import astuple, replace
 
 from rayqueue import errors
 from rayqueue._internal.clock import wall_ms
-from rayqueue.actors import restore as directories
+from rayqueue.actors.deployment import restore as directories
 from rayqueue.format.backup import SLICE_HEADER, Extent, Piece, SegmentTimes, StoredLog
 from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.log.batches import gap_batch

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
-from rayqueue.actors.restore import find_backup
+from rayqueue.actors.deployment.restore import find_backup
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.transactions import add_writer

@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.network.scheduler import Future

@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.producer.partitioner import UNASSIGNED, Partitioner, key_to_bytes, partitions_of_keys
 from rayqueue.config.topic import PARTITIONERS

@@ -7,8 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.core import ProducerCore

@@ -4,8 +4,7 @@ import json
 
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.conversion.schema_inference import MAX_STRUCT_FIELDS, infer_schema, propose_fields
 from rayqueue.format.json.json_columns import InvalidJson, JsonRows, encode_json

@@ -72,7 +72,7 @@ def test_asyncio_producer_uses_a_thread_only_for_a_long_data_frame(tmp_path) -> 
     async def uses_thread(frame: pd.DataFrame) -> bool:
         async with aio.Producer(bootstrap_servers=cluster.bootstrap_servers) as producer:
             await producer.produce_batch("t", TABLE)
-            with mock.patch.object(aio, "asyncio", wraps=asyncio) as module:
+            with mock.patch.object(aio.producer, "asyncio", wraps=asyncio) as module:
                 await producer.produce_batch("t", frame)
             return module.to_thread.called
 

@@ -10,8 +10,7 @@ from threading import Event
 import numpy as np
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.client.producer.idempotence import FixedIdentity

@@ -8,10 +8,10 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-from rayqueue.actors.actor import Actor
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.partition_replica import PartitionReplica
+from rayqueue.actors.runtime.actor import Actor
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.server.options import BrokerOptions, CoordinatorOptions

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rayqueue.actors.cpus import usable_cpus
+from rayqueue.actors.runtime.cpus import usable_cpus
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has affinities and cgroups.")
 

@@ -22,11 +22,9 @@ from rayqueue.actors import group_coordinator
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.net.connection import Connector
-from rayqueue.protocol import controller, replica, share
-from rayqueue.protocol import groups as rpc
+from rayqueue.protocol import controller, groups as rpc, replica, share
 from rayqueue.protocol.api import Empty
-from rayqueue.server.coordinator_runtime import log as shard_log
-from rayqueue.server.coordinator_runtime import runtime
+from rayqueue.server.coordinator_runtime import log as shard_log, runtime
 from rayqueue.server.coordinator_runtime.log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
 from rayqueue.server.coordinator_runtime.records import BARRIER, ShardOwner
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig

@@ -15,8 +15,8 @@ import pytest
 from rayqueue import errors
 from rayqueue._internal import retry_log
 from rayqueue._internal.files import OsFiles
-from rayqueue.actors import actor as actor_module
-from rayqueue.actors.coordinator_directory import current_replicas, inspect_replica
+from rayqueue.actors.runtime import actor as actor_module
+from rayqueue.actors.runtime.coordinator_directory import current_replicas, inspect_replica
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol import controller as rpc

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from rayqueue.actors import supervisor as supervisor_module
-from rayqueue.actors.process import ProcessId, wait_for_exits, wait_for_ray_workers
-from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
+from rayqueue.actors.runtime import supervisor as supervisor_module
+from rayqueue.actors.runtime.process import ProcessId, wait_for_exits, wait_for_ray_workers
+from rayqueue.actors.runtime.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.testing import wait_until
 from tests.deployment.unit.servers import TIMEOUT_S, Servers, blocked_loop
@@ -24,7 +24,7 @@ MAX_MISSED = 3
 # Takes the lock, and makes one heartbeat for each line of input.
 HOLDER = """
 import pathlib, sys
-from rayqueue.actors.supervisor import ProcessLock
+from rayqueue.actors.runtime.supervisor import ProcessLock
 lock = ProcessLock(pathlib.Path(sys.argv[1]))
 assert lock.try_acquire()
 print(flush=True)
@@ -195,7 +195,7 @@ def test_process_counts_as_running_until_its_last_thread_has_exited(spawn):
 def test_log_files_are_private_and_receive_the_stack_of_a_crash(tmp_path):
     code = """
 import logging, os, resource, sys
-from rayqueue.actors.process import setting_up_process
+from rayqueue.actors.runtime.process import setting_up_process
 os.umask(0)
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 with setting_up_process(sys.argv[1], "INFO"):

@@ -14,8 +14,7 @@ import msgspec
 import pytest
 from obstore.store import MemoryStore
 
-from rayqueue.ingest.files import source as file_source
-from rayqueue.ingest.files import stores
+from rayqueue.ingest.files import source as file_source, stores
 from rayqueue.ingest.files.source import FileOptions, FileSource
 from rayqueue.ingest.source import Step
 from rayqueue.protocol.ledger import RETRY_PREFIX, RetryRequest, decode_file_entry, path_key

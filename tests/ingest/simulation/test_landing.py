@@ -15,8 +15,7 @@ import pytest
 from benchmarks.bucket import serve_bucket
 from rayqueue.errors import ConfigError
 from rayqueue.ingest import files_api
-from rayqueue.ingest.files import source as file_source
-from rayqueue.ingest.files import stores
+from rayqueue.ingest.files import source as file_source, stores
 from rayqueue.ingest.files.read import looks_unfinished
 from rayqueue.ingest.files.selection import FileSelection
 from rayqueue.ingest.files.source import FileOptions, FileSource

@@ -12,8 +12,7 @@ import msgspec
 import pytest
 
 from rayqueue.ingest import ledger_input
-from rayqueue.ingest.files import read
-from rayqueue.ingest.files import source as file_source
+from rayqueue.ingest.files import read, source as file_source
 from rayqueue.ingest.files.source import FileOptions, FileSource
 from rayqueue.ingest.files.stores import DirectoryFiles
 from rayqueue.ingest.source import Step

@@ -19,8 +19,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.health.stages import stage_notes
 from rayqueue.ingest.deployment import find_target
-from rayqueue.ingest.files import read as file_read
-from rayqueue.ingest.files import stores
+from rayqueue.ingest.files import read as file_read, stores
 from rayqueue.ingest.files.selection import compile_pattern
 from rayqueue.ingest.files.stores import DirectoryFiles, FileChanged, StoreError
 from rayqueue.stage.worker.output import OutputProducer

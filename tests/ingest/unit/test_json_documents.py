@@ -9,8 +9,7 @@ import tracemalloc
 from typing import Any
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.ingest.formats import UnreadableFile
 from rayqueue.ingest.formats.json_documents import DocumentSplitter

@@ -18,9 +18,7 @@ from rayqueue import TopicPartition
 from rayqueue._internal.clock import wall_ms
 from rayqueue.cli import ingest as ingest_cli
 from rayqueue.errors import ConfigError, SchemaRegistryUnavailable, StageFailed
-from rayqueue.ingest.kafka import source as kafka
-from rayqueue.ingest.kafka import state
-from rayqueue.ingest.kafka import topic as kafka_topic
+from rayqueue.ingest.kafka import source as kafka, state, topic as kafka_topic
 from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.protocol.stages import StageReport, UpdateStageRequest
 from rayqueue.stage.control.cluster_client import SourcePoll

@@ -13,8 +13,7 @@ from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.support.env import TIMEOUT, take
 from tests.support.queue_support import reject
-from tests.support.transaction_support import restart as restart_cluster
-from tests.support.transaction_support import write_transaction
+from tests.support.transaction_support import restart as restart_cluster, write_transaction
 
 SETTINGS = {"offsets.topic.num.partitions": 1}
 FLUSHED = {"flush.messages": 1}

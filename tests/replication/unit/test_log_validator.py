@@ -12,8 +12,7 @@ import google_crc32c
 import msgspec
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches, Deserializers
 from rayqueue.client.conversion.tables import TopicLayout
@@ -28,8 +27,7 @@ from rayqueue.errors import (
     SchemaMismatch,
     UnsupportedVersion,
 )
-from rayqueue.format import codec as record_codec
-from rayqueue.format import ipc
+from rayqueue.format import codec as record_codec, ipc
 from rayqueue.format.batch_header import COMPRESSION_CODES, HAS_KEYS, SPARSE_BATCH, BatchHeader, pack_entry
 from rayqueue.format.codec import write_message
 from rayqueue.format.log.batches import decode, encode_batch, unpack_entries

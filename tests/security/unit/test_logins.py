@@ -13,8 +13,7 @@ from dataclasses import dataclass, field
 from functools import cache
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable
 from rayqueue.metadata.records import UserRecord

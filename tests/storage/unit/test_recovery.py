@@ -13,8 +13,7 @@ from pathlib import Path
 
 import google_crc32c
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.errors import CorruptLog, CorruptRecord, StorageError, UnsupportedVersion
 from rayqueue.format import ipc

@@ -7,8 +7,7 @@ import sys
 
 import pyarrow as pa
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
+from hypothesis import given, strategies as st
 
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import MAX_DEPTH

@@ -12,8 +12,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from hypothesis import example, given, settings
-from hypothesis import strategies as st
+from hypothesis import example, given, settings, strategies as st
 
 from rayqueue.client.conversion.rows import RowValidator, to_columns
 from rayqueue.client.conversion.table_converter import TableConverter

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rayqueue.actors.process import ProcessId
+from rayqueue.actors.runtime.process import ProcessId
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import StorageError
 from rayqueue.server.data_files import make_private_directory, open_private

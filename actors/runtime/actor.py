@@ -29,8 +29,8 @@ from rayqueue._internal import retry_log
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.files import FileSystem
-from rayqueue.actors.process import exit_process
-from rayqueue.actors.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
+from rayqueue.actors.runtime.process import exit_process
+from rayqueue.actors.runtime.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
 from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (

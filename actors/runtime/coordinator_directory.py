@@ -21,7 +21,7 @@ from pathlib import Path
 import msgspec
 
 from rayqueue._internal.files import FileSystem, OsFiles, storage_errors
-from rayqueue.actors.supervisor import ProcessLock
+from rayqueue.actors.runtime.supervisor import ProcessLock
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.metadata.voter import Voter

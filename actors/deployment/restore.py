@@ -34,8 +34,8 @@ import google_crc32c
 from rayqueue._internal.clock import iso_text, utc_text, wall_ms
 from rayqueue._internal.commands import advised
 from rayqueue._internal.files import OsFiles, replace_file, storage_errors
-from rayqueue.actors.coordinator_directory import CoordinatorIdentity
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
+from rayqueue.actors.runtime.coordinator_directory import CoordinatorIdentity
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptRemoteObject, StorageError
 from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, count_batches, extents_by_object
