@@ -95,6 +95,7 @@ nav:
   - Tutorials:
       - tutorials/semantic-search.md
       - tutorials/async-inference.md
+      - tutorials/reinforcement-learning.md
   - Migration:
       - From Kafka: migration/kafka.md
       - From ray.util.queue: migration/ray-queue.md

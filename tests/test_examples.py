@@ -139,9 +139,10 @@ def test_demo_checks_detect_anomalies(place: str, rows: list[int], is_correct: b
     "command",
     [
         "worker_pool.py --sizes 1 3 1 --rate 500",
+        "reinforcement_learning.py --versions 18",
         pytest.param("debezium_to_iceberg.py", marks=pytest.mark.soak),  # `tests/decoding` runs its recipe.
     ],
-    ids=["worker_pool", "debezium_to_iceberg"],
+    ids=["worker_pool", "reinforcement_learning", "debezium_to_iceberg"],
 )
 def test_example_succeeds(command: str, ray_address: str) -> None:
     result = subprocess.run(
