@@ -307,9 +307,7 @@ class ClusterRestore:
     def _build_logs(self, claimed: ChosenBackup, state: ClusterState) -> None:
         work: dict[NewBroker, list[tuple[int, _NewLog]]] = {}
         configs = {topic_id: state.configs(topic) for topic_id, topic in state.topics_by_id.items()}
-        for topic_id, config in configs.items():
-            if not may_compress(state, topic_id):  # A log does not know the feature level.
-                config["segment.compression"] = "none"
+        compressed_topics = {topic_id for topic_id in configs if may_compress(state, topic_id)}
         for broker in self._brokers:
             work[broker] = []
             for stored in _logs_of(broker, claimed, state):
@@ -317,7 +315,9 @@ class ClusterRestore:
                     continue
                 topic = state.topics_by_id[stored.topic_id]
                 loss_epoch = topic.partitions[stored.partition].last_loss_epoch
-                new_log = _NewLog(topic.name, topic.schema, configs[topic.topic_id], loss_epoch, stored)
+                # A topic whose compression was turned off can have a history that fits only if it is compressed.
+                compresses = topic.topic_id in compressed_topics or any(one.saved_bytes for one in stored.pieces)
+                new_log = _NewLog(topic.name, topic.schema, configs[topic.topic_id], loss_epoch, stored, compresses)
                 work[broker].append((sum(piece.plain_size for piece in stored.pieces), new_log))
         build = partial(_write_logs, state.config.log_disk_reserved_bytes)
         for broker, done, _ in self._run_steps("Restored", build, work):
@@ -418,6 +418,7 @@ class _NewLog(NamedTuple):
     configs: dict[str, str]
     loss_epoch: int
     stored: StoredLog
+    compresses: bool
 
 
 def _call_with_store(uri: str, function: Callable[..., T], *args: Any) -> T:
@@ -512,7 +513,7 @@ def _write_logs(reserved_bytes: int, broker: NewBroker, logs: list[_NewLog]) -> 
         target.max_segment_bytes = max_segment_bytes
         target.loss_epoch = new.loss_epoch
         with contextlib.closing(target):
-            restore.fill_log(target, new.stored, take_piece, wall_ms())
+            restore.fill_log(target, new.stored, take_piece, wall_ms(), new.compresses)
 
     with StorePool(threads, "restore") as pool:
         list(pool.map(write, logs))

@@ -159,7 +159,8 @@ class TopicConfig(Config, kind="topic"):
         one_of("zstd", "none"),
         "Whether each replica compresses its closed segments of small batches in the background, and whether the "
         "backup compresses such batches. The values are zstd and none. With none, segments that are already "
-        "compressed stay compressed. Compression starts at feature level 5.",
+        "compressed stay compressed, but a new follower needs room for their plain size. Compression starts at "
+        "feature level 5.",
         level=SEGMENT_COMPRESSION_LEVEL,
     )
     min_insync_replicas: int = setting(

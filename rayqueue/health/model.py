@@ -352,8 +352,8 @@ def _compression_findings(report: ClusterReport) -> list[Finding]:
         )
         turn_off = advised("topic alter-config", topics[0], "segment.compression=none")
         advice = (
-            "Free space on its disk or repair the disk. The broker retries automatically. To keep the segments of a "
-            f"topic plain instead, run {turn_off}."
+            "Free space on its disk or repair the disk. The broker retries automatically. If all brokers have room for "
+            f"the plain size of a topic, you can run {turn_off} instead."
         )
         findings.append(Finding("disks", description, advice))
     return findings

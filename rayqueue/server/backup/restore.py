@@ -365,11 +365,11 @@ def without_expiry(state: ClusterState) -> list[Record]:
 # The logs
 
 
-def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_ms: int) -> None:
+def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_ms: int, compresses: bool) -> None:
     """Writes a partition of a backup to a new log. The caller must close the log, which makes it durable.
 
-    The segments get the boundaries and the ages of the original ones, so that retention and compaction continue. If the
-    log's settings allow it, each closed segment is compressed before the next slice is written.
+    The segments get the boundaries and the ages of the original ones, so that retention and compaction continue. With
+    `compresses`, each closed segment is compressed before the next slice is written.
 
     Raises:
         StorageError: The disk is full or has failed, or the pieces do not form the log.
@@ -378,7 +378,7 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
     for piece in stored.pieces:
         start = max(stored.start_offset, log.end_offset)
         for entries, data in slices_of(piece.extent, read(piece.extent)):
-            if log.rolled:
+            if compresses and log.rolled:
                 _compress_closed_segments(log)
             if stored.segments and _continue_segment(log, entries, data, stored.segments):
                 continue
@@ -402,9 +402,10 @@ def fill_log(log: Log, stored: StoredLog, read: Callable[[Extent], bytes], now_m
         log.write_snapshot(stored.start_offset, read(stored.producers), durable=True)
     log.high_watermark = stored.end_offset
     log.delete_before(stored.start_offset)
-    if log.segments and log.segments[-1].size >= LARGE_SEGMENT_BYTES:
-        log.roll()  # If the segment stays plain, the broker appends to it again.
-    _compress_closed_segments(log)
+    if compresses:
+        if log.segments and log.segments[-1].size >= LARGE_SEGMENT_BYTES:
+            log.roll()  # If the segment stays plain, the broker appends to it again.
+        _compress_closed_segments(log)
     if log.segments and stored.compacted_offset:
         with log.lock:
             log.mark_compacted(min(stored.compacted_offset, log.flush()))

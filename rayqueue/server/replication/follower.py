@@ -10,8 +10,9 @@ A follower never truncates below its high watermark, unless the metadata records
 keeps its log and reports the leader as suspect instead, and the controller elects another leader.
 
 The leader sends plain batches, and the plain log can be twenty times as large as the follower's disk. A follower
-outside the ISR therefore pauses when the compression of its new segments falls behind. A follower in the ISR never
-does, because producers wait for it.
+outside the ISR therefore closes a segment wherever the leader has, even if the leader's reason was `segment.ms`. It
+also pauses when the compression of its new segments falls behind. A follower in the ISR never pauses, because
+producers wait for it.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ from rayqueue.errors import (
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
 )
+from rayqueue.format.batch_header import IndexEntry, entry_at
 from rayqueue.format.ipc import LogBatch
+from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.protocol.controller import Endpoint, Resignation, ResignReason
 from rayqueue.protocol.replica import Divergence, ReplicatePart
 from rayqueue.server.replication.context import ReplicaContext
@@ -219,6 +222,7 @@ class Follower:
             return
         if self._partition.topic.schemas.latest and self._waits_for_schema(batches):
             return
+        is_in_sync = self._context.broker_id in self._partition.record.isr
         if batches:
             first = batches[0].header
             if log.start_offset == log.end_offset and first.base_offset < log.end_offset <= first.last_offset:
@@ -227,6 +231,8 @@ class Follower:
                 self._rewrite_log(partial(self._reset, log, first.base_offset, producers, batches))
                 return
             try:
+                if not is_in_sync and _starts_segment(log, entry_at(part.entries, 0)):
+                    log.roll()
                 self._append_replicated(log, batches)
             except (StorageError, ProtocolError) as error:
                 if isinstance(error, StorageError) and not log.failed:
@@ -237,7 +243,6 @@ class Follower:
             self._fetch_failures = 0
             self._fetch_error = ""
         self._adopt_watermarks(log, part)
-        is_in_sync = self._context.broker_id in self._partition.record.isr
         if is_in_sync:
             self._catch_up_offset = log.end_offset
         elif self._compression.backlog(self._catch_up_offset) > MAX_WAITING_SEGMENTS:
@@ -419,3 +424,8 @@ class Follower:
         await self._unified.save_producers(log, start_offset, durable=True)
         if batches:
             self._append_replicated(log, batches)
+
+
+def _starts_segment(log: Log, entry: IndexEntry) -> bool:
+    """Returns whether an entry of the leader's index is that of the batch that follows a segment's schema."""
+    return entry.position == len(serialize_schema(log.schemas.stored(entry.layout)))

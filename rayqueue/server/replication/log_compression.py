@@ -21,12 +21,14 @@ from rayqueue.server.replication.log_health import LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import PartitionState
 from rayqueue.server.replication.unified_log import UnifiedLog
-from rayqueue.server.storage.compression import compress_segment, plain_bytes, waiting_segments
+from rayqueue.server.storage.compression import compress_segment, has_small_batches, plain_bytes, waiting_segments
 from rayqueue.server.storage.disk_space import LOW_SPACE
 from rayqueue.server.storage.log import Log
 
 # A segment stays plain if retention will delete it within this time, unless the disk is low.
 EXPIRY_WINDOW_MS = 60_000
+# On a low disk, an active segment of this size is closed so that it can be compressed.
+MIN_ROLLED_BYTES = 256 << 10
 MIN_RETRY_S = 0.5
 MAX_RETRY_S = 60.0
 # The status reports a compression that has failed this many times in a row.
@@ -82,11 +84,29 @@ class LogCompression:
 
     def _waiting_segments(self, offset: int = 0) -> Iterator[Segment]:
         """Yields the segments that are due, newest first. They include the one that is being compressed."""
+        log = self._compressible_log()
+        return iter(()) if log is None else waiting_segments(log, offset)
+
+    def _compressible_log(self) -> Log | None:
+        """Returns the log if its segments may be compressed now."""
         log = self._unified.log
-        is_allowed = self._context.metadata.feature_level >= SEGMENT_COMPRESSION_LEVEL
+        has_level = self._context.metadata.feature_level >= SEGMENT_COMPRESSION_LEVEL
+        is_allowed = has_level and self._partition.config.segment_compression == "zstd"
         is_stable = not (self._unified.busy or self._health.suspect)
-        if log is not None and self._unified.is_usable(log) and is_allowed and is_stable:
-            yield from waiting_segments(log, offset)
+        return log if log is not None and self._unified.is_usable(log) and is_allowed and is_stable else None
+
+    def roll_if_disk_is_low(self) -> None:
+        """Closes the active segment if its space is needed. Those of many partitions can fill a disk.
+
+        Raises:
+            StorageError: The disk has failed.
+        """
+        log = self._compressible_log()
+        segment = None if log is None else log.active_segment
+        if log is None or segment is None or segment.size < MIN_ROLLED_BYTES or not has_small_batches(segment):
+            return
+        if not self._context.disk_space.leaves_free(0, LOW_SPACE):
+            log.roll()
 
     def schedule(self) -> None:
         """Starts to compress the waiting segments, unless that is running or has failed a short time ago."""

@@ -538,6 +538,7 @@ class Partition:
         self.unified_log.producers.transactions.forget_before(max(log.start_offset, log.compacted_offset))
         try:
             log.roll_if_due(wall_ms)
+            self.compression.roll_if_disk_is_low()
         except StorageError as error:
             self.health.handle_disk_error(log, "roll a segment", error)
         self.unified_log.after_sends()

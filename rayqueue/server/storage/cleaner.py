@@ -594,8 +594,8 @@ class _Cleaning:
             with log.lock:
                 if not log.closed:  # Otherwise another process may own the directory. Recovery removes the files.
                     writer.discard()
-        if was_compressed:
-            compress_segment(log, writer.segment)  # The plain results of a whole pass may not fit on the disk.
+        if was_compressed:  # Even with `segment.compression=none`, the plain results may not fit on the disk.
+            compress_segment(log, writer.segment)
 
     def _write_group(self, group: list[Segment], writer: SegmentWriter) -> int:
         """Writes the batches that remain, and returns the tombstone horizon of the removed records."""

@@ -52,9 +52,12 @@ class _Incompressible(Exception):
 
 
 def waiting_segments(log: Log, offset: int = 0) -> Iterator[Segment]:
-    """Yields the segments that are due for compression and end above an offset, newest first. It does no I/O."""
+    """Yields the segments that are due for compression and end above an offset, newest first. It does no I/O.
+
+    The caller must check the feature level and `segment.compression`.
+    """
     for segment in reversed(log.segments):
-        if segment.next_offset <= offset or log.config.segment_compression == "none":
+        if segment.next_offset <= offset:
             return
         if not (segment.stays_plain or segment.is_compressed) and _is_due(log, segment):
             yield segment
@@ -62,7 +65,11 @@ def waiting_segments(log: Log, offset: int = 0) -> Iterator[Segment]:
 
 def _is_due(log: Log, segment: Segment) -> bool:
     is_final = segment is not log.active_segment and segment.next_offset <= log.high_watermark
-    return is_final and BLOCK_BYTES < segment.size <= SMALL_BATCH_BYTES * segment.batch_count
+    return is_final and segment.size > BLOCK_BYTES and has_small_batches(segment)
+
+
+def has_small_batches(segment: Segment) -> bool:
+    return segment.size <= SMALL_BATCH_BYTES * segment.batch_count
 
 
 def plain_bytes(segment: Segment) -> int:

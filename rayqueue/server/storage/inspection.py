@@ -177,21 +177,25 @@ class _SegmentFiles:
             self.schema = None  # Its length is corrupt and covers the first batch.
 
     def walk(self) -> Iterator[ScannedBatch | Problem]:
-        """Yields every batch, valid or not, and a problem for each unreadable part of the file."""
+        """Yields every batch, valid or not, and one problem for each series of unreadable ones."""
         scanner = self.scanner
         position = self._first_batch
         if self.schema is None:
             yield Problem(self.path, 0, -1, "the file does not start with a valid schema")
             position = scanner.find_batch(ipc.PREFIX_SIZE)
+        is_unreadable = False
         while not scanner.ends_at(position):
             try:
                 scanned = scanner.batch_at(position)
+                is_unreadable = False
                 yield scanned
                 if scanned.valid:
                     position = scanned.end
                     continue
             except InvalidMessage as error:
-                yield Problem(self.path, position, -1, str(error))
+                if not is_unreadable:
+                    yield Problem(self.path, position, -1, str(error))
+                is_unreadable = True
             # The length in a corrupt batch cannot be trusted. The index is more reliable than a search, which could
             # find a batch that is stored inside a record.
             entry = self.entries.get(position)
@@ -371,7 +375,7 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
             report.next_offset = entry.last_offset + 1 if entry else offset
             report.batches += not isinstance(item, Problem)
             end = max(end, item.position + 1)
-            in_sequence = entry is not None
+            in_sequence = entry is not None and not isinstance(item, Problem)  # A problem can cover several batches.
             continue
         header = item.batch.header
         rows = _decode(item.batch, segment.schema)
@@ -394,6 +398,9 @@ def _verify_segment(segment: _SegmentFiles) -> SegmentReport:
         last = segment.entries[max(segment.entries)].last_offset
         message = f"the data ends too early, because the index continues to offset {last}"
         report.problems.append(Problem(segment.path, end, report.next_offset, message))
+    if report.problems and not data_file.is_compressed and os.path.exists(data_file.compressed_path):
+        message = f"this file hides {data_file.compressed_path}, so remove it if it is an incomplete copy of that one"
+        report.problems.append(Problem(segment.path, 0, -1, message))
     return report
 
 

@@ -124,7 +124,7 @@ class BackupChecker:
         directory = log_directory(stored.partition)
         arguments = files, directory, self._checker.schemas, self._world.config, marker_path(directory)
         log = Log.open(*arguments, unclean=False)
-        fill_log(log, stored, lambda extent: self._store.read([extent])[0], 0)
+        fill_log(log, stored, lambda extent: self._store.read([extent])[0], 0, compresses=True)
         log.close()
         files.lose_power()
         log = Log.open(*arguments, unclean=False)

@@ -152,13 +152,16 @@ def test_only_a_compressed_piece_has_the_field_that_release_0_6_rejects(old: Sto
 # The restore
 
 
-@pytest.mark.parametrize(("level", "setting", "compressed_segments"), [(5, "zstd", 2), (4, "zstd", 0), (5, "none", 0)])
+@pytest.mark.parametrize(
+    ("level", "setting", "has_compressed_piece", "compressed_segments"),
+    [(5, "zstd", False, 2), (4, "zstd", False, 0), (5, "none", False, 0), (5, "none", True, 2)],
+)
 def test_restore_compresses_closed_segments_and_keeps_their_times(
-    old: StoredCluster, level: int, setting: str, compressed_segments: int
+    old: StoredCluster, level: int, setting: str, has_compressed_piece: bool, compressed_segments: int
 ) -> None:
     old.state.feature_level = level
     old.state.replay(ConfigRecord(old.topic.topic_id, "segment.compression", setting))
-    pieces = piece_with(old, 0, 30, is_compressed=False), piece_with(old, 30, 60, is_compressed=level == 5)
+    pieces = piece_with(old, 0, 30, is_compressed=False), piece_with(old, 30, 60, has_compressed_piece)
     segments = SegmentTimes(0, 1000, 2000), SegmentTimes(20, 3000, 4000), SegmentTimes(40, 5000, 6000)
     old.back_up(StoredLog(*old.key, 0, 5, 60, 0, pieces, old.extent(b"producers"), segments))
 

@@ -45,7 +45,7 @@ def restored_log(old: StoredCluster, broker_id: int = 0) -> closing[Log]:
 
 def fill(old: StoredCluster, stored: StoredLog) -> dict[int, Any]:
     with closing(open_log(log_directory(old.disks))) as log:
-        restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0)
+        restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0, compresses=True)
         return read_all(log)
 
 
@@ -110,7 +110,7 @@ def test_producers_survive_a_power_loss_after_the_restore(old: StoredCluster, st
         files = SimulatedFiles(Random(seed), lambda: 0)
         files.format("/broker")
         with closing(open_log(directory, files)) as log:
-            restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0)
+            restore.fill_log(log, stored, lambda extent: old.store.read([extent])[0], 0, compresses=True)
 
         files.lose_power()
 

@@ -163,6 +163,32 @@ def test_full_disk_compresses_with_its_reserve(start_cluster):
         wait_until_compressed(env, topic)
 
 
+def test_low_disk_closes_and_compresses_the_active_segment(start_cluster):
+    env = start_cluster(config=FREQUENT_CHECKS)
+    topic = env.topic()
+    env.fill_batches(topic, 20, size=20_000)
+    assert [path.suffix for path in env.cluster.segment_files(0, topic)] == [".arrow"]
+    with env.cluster.full_disk(0):
+        wait_until(lambda: [path.suffix for path in env.cluster.segment_files(0, topic)] == [".zst"], TIMEOUT)
+    env.fill(topic, 1, start=20)
+    assert env.read_numbers(topic) == list(range(21))
+
+
+@pytest.mark.slow
+def test_new_follower_closes_its_segments_where_the_leader_has(start_cluster):
+    env = start_cluster(brokers=2)
+    topic = env.topic(replication_factor=1, config=SMALL_SEGMENTS)
+    leader = env.leader(topic)
+    env.fill_batches(topic, 80)
+    wait_until_compressed(env, topic, leader)
+    env.admin.alter_topic_config(topic, {"segment.bytes": 1 << 30})  # As if the segments had been closed by their age.
+    env.admin.reassign_partitions({(topic, 0): [leader, 1 - leader]})
+    env.wait_for_isr(topic, [0, 1])
+    wait_until_compressed(env, topic, 1 - leader)
+    names = [[path.name for path in env.cluster.segment_files(broker, topic)] for broker in (0, 1)]
+    assert names[0] == names[1]
+
+
 @pytest.mark.slow
 def test_new_follower_fits_on_a_quarter_of_the_plain_log(start_cluster, monkeypatch):
     env = start_cluster(brokers=2)
