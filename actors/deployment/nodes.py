@@ -24,7 +24,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
 from rayqueue._internal.error_text import first_line
-from rayqueue._internal.stable_names import StableReference
+from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import WILDCARD_HOSTS, value_for_node
@@ -162,7 +162,7 @@ def call_on_node(node: NodeReport, python_path: str, function: Callable[..., Any
     def call(function: Callable[..., Any], *args: Any) -> Portable:
         return Portable(function(*args))
 
-    task = run_on_node(node.node_id, python_path, call, StableReference(function), *map(Portable, args))
+    task = run_on_node(node.node_id, python_path, call, by_stable_name(function), *map(Portable, args))
     return named_actors.result(task, f"{function.__name__} on node {node}", PROBE_TIMEOUT_S)
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import ray
 
-from rayqueue._internal.stable_names import StableReference
+from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.restore import (
     ClusterRestore,
@@ -54,7 +54,7 @@ class RayRestore:
         for node in survey.reports:
             # An earlier restore was interrupted before these brokers could start.
             if node.unused_brokers:
-                discard: Any = StableReference(discard_unused)  # The node may have the previous release.
+                discard = by_stable_name(discard_unused)  # The node may have the previous release.
                 self._run([(node.node_id, partial(operator.call, discard, node.data_dir))])
         if chosen is None:
             return False

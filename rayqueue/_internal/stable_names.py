@@ -20,7 +20,6 @@ same applies to a function that another node calls. `tests/formats` fails if a p
 from __future__ import annotations
 
 import importlib.util
-import operator
 import pkgutil
 import sys
 from collections.abc import Callable, Sequence
@@ -98,10 +97,9 @@ def reduce_by_stable_name(instance: object, state: dict[str, Any]) -> tuple[Any,
     return object.__new__, (StableReference(type(instance)),), state
 
 
-def reduce_to_call(kind: type, *arguments: Any) -> tuple[Any, ...]:
-    """Implements `__reduce__` by a call of a class that may have moved. A user's subclass is pickled as usual."""
-    has_moved = stable_name(kind) != (kind.__module__, kind.__qualname__)
-    return (operator.call, (StableReference(kind), *arguments)) if has_moved else (kind, arguments)
+def by_stable_name(kind: Callable[..., Any]) -> Any:
+    """Returns a `StableReference` if a class or a function has moved. Any other one is pickled as usual."""
+    return kind if stable_name(kind) == (kind.__module__, kind.__qualname__) else StableReference(kind)
 
 
 class _FormerModules:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from rayqueue._internal.stable_names import reduce_to_call
+from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.client.admin import (
     access,
     cluster,
@@ -103,7 +104,7 @@ class AdminClient:
         return f"aio.AdminClient({self._config.bootstrap_servers!r})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_to_call(type(self), self._settings)
+        return operator.call, (by_stable_name(type(self)), self._settings)
 
     async def __aenter__(self) -> AdminClient:
         return self

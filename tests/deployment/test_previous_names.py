@@ -115,6 +115,7 @@ def test_node_of_the_previous_release_runs_a_function_whose_module_has_moved(old
     monkeypatch.setattr(nodes, "run_on_node", run_on_old_node)
     monkeypatch.setattr(nodes.named_actors, "result", lambda task, *_: task)
     assert nodes.call_on_node(Mock(), "", usable_cpus, 1.0) == usable_cpus(1.0)
+    assert nodes.call_on_node(Mock(), "", lambda number: number + 1, 1) == 2  # A nested function has no name there.
 
 
 def test_previous_release_unpickles_the_asyncio_clients(old: Build):

@@ -369,8 +369,10 @@ def _pickled_clients() -> Layouts:
     blocking._handle = unopened._handle
     for instance in (unopened, blocking.dead_letters, unopened._handle):
         yield from describe.pickled_attributes(instance)
-    for kind in (rayqueue.Queue, rayqueue.Producer, rayqueue.AdminClient, rayqueue.aio.AdminClient, stage_api.Stage):
+    for kind in (rayqueue.Queue, rayqueue.Producer, rayqueue.AdminClient, stage_api.Stage):
         yield f"class {describe.present_path(kind)}", "importable"
+    for kind in (rayqueue.aio.AdminClient, rayqueue.aio.Producer):
+        yield f"class {describe.stable_path(kind)}", "importable"
     yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
     constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
     yield f"pickle {describe.present_path(constructor)}", repr(arguments)
