@@ -21,6 +21,7 @@ import ray
 import rayqueue
 from rayqueue import TopicPartition
 
+CLUSTER = "learning"
 PARTITIONS = 2
 BATCH_SIZE = 32
 MAX_STALENESS = 3  # The learner drops a trajectory whose policy is more than this many versions old.
@@ -69,10 +70,10 @@ def save(path: Path, value: object) -> None:
 
 @ray.remote(num_cpus=0)
 class Rollout:
-    def run(self, servers: str, home: Path, seed: int) -> None:
+    def run(self, home: Path, seed: int) -> None:
         """Plays episodes with the newest policy. It never waits long for the learner."""
         random, policy = np.random.default_rng(seed), TopicPartition("policy", 0)
-        with rayqueue.Consumer(bootstrap_servers=servers) as versions, rayqueue.Producer(servers) as producer:
+        with rayqueue.Consumer(cluster=CLUSTER) as versions, rayqueue.Producer(cluster=CLUSTER) as producer:
             end = versions.get_watermark_offsets(policy).high
             versions.assign([TopicPartition("policy", 0, offset=max(0, end - 1))])
             version = versions.poll(timeout=None).value["version"]
@@ -86,12 +87,12 @@ class Rollout:
 
 @ray.remote(num_cpus=0)
 class Learner:
-    def run(self, servers: str, home: Path, last_version: int) -> dict:
+    def run(self, home: Path, last_version: int) -> dict:
         """Trains from the latest checkpoint until the policy has a version, and returns the last checkpoint."""
         path = home / "checkpoint"
         state = {"version": 0, "weights": np.zeros(4), "offsets": [0] * PARTITIONS, "rewards": [], "seen": []}
         state = pickle.loads(path.read_bytes()) if path.exists() else state
-        with rayqueue.Consumer(bootstrap_servers=servers) as consumer, rayqueue.Producer(servers) as producer:
+        with rayqueue.Consumer(cluster=CLUSTER) as consumer, rayqueue.Producer(cluster=CLUSTER) as producer:
 
             def publish() -> None:
                 save(home / f"policy-{state['version']}", state["weights"])
@@ -115,18 +116,18 @@ class Learner:
         return state
 
 
-def train(servers: str, home: Path, versions: int) -> dict:
+def train(home: Path, versions: int) -> dict:
     """Starts the actors, kills the learner halfway, and returns the last checkpoint of its successor."""
     rollouts, learner = [Rollout.remote() for _ in range(2)], Learner.remote()
-    running = [actor.run.remote(servers, home, seed) for seed, actor in enumerate(rollouts)]
-    running.append(learner.run.remote(servers, home, versions))
+    running = [actor.run.remote(home, seed) for seed, actor in enumerate(rollouts)]
+    running.append(learner.run.remote(home, versions))
     while not (home / f"policy-{versions // 2}").exists():
         ray.get(ray.wait(running, timeout=0.01)[0])  # This raises the error of an actor that has failed.
     ray.kill(learner)
     ray.wait(running[-1:])  # Two learners must never write the checkpoint at the same time.
     print(f"Killed the learner at version {pickle.loads((home / 'checkpoint').read_bytes())['version']}.")
     successor = Learner.remote()
-    state = ray.get(successor.run.remote(servers, home, versions))
+    state = ray.get(successor.run.remote(home, versions))
     for actor in rollouts:
         ray.kill(actor)
     return state
@@ -136,14 +137,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--versions", type=int, default=30, help="The number of updates of the policy.")
     versions = parser.parse_args().versions
-    with (
-        tempfile.TemporaryDirectory() as home,
-        rayqueue.start("learning", brokers=1, data_dir=f"{home}/disks") as cluster,
-    ):
-        with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
+    with tempfile.TemporaryDirectory() as home, rayqueue.start(CLUSTER, brokers=1, data_dir=f"{home}/disks"):
+        with rayqueue.AdminClient(cluster=CLUSTER) as admin:
             admin.create_topic("trajectories", partitions=PARTITIONS, schema=TRAJECTORY)
             admin.create_topic("policy", partitions=1, schema={"version": int})
-        state = train(cluster.bootstrap_servers, Path(home), versions)
+        state = train(Path(home), versions)
 
     rewards = [float(np.mean(part)) for part in np.array_split(state["rewards"], 6)]
     print("Mean reward:", " ".join(f"{reward:.0f}" for reward in rewards))
