@@ -21,6 +21,7 @@ from rayqueue.format.log.segment_file import SegmentFile
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
 from rayqueue.server.storage.compression import compress_segment, waiting_segments
+from rayqueue.server.storage.finished_segments import free_segments
 from rayqueue.server.storage.log import Log
 from rayqueue.testing import wait_until
 from tests.storage.unit.harness import (
@@ -295,6 +296,23 @@ def test_truncation_makes_the_segment_plain_or_changes_nothing(directory: Path) 
     assert compress_segment(log, log.segments[0])
     log.close()
     assert read_all(open_log(directory)) == expected(0, 500) and first_files(directory) == [".arrow.zst", ".index.zst"]
+
+
+@pytest.mark.parametrize(
+    "replace",
+    [
+        pytest.param(lambda log: LogCleaner(1 << 20, None, (1, 2)).clean(log, 0, 40, None), id="compaction"),
+        pytest.param(lambda log: free_segments(log, log.segments, (), 1), id="finished items"),
+    ],
+)
+def test_plain_replacement_removes_the_compressed_files(directory: Path, replace) -> None:
+    log = open_log(directory, cleanup_policy="compact")
+    log.append([batch_of(offset, [(b"key", b"value")]) for offset in range(40)], 0)
+    log.roll()
+    log.high_watermark = 40
+    assert compress_segment(log, log.segments[0])
+    replace(log)
+    assert first_files(directory) == [".arrow", ".index"]
 
 
 def test_compressed_segment_is_not_trimmed(directory: Path) -> None:
