@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import logging
 import os
 import re
@@ -56,9 +57,11 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, env=environment, text=True, **pipes) as driver:
         try:
-            lines = [driver.stdout.readline(), driver.stdout.readline()]
+            # On a busy machine, the driver rightly reports the progress of a slow step.
+            output = (line for line in driver.stdout if not line.startswith("Still "))
+            lines = list(itertools.islice(output, 2))
             driver.stdin.close()
-            lines += driver.stdout.readlines()
+            lines += output
             assert driver.wait() == 0, "".join(lines)
         finally:
             driver.terminate()
