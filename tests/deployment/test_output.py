@@ -58,7 +58,7 @@ def test_driver_shows_only_the_output_of_the_user(brokers: int, action: str, tmp
     with subprocess.Popen(command, env=environment, text=True, **pipes) as driver:
         try:
             # On a busy machine, the driver rightly reports the progress of a slow step.
-            output = (line for line in driver.stdout if not line.startswith("Still "))
+            output = (line for line in driver.stdout if not line.startswith("Still deploying"))
             lines = list(itertools.islice(output, 2))
             driver.stdin.close()
             lines += output
