@@ -78,6 +78,7 @@ def test_invariants_hold_while_the_schema_changes(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", TYPED_MUTANTS)
 def test_planted_bug_in_schema_changes_is_caught(name: str, find_seed: FindSeed) -> None:
     kinds = ["late metadata", "kill"]
