@@ -23,6 +23,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
+import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -85,7 +86,8 @@ def validate_commands(example: Example) -> None:
 
 def find_excerpt(example: Example) -> None:
     scripts = [path.read_text() for path in (ROOT / "examples").glob("*.py")]
-    assert any(example.parsed in script for script in scripts), f"Line {example.line} of {example.path}"
+    indented = [textwrap.indent(example.parsed, " " * width) for width in range(0, 24, 4)]
+    assert any(text in script for text in indented for script in scripts), f"Line {example.line} of {example.path}"
 
 
 RUNNABLE = Sybil(

@@ -107,7 +107,7 @@ def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(star
             env.admin.alter_topic_config(topic, {"retention.records": 5})
         else:
             env.admin.delete_records({(topic, 0): 15})
-        wait_until(lambda: [int(path.stem) for path in env.cluster.segment_files(0, topic)] == [15])
+        wait_until(lambda: [int(path.name[:20]) for path in env.cluster.segment_files(0, topic)] == [15])
         assert env.read_numbers(topic) == list(range(15, 20))
 
 
