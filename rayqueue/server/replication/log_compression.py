@@ -1,7 +1,7 @@
 """Decides when a replica compresses its closed segments. `storage.compression` does the work.
 
-The work normally runs on a thread with a low priority, so it gives way to clients. It is *urgent*, and runs at the
-normal priority, while the disk is low or while the replica copies the partition from its leader.
+The compression normally runs on a thread with a low priority, so the requests of clients get the CPU first. It has the
+normal priority while the disk is low, and while the replica copies the partition from its leader.
 
 The partition schedules the work when a segment is closed, and at each periodic check. The newest segment goes first.
 The history from before an upgrade therefore delays no follower, and the segments that are deleted next wait longest.

@@ -9,7 +9,7 @@ keeps its space until its dead letter has been written.
 As a disk fills up, writers stop in this order. The figures are the free space as a multiple of the reserve:
 
     2       Sources pause. Retention deletes single batches, and tiered topics delete their uploaded records.
-            The compression of closed segments no longer gives way to clients.
+            Replicas compress their segments at the normal priority, and close their active ones early.
     1.5     A leader rejects the writes to a partition in which a stage holds records beyond the retention.
     1.25    A follower stops copying such a partition. On equal disks, the leader has stopped it before.
     1       All user topics reject writes.
