@@ -34,12 +34,9 @@ _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
 _PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
-_GROWTH_CHART = _DOCS / "images" / "growth.png"
 _SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
-_HISTORY_RESULTS = _PACKAGE / "results" / "history.json"  # It is newer than the published run.
-_GROWTH_RESULTS = _PACKAGE / "results" / "0.5.0.json"
 _SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
 _TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
@@ -179,7 +176,12 @@ def report(file: Path, names: Sequence[str], baseline: Path | None, targets: boo
 @click.argument("image", type=click.Path(dir_okay=False, path_type=Path))
 def plot_growth(file: Path, image: Path) -> None:
     """Draw the results of the workloads 'growth-*' in FILE to the PNG file IMAGE."""
-    _draw_growth_chart(Results.load(file), image)
+    from benchmarks.chart import draw_growth_chart  # Importing Matplotlib is slow.
+
+    try:
+        draw_growth_chart(Results.load(file), image)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
 
 
 @main.command()
@@ -207,13 +209,11 @@ def publish() -> None:
         for page in _PAGES:
             page.write_text(_TABLE.sub(functools.partial(replace, set()), page.read_text()))
     published = Results.load(_PUBLISHED_RESULTS)
-    figures = Results.load(_HISTORY_RESULTS).figures | published.figures
-    summary = format_summary(Results(published.environment, figures), _metrics())
+    summary = format_summary(published, _metrics())
     _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
     _draw_chart(published, (), _CHART)
-    _draw_growth_chart(Results.load(_GROWTH_RESULTS), _GROWTH_CHART)
     draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
-    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _GROWTH_CHART, _SCALE_OUT_CHART))
+    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _SCALE_OUT_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")
 
 
@@ -226,15 +226,6 @@ def _draw_chart(results: Results, names: Sequence[str], path: Path) -> None:
 
     try:
         draw_chart(results, _metrics(names), path)
-    except ValueError as error:
-        raise click.ClickException(str(error)) from None
-
-
-def _draw_growth_chart(results: Results, path: Path) -> None:
-    from benchmarks.chart import draw_growth_chart  # Importing Matplotlib is slow.
-
-    try:
-        draw_growth_chart(results, path)
     except ValueError as error:
         raise click.ClickException(str(error)) from None
 

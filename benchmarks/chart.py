@@ -28,13 +28,10 @@ class _Bar:
     """One metric. `advantages` has one value per round, and a value above 1 means that rayqueue did better."""
 
     label: str
+    advantage: float
     advantages: list[float]
     ours: str
     theirs: str
-
-    @property
-    def advantage(self) -> float:
-        return statistics.median(self.advantages)
 
 
 def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
@@ -113,9 +110,9 @@ def draw_chart(results: Results, metrics: Sequence[Metric], path: Path) -> None:
 
 
 def _bar(metric: Metric, figure: Figure) -> _Bar:
-    advantages = [ratio if metric.higher_is_better else 1 / ratio for ratio in figure.ratios]
-    ours, theirs = figure.median, statistics.median(figure.peer_values)
-    return _Bar(str(metric.chart_label), advantages, _quantity(ours, metric.unit), _quantity(theirs, metric.unit))
+    advantages = [metric.advantage(ratio) for ratio in figure.ratios]
+    ours, theirs = _quantity(figure.median, metric.unit), _quantity(figure.peer_median, metric.unit)
+    return _Bar(str(metric.chart_label), metric.advantage(figure.ratio), advantages, ours, theirs)
 
 
 def _quantity(value: float, unit: str) -> str:

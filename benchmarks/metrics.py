@@ -27,11 +27,14 @@ class Metric:
     chart_label: str | None = None
 
     def is_met(self, figure: Figure) -> bool | None:
-        """Returns whether the median meets the target, or None if there is no target or the required peer is absent."""
+        """Returns whether the ratio meets the target, or None if there is no target or the required peer is absent."""
         if self.target_ratio is None or not figure.ratios:
             return None
-        ratio = statistics.median(figure.ratios)
-        return ratio >= self.target_ratio if self.higher_is_better else ratio <= self.target_ratio
+        return self.advantage(figure.ratio) >= self.advantage(self.target_ratio)
+
+    def advantage(self, ratio: float) -> float:
+        """Converts a ratio to the peer into a factor that is above 1 if rayqueue is better."""
+        return ratio if self.higher_is_better else 1 / ratio
 
 
 @dataclass(frozen=True)
@@ -53,6 +56,15 @@ class Figure:
     @property
     def median(self) -> float:
         return statistics.median(self.values)
+
+    @property
+    def peer_median(self) -> float:
+        return statistics.median(self.peer_values)
+
+    @property
+    def ratio(self) -> float:
+        """rayqueue's median divided by the peer's. Unlike the median of `ratios`, it follows from a row's figures."""
+        return self.median / self.peer_median
 
     @property
     def ratios(self) -> list[float]:

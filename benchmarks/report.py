@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Sequence
 
 from benchmarks.metrics import Figure, Metric
@@ -80,10 +79,10 @@ def format_number(value: float) -> str:
 def _row(metric: Metric, figure: Figure) -> list[str]:
     peer = ratio = ""
     if figure.ratios:
-        peer = format_number(statistics.median(figure.peer_values))
+        peer = format_number(figure.peer_median)
         if figure.peer != KAFKA:
             peer += f" ({figure.peer})"
-        ratio = format_number(statistics.median(figure.ratios))
+        ratio = format_number(figure.ratio)
     spread = figure.ratios or figure.values
     return [
         metric.title,
@@ -104,7 +103,7 @@ def _baseline_cell(metric: Metric, figure: Figure, earlier: Figure | None) -> st
     if earlier is None:
         return ""
     if figure.ratios and earlier.ratios:
-        now, then = statistics.median(figure.ratios), statistics.median(earlier.ratios)
+        now, then = figure.ratio, earlier.ratio
         text = f"ratio {format_number(then)}"
     else:
         now, then = figure.median, earlier.median

@@ -1,79 +1,115 @@
-"""Formats the short comparison with Kafka that the README shows."""
+"""Formats the short comparison that the README shows."""
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
+from benchmarks.systems.base import KAFKA, RAYQUEUE
 
-# The sections of the table. Each has the keys of its metrics, with labels that need no knowledge of the benchmarks.
-SECTIONS = {
-    "Single events": {
-        "row_latency_10": "End-to-end latency",
-        "rows_rate": "Write in a loop, batched",
-        "events_10_dicts": "Read as dicts",
-        "events_10_dicts_to_msgspec": "The same if Kafka uses msgspec",
-        "events_10_ray_data": "Read with Ray Data",
-        "history_disk": "Size on disk, 2 million",
-    },
-    "Tables": {
-        "batches_in_rf1": "Write",
-        "growth_partitions_12_rate": "Write by key",
-        "batches_out_streamed": "Read",
-        "ray_data_read": "Ray Data, from large batches",
-        "batches_disk": "Size on disk",
-    },
-    "Kafka's client": {
-        "kafka_events_in": "Write JSON",
-        "kafka_events_out": "Read JSON",
-        "kafka_zstd_out_cpu": "Server CPU to read with zstd",
-        "failover_killed_kafka_client": "Pause after a leader is killed",
-    },
+
+class Row(NamedTuple):
+    """A row of the table. It shows the variant of its workload in which rayqueue does worst.
+
+    Attributes:
+        label: A description that needs no knowledge of the benchmarks. The variant's name replaces `{}`.
+        variants: The name of each variant, by the key of its metric.
+        peer: The system that the row compares with.
+    """
+
+    label: str
+    variants: Mapping[str, str]
+    peer: str = KAFKA
+
+
+def _by_columns(key: str) -> dict[str, str]:
+    return {key.format(columns): f"{columns} columns" for columns in (10, 100)}
+
+
+def _by_items(suffix: str) -> dict[str, str]:
+    return {f"queue_items{suffix}": "One item", f"queue_batches{suffix}": "100 items"}
+
+
+_KAFKA_CLIENT_RATES = {
+    "kafka_events_in": "write",
+    "kafka_events_out": "read",
+    "kafka_zstd_in": "write with zstd",
+    "kafka_zstd_out": "read with zstd",
+    "share_kafka_client": "share group",
 }
-# The keys of the metrics that use a Kafka client with both systems have these prefixes.
-KAFKA_CLIENT_PREFIXES = ("kafka_", "share_kafka_client")
-# The rounds of a run differ by more than this factor, so a smaller difference has no winner.
+_FAULTS = {
+    "failover_killed": "killed",
+    "failover_killed_kafka_client": "killed",
+    "failover_frozen": "frozen",
+}
+
+SECTIONS = {
+    "Single events": [
+        Row("Latency, {}", _by_columns("row_latency_{}")),
+        Row("Write in a loop, batched", {"rows_rate": ""}),
+        Row("The same against msgspec", {"rows_rate_to_msgspec": ""}),
+        Row("Read dicts, {}", _by_columns("events_{}_dicts")),
+        Row("Against msgspec, {}", _by_columns("events_{}_dicts_to_msgspec")),
+        Row("Read with Ray Data", {"events_10_ray_data": ""}),
+        Row("Disk, 2 million {}", {"history_disk": "flights", "history_random_disk": "with random ids"}),
+    ],
+    "Tables": [
+        Row("Write, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),
+        Row(
+            "Write by key, {}", {f"growth_partitions_{size}_rate": f"{size} partitions" for size in (12, 48, 192, 768)}
+        ),
+        Row("Read", {"batches_out_streamed": ""}),
+        Row("Read with Ray Data", {"ray_data_read": ""}),
+        Row("Disk", {"batches_disk": ""}),
+    ],
+    "Consumer": [Row("Memory, 100 partitions", {"backlog_memory_100": ""})],
+    "Failover": [Row("Pause for a {} leader", _FAULTS)],
+    "Kafka's client": [
+        Row("Write JSON", {"kafka_events_in": ""}),
+        Row("Read JSON", {"kafka_events_out": ""}),
+        Row("Worst rate: {}", _KAFKA_CLIENT_RATES),
+        Row("Server CPU to read with zstd", {"kafka_zstd_out_cpu": ""}),
+    ],
+    "Queue": [
+        Row("{}, against `ray.util.queue`", _by_items(""), "`ray.util.queue`"),
+        Row("{}, against Redis", _by_items("_redis"), "Redis"),
+    ],
+}
+
+# Two runs differ by more than this factor, so a smaller difference has no winner.
 SMALLEST_DIFFERENCE = 1.1
+# Below this factor, a system wins only if it has won every round. Above it, a lost round counts as an outlier.
+CLEAR_DIFFERENCE = 1.5
 
 
 def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
-    """Returns a Markdown table with the `SECTIONS`, and with the worst rate of a Kafka client as its last row.
-
-    The results must come from a default run with Kafka.
-    """
-    by_key = {metric.key: metric for metric in metrics if metric.key in results.figures}
-    worst = _worst_kafka_client_rate(results, list(by_key.values()))
-    rows = []
-    for section, labels in SECTIONS.items():
-        for index, (key, label) in enumerate(labels.items()):
-            rows.append(("" if index else f"**{section}**", label, key))
-    rows.append(("", f"Worst rate ({worst.title})", worst.key))
-
-    lines = ["| | Workload | Unit | rayqueue | Kafka | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
-    for section, label, key in rows:
-        metric = by_key[key]
-        figure = results.figures[key]
-        ours = format_number(figure.median)
-        theirs = format_number(statistics.median(figure.peer_values))
-        lines.append(f"| {section} | {label} | {metric.unit} | {ours} | {theirs} | {_name_winner(metric, figure)} |")
+    """Returns a Markdown table with the `SECTIONS`. The results must come from a default run with Kafka and Redis."""
+    by_key = {metric.key: metric for metric in metrics}
+    lines = ["| | Workload | Unit | rayqueue | Peer | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
+    for section, rows in SECTIONS.items():
+        for index, row in enumerate(rows):
+            key = min(row.variants, key=lambda key: by_key[key].advantage(results.figures[key].ratio))
+            metric, figure = by_key[key], results.figures[key]
+            cells = (
+                row.label.format(row.variants[key]),
+                metric.unit,
+                format_number(figure.median),
+                format_number(figure.peer_median),
+                name_winner(metric, figure, row.peer),
+            )
+            heading = "" if index else f" **{section}**"
+            lines.append(f"|{heading} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def _worst_kafka_client_rate(results: Results, metrics: Sequence[Metric]) -> Metric:
-    rates = [metric for metric in metrics if metric.higher_is_better and metric.key.startswith(KAFKA_CLIENT_PREFIXES)]
-    return min(rates, key=lambda metric: statistics.median(results.figures[metric.key].ratios))
-
-
-def _name_winner(metric: Metric, figure: Figure) -> str:
-    ratio = statistics.median(figure.ratios)
-    factor = max(ratio, 1 / ratio)
-    if factor < SMALLEST_DIFFERENCE:
+def name_winner(metric: Metric, figure: Figure, peer: str) -> str:
+    """Returns the better system with the ratio of the two figures, such as "Kafka, 1.6 times", or "About equal"."""
+    advantage = metric.advantage(figure.ratio)
+    factor = max(advantage, 1 / advantage)
+    rounds_disagree = min(figure.ratios) < 1 < max(figure.ratios)
+    if factor < (CLEAR_DIFFERENCE if rounds_disagree else SMALLEST_DIFFERENCE):
         return "About equal"
-    winner = "rayqueue" if (ratio > 1) == metric.higher_is_better else "Kafka"
-    verdict = f"{winner}, {float(f'{factor:.2g}'):g} times"
-    if min(figure.ratios) < 1 < max(figure.ratios):
-        return f"{verdict}, not always"
-    return verdict
+    return f"{RAYQUEUE if advantage > 1 else peer}, {float(f'{factor:.2g}'):g} times"

@@ -9,12 +9,32 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.metrics import Figure, Metric
+from benchmarks.summary import name_winner
+
+RATE = Metric("rate", "A rate", "records/s", higher_is_better=True)
+SIZE = Metric("size", "A size", "bytes")
+
 
 def benchmarks(*arguments: object) -> str:
     command = [sys.executable, "-m", "benchmarks", *map(str, arguments)]
     result = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return result.stdout
+
+
+@pytest.mark.parametrize(
+    ("metric", "ours", "theirs", "verdict"),
+    [
+        (RATE, [20, 40, 90], [10, 10, 80], "rayqueue, 4 times"),  # The median of the rounds' ratios would be 2.
+        (SIZE, [12, 12, 12], [10], "Kafka, 1.2 times"),
+        (RATE, [105, 105, 105], [100, 100, 100], "About equal"),
+        (RATE, [13, 13, 9], [10, 10, 10], "About equal"),
+        (RATE, [5, 5, 11], [10, 10, 10], "Kafka, 2 times"),
+    ],
+)
+def test_verdict_follows_from_the_two_figures_of_its_row(metric, ours, theirs, verdict) -> None:
+    assert name_winner(metric, Figure(ours, "Kafka", theirs), "Kafka") == verdict
 
 
 @pytest.mark.slow

@@ -69,6 +69,7 @@ WORKLOADS: list[Workload] = [
     single_events.NARROW,
     single_events.WIDE,
     single_events.TRANSACTIONS,
+    single_events.TIERING,
     history.WORKLOAD,
     backlog.WORKLOAD,
     backlog.LOOP,
@@ -126,25 +127,23 @@ DEFAULT_WORKLOADS: list[Workload] = [
     history.WORKLOAD,
     backlog.WORKLOAD,
     backlog.LOOP,
+    batches.CONSUME,
+    # The other rows of the README, with all their variants
     single_writes.LATENCY,
-    single_writes.CPU,
     typed_rows.AGAINST_JSON,
     batches.BURST_RF1,
-    batches.CONSUME,
+    batches.BURST_RF3,
     growth.PARTITIONS,
-    # The other rows of the README. It names the worst rate of a Kafka client, which is usually one of the last two.
     ray_data.WORKLOAD,
     failover.WORKLOAD,
     kafka_services.EVENTS,
     kafka_services.ZSTD,
     share_groups.WORKLOAD,
+    queues.THROUGHPUT,
     # The other comparisons that a user makes first
-    single_events.TRANSACTIONS,
     records.PRODUCE,
     records.CONSUME,
     latency.RF1_1K,
     latency.RF3,
-    batches.BURST_RF3,
-    queues.THROUGHPUT,
 ]
 """The workloads of a run without names. Together they must take less than 45 minutes on two cores."""

@@ -25,7 +25,7 @@ from benchmarks.session import Session
 from benchmarks.systems.base import KAFKA, System
 from benchmarks.systems.kafka_clients import KafkaClients
 from benchmarks.workloads.base import Workload
-from benchmarks.workloads.records import CONSUMER_TUNINGS, open_producer
+from benchmarks.workloads.records import open_producer
 from benchmarks.workloads.single_events import TIMEOUT_S, History
 
 MEMORY = Metric("backlog_memory_100", "Consumer's memory for a backlog of 100 partitions", "MiB", target_ratio=1.5)
@@ -104,9 +104,8 @@ def _read(read: Reader, clients: Any, topic: str, partitions: int, events: int) 
     """Reads the `events` of each partition with a new consumer, and checks their ids."""
     library: Any
     if isinstance(clients, KafkaClients):
-        # These settings only shorten librdkafka's pauses. The sizes of its fetches and its queue are the defaults.
-        settings = {"group.id": "unused", "enable.auto.commit": False, **CONSUMER_TUNINGS[KAFKA][-1]}
-        library, config = confluent_kafka, clients.config(settings)
+        # Both consumers have their default settings. Those that make librdkafka faster also raise its memory.
+        library, config = confluent_kafka, clients.config({"group.id": "unused", "enable.auto.commit": False})
     else:
         library, config = rayqueue, {**clients.connection, "mapped.reads": False}
     with contextlib.closing(library.Consumer(config)) as consumer:

@@ -478,7 +478,12 @@ def _compare_tiering(session: Session, singles: Topic) -> dict[Metric, Figure]:
 def run_narrow(session: Session) -> dict[Metric, Figure]:
     with _written(session, History(10, int(session.scaled(NARROW_EVENTS)))) as topics:
         figures = _compare_consumers(session, topics, NARROW_METRICS, includes_stage=True)
-        return figures | _compare_ray_data(session, topics) | _compare_tiering(session, topics.typed)
+        return figures | _compare_ray_data(session, topics)
+
+
+def run_tiering(session: Session) -> dict[Metric, Figure]:
+    with _written(session, History(10, int(session.scaled(NARROW_EVENTS)))) as topics:
+        return _compare_tiering(session, topics.typed)
 
 
 def run_wide(session: Session) -> dict[Metric, Figure]:
@@ -491,6 +496,7 @@ def run_transactions(session: Session) -> dict[Metric, Figure]:
         return _compare_consumers(session, topics, TRANSACTION_METRICS)
 
 
-NARROW = Workload("events-10", [*NARROW_METRICS, STAGE_RATE, RAY_DATA_RATE, TIERING_CPU], run_narrow)
+NARROW = Workload("events-10", [*NARROW_METRICS, STAGE_RATE, RAY_DATA_RATE], run_narrow)
+TIERING = Workload("events-tiering", [TIERING_CPU], run_tiering)
 WIDE = Workload("events-100", WIDE_METRICS, run_wide)
 TRANSACTIONS = Workload("events-transactions", TRANSACTION_METRICS, run_transactions)

@@ -17,6 +17,7 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
+import msgspec
 import numpy as np
 
 from benchmarks.metrics import Figure, Metric
@@ -103,6 +104,19 @@ RATE = Metric(
     target_ratio=2.0,
     chart_label="produce() of typed rows in a loop",
 )
+RATE_TO_MSGSPEC = Metric(
+    "rows_rate_to_msgspec",
+    "`produce()` of a typed row, to msgspec and confluent-kafka, RF 1",
+    "rows/s",
+    higher_is_better=True,
+    chart_label="produce() of typed rows, to msgspec",
+)
+
+Encoder = Callable[[dict[str, Any]], str | bytes]
+
+
+def _dump_json(row: dict[str, Any]) -> str:
+    return json.dumps(row, default=datetime.isoformat)
 
 
 class Cost(NamedTuple):
@@ -114,12 +128,12 @@ class Cost(NamedTuple):
 
 @contextlib.contextmanager
 def _row_producer(
-    clients: Clients, topic: str, settings: Settings, row: dict[str, Any]
+    clients: Clients, topic: str, settings: Settings, row: dict[str, Any], encode: Encoder
 ) -> Iterator[Callable[[int], Cost]]:
-    """Yields a load that produces a row repeatedly. Kafka's producer receives it as JSON."""
+    """Yields a load that produces a row repeatedly. Kafka's producer receives it as the JSON that `encode` returns."""
 
     def produce_json(topic: str, row: dict[str, Any]) -> None:
-        value = json.dumps(row, default=datetime.isoformat)
+        value = encode(row)
         while True:
             try:
                 producer.produce(topic, value)
@@ -148,10 +162,12 @@ def _row_producer(
         yield send
 
 
-def _measure(session: Session, sample: Sample, system: System, settings: Settings, rows: int) -> Cost:
+def _measure(
+    session: Session, sample: Sample, system: System, settings: Settings, rows: int, encode: Encoder = _dump_json
+) -> Cost:
     with system.topic(config={"schema": sample.schema} if system.name == RAYQUEUE else {}) as topic:
         worker = session.worker(session.node_apart_from(system.leader_node(topic)))
-        with worker.prepare(_row_producer, system.clients, topic, settings, sample.row) as send:
+        with worker.prepare(_row_producer, system.clients, topic, settings, sample.row, encode) as send:
             session.prepare_page_cache(rows * _STORED_ROW_BYTES)
             cost: Cost = send(rows)
         system.check_message_count(topic, rows + 1)
@@ -175,10 +191,15 @@ def run_rate(session: Session) -> dict[Metric, Figure]:
     rows = int(session.scaled(3 * ROWS_PER_ROUND))
 
     def measure(system: System, settings: Settings) -> dict[Metric, float]:
-        return {RATE: _measure(session, SAMPLES["ordinary"], system, settings, rows).rows_per_second}
+        def rate(encode: Encoder) -> float:
+            return _measure(session, SAMPLES["ordinary"], system, settings, rows, encode).rows_per_second
+
+        if system.name == RAYQUEUE:  # Its producer takes the dict itself.
+            return dict.fromkeys((RATE, RATE_TO_MSGSPEC), rate(_dump_json))
+        return {RATE: rate(_dump_json), RATE_TO_MSGSPEC: rate(msgspec.json.encode)}
 
     return session.compare(session.systems(brokers=1), PRODUCER_TUNINGS, measure)
 
 
 TYPES = Workload("row-types", list(CPU_METRICS.values()), run_types)
-AGAINST_JSON = Workload("row-rate", [RATE], run_rate)
+AGAINST_JSON = Workload("row-rate", [RATE, RATE_TO_MSGSPEC], run_rate)

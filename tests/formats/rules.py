@@ -26,6 +26,7 @@ DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
     "0.6.0": "100a3248b0fbebe6605432498af2b7119f8db354e9638d7dde328d3c4bf6ccae",
+    "0.7.0": "470b37e53f040b99a9104e953e16ae393ed091091cdb0f5813f42a559dfbc3e4",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}

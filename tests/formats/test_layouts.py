@@ -46,8 +46,7 @@ def test_published_names_can_be_imported(releases):
 def test_every_stable_name_is_published(releases):
     """Otherwise no test would notice the removal of its entry."""
     moved = {f"{module}:{name}" for module, _, names in stable_names._MOVED for name in names}
-    # Release 0.6 pickles this class too, but its published layouts omit it. `test_previous_names` checks the name.
-    assert moved - {"rayqueue.aio:Producer"} <= rules.published_paths(releases)
+    assert moved <= rules.published_paths(releases)
 
 
 def test_no_further_api_key_is_shared():

@@ -50,9 +50,11 @@ SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
 SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
 SAMPLE_0_5 = Path(__file__).with_name("data-0.5")
 SAMPLE_0_6 = Path(__file__).with_name("data-0.6")
+SAMPLE_0_7 = Path(__file__).with_name("data-0.7")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
+SINGLE_EVENTS = [{"n": number} for number in range(60)]
 RECORDS = {
     "plain": [(0, b"k", b"first", HEADERS), (1, None, None, [])],
     "rides": [
@@ -71,7 +73,9 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
+@pytest.fixture(
+    params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name
+)
 def sample(request: pytest.FixtureRequest) -> Path:
     return request.param
 
@@ -308,7 +312,16 @@ class TestRelease06(TestRelease05):
         assert source.column() == [1, 22]
 
 
-@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
+class TestRelease07(TestRelease06):
+    sample = SAMPLE_0_7
+
+    def test_compressed_segments_have_their_records(self, env):
+        assert env.cluster.segment_files(0, "singles")[0].suffix == ".zst"
+        for mapped in (True, False):
+            assert values(env, "singles", mapped_reads=mapped) == SINGLE_EVENTS
+
+
+@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
 def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     instant = datetime.fromisoformat((request.param / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
@@ -320,7 +333,7 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
     assert values(env_from_older_instant, "deleted") == [b"rescued"]
 
 
-@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
 
@@ -331,6 +344,12 @@ def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
         assert contents(env_from_backup.read(topic)) == expected
     assert committed_offsets(env_from_backup, "copier") == [("numbers", 4)]
     assert_has_subject(env_from_backup)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7], indirect=True, ids=lambda path: path.name)
+def test_compressed_pieces_of_the_backup_are_restored(env_from_backup):
+    assert values(env_from_backup, "singles") == SINGLE_EVENTS
 
 
 @pytest.mark.slow
@@ -379,7 +398,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4)], ids=["data-0.6"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5)], ids=["data-0.6", "data-0.7"])
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -400,7 +419,7 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_6], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

@@ -80,6 +80,7 @@ CONFIG = {
     "remote.storage.uri": "s3://sample",
 }
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
+SINGLE_EVENTS = 60
 SENSOR_SCHEMA = {"type": "record", "name": "Sensor", "fields": [{"name": "id", "type": "int"}]}
 
 
@@ -283,6 +284,17 @@ class SampleWriter:
                 os.utime(path, (0, 0))
                 file_source(env, path.parent, "prices", name="importer").run_once()
 
+    def write_compressed_segments(self) -> None:
+        """Leaves single events in compressed segments. The backup compresses them too."""
+        self.admin.create_topic("singles", schema=pa.schema({"n": pa.int64()}), config={"segment.bytes": "16KiB"})
+        for number in range(SINGLE_EVENTS):
+            self.send("singles", {"n": number})
+
+        def closed_suffixes() -> set[str]:
+            return {path.suffix for path in self.cluster.segment_files(0, "singles")[:-1]}
+
+        wait_until(lambda: closed_suffixes() == {".zst"}, TIMEOUT, "the compression")
+
     def write_older_instant(self) -> None:
         """Leaves a topic that only an older instant of the backup has."""
         self.admin.create_topic("deleted")
@@ -342,6 +354,7 @@ def write() -> list[object]:
         writer.write_paused_stage()
         writer.write_documents()
         writer.write_replaced_file()
+        writer.write_compressed_segments()
         writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")

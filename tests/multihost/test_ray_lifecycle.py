@@ -12,7 +12,15 @@ from rayqueue.errors import ClusterNotRunning
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.deployment import builds
 from tests.multihost.hosts import TIMEOUT_S, Host, HostError, Network
-from tests.multihost.ray_cluster import BROKER_LABEL, DATA_DIR, SMALL_BROKERS, RayCluster, addresses, voter_addresses
+from tests.multihost.ray_cluster import (
+    BROKER_LABEL,
+    DATA_DIR,
+    SMALL_BROKERS,
+    RayCluster,
+    addresses,
+    broker_id,
+    voter_addresses,
+)
 from tests.multihost.traffic import continuous_traffic
 
 pytestmark = [pytest.mark.multihost, pytest.mark.timeout(900)]
@@ -120,15 +128,49 @@ def test_nodes_are_replaced_by_those_of_other_releases_under_load(network: Netwo
     cluster.wait_for(lambda status: "feature level" in " ".join(status.problems), "the rejection of the old image")
 
 
-def test_head_of_this_release_starts_brokers_on_nodes_of_the_previous_one(network: Network, tmp_path: Path) -> None:
+@pytest.mark.parametrize("head_is_old", [True, False], ids=["old head", "new head"])
+def test_cluster_works_while_some_nodes_have_the_previous_release(
+    network: Network, tmp_path: Path, head_is_old: bool
+) -> None:
+    """The head runs every command, so it sends its functions and its actors to nodes of both releases."""
+
+    def run_on_head(*command: str) -> None:
+        cluster.head.run("env", f"PYTHONPATH={head_path}", *command)
+
+    def wait_for_releases(*expected: str) -> None:
+        status = cluster.wait_until_healthy(brokers, voters=3)
+        releases = {broker.broker_id: broker.release for broker in status.brokers}
+        assert tuple(releases[broker_id(status, host)] for host in brokers) == expected
+        assert status.feature_level == builds.PREVIOUS_LEVEL
+
+    old, new = builds.PREVIOUS_RELEASE, rayqueue.__version__
+    previous = builds.previous_release(tmp_path / "previous")
+    previous.compile()
+    head_path = str(previous.directory) if head_is_old else ""
+    network.environment["PYTHONPATH"] = head_path
     cluster = RayCluster(network)
-    network.environment["PYTHONPATH"] = str(builds.previous_release(tmp_path / "previous").directory)
-    cluster.add_nodes(2, labels=BROKER_LABEL)
+    network.environment["PYTHONPATH"] = str(previous.directory)
+    brokers = cluster.add_nodes(3, labels=BROKER_LABEL)
     del network.environment["PYTHONPATH"]
-    for _ in range(2):
-        cluster.start_rayqueue(node_selector=BROKER_LABEL, min_nodes=2)
-        assert [broker.release for broker in cluster.status().brokers] == [builds.PREVIOUS_RELEASE] * 2
-        cluster.head.run("rayqueue", "shutdown")
+    run_on_head(*start_command(DATA_DIR, 3))
+    cluster.create_topic("events", partitions=3, replication_factor=3)
+    wait_for_releases(old, old, old)
+
+    with continuous_traffic(cluster.head, "events") as wait_for_progress:
+        reboot(cluster, brokers[0])
+        wait_for_releases(new, old, old)
+        wait_for_progress()
+        reboot(cluster, brokers[1])
+        wait_for_releases(new, new, old)
+    records = cluster.read("events")
+    with pytest.raises(HostError, match=old):
+        cluster.head.run("rayqueue", "upgrade", "--finalize")
+
+    # A start reads the metadata and the settings on nodes of both releases.
+    run_on_head("rayqueue", "shutdown")
+    run_on_head(*start_command(DATA_DIR, 3))
+    wait_for_releases(new, new, old)
+    assert cluster.read("events") == records
 
 
 def test_brokers_on_a_shared_file_system_return_to_one_node_each(network: Network, tmp_path: Path) -> None:

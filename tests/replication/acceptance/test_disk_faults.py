@@ -100,7 +100,8 @@ def test_full_disk_of_the_only_replica_raises_storage_error_until_there_is_space
 @pytest.mark.parametrize("action", ["retention", "delete_records"])
 def test_deleting_records_on_a_full_disk_frees_a_part_of_the_active_segment(start_cluster, action):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
-    topic = env.topic()
+    # A full disk also starts the compression, and a segment that is compressed first is never trimmed.
+    topic = env.topic(config={"segment.compression": "none"})
     env.fill_batches(topic, 20, size=1000)
     with env.cluster.full_disk(0):
         if action == "retention":
