@@ -281,15 +281,21 @@ def on_unclean_restart(state: ClusterState, partition: PartitionRecord, broker_i
 
 
 def on_restart_without_log(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
-    """Handles a replica whose files are missing. It leads only after its log has been compared with the others.
+    """Handles a replica whose files are missing.
 
-    If no other replica is known to be complete, all other replicas take part in the comparison. Those that are out of
-    sync may have the only copies of the older records.
+    If another replica is known to be complete, this one stops being a candidate. Otherwise it could replace a leader
+    that finds a corrupt batch while this replica copies the log, and that leader would delete all later records.
+
+    If no other replica is known to be complete, the logs of all replicas are compared. Those that are out of sync may
+    have the only copies of the older records.
     """
-    if broker_id in partition.candidates and {*partition.isr, *partition.elr} <= {broker_id}:
-        excluded = {*partition.candidates, *partition.suspect}
-        others = [replica for replica in partition.original_replicas if replica not in excluded]
-        partition = replace(partition, unclean=[*partition.unclean, *map(UncleanReplica, others)])
+    if broker_id not in partition.candidates:
+        return None
+    if {*partition.isr, *partition.elr} - {broker_id}:
+        return _replace_removed_leader(state, _remove_candidate(partition, broker_id))
+    excluded = {*partition.candidates, *partition.suspect}
+    others = [replica for replica in partition.original_replicas if replica not in excluded]
+    partition = replace(partition, unclean=[*partition.unclean, *map(UncleanReplica, others)])
     return on_unclean_restart(state, partition, broker_id)
 
 

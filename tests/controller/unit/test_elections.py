@@ -39,7 +39,7 @@ from rayqueue.server.controller.controller import (
     Stalled,
     Tick,
 )
-from rayqueue.server.controller.partitions import on_restart_without_log
+from rayqueue.server.controller.partitions import mark_suspect, on_restart_without_log
 from tests.controller.unit.harness import OK, TIMEOUTS, Cluster, Harness, create, spec
 from tests.simulation.framework import slow_but
 from tests.support.seeds import seeded_random
@@ -717,3 +717,12 @@ def test_replica_that_is_out_of_sync_is_compared_if_all_others_have_lost_their_l
         state.replay(on_restart_without_log(state, state.partition(b"id", 0), broker_id))
     result = state.partition(b"id", 0)
     assert result.awaits_log_ends and result.candidates == {0, 1, 2}
+
+
+def test_replica_without_a_log_does_not_replace_a_suspect_leader() -> None:
+    partition = PartitionRecord(b"id", 0, [0, 1], 0, isr=[0, 1], elr=[], leader=0, leader_epoch=0, partition_epoch=0)
+    state = ClusterState()
+    state.replay_all([TopicRecord("t", b"id", UNTYPED), partition])
+    state.replay(on_restart_without_log(state, state.partition(b"id", 0), 1))
+    result = mark_suspect(state, state.partition(b"id", 0), 0)
+    assert (result.leader, result.suspect, result.candidates) == (0, [0], {0})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -95,6 +96,24 @@ def test_corrupt_sole_leader_hands_over_once_another_replica_is_in_sync(start_cl
     wait_until(lambda: env.leader(topic) == other)
     env.move_leader(topic, victim)
     assert env.read_numbers(topic) == [*ALL, RECORDS]
+
+
+def test_corrupt_leader_keeps_its_records_if_the_other_replica_has_lost_its_disk(start_cluster):
+    """The leader finds the corrupt batch while the other replica copies the log."""
+    env = start_cluster(brokers=2)
+    topic = filled_topic(env, config={"min.insync.replicas": 2})
+    leader, (follower,) = env.leader(topic), env.followers(topic)
+    env.cluster.stop_replica(follower)
+    for name in ("partitions", "markers"):
+        shutil.rmtree(env.cluster.data_dir / str(follower) / name)
+    env.cluster.corrupt_record(leader, topic, offset=7)
+    stored = env.stored_bytes(leader, topic)
+
+    env.cluster.start_replica(follower)
+    wait_until(lambda: env.partition(topic).suspect or env.leader(topic) != leader)
+    assert env.leader(topic) == leader
+    wait_until(lambda: [text for text in env.admin.describe_health().problems if "salvage" in text])
+    assert env.stored_bytes(leader, topic) == stored
 
 
 def test_reassignment_keeps_a_replica_whose_records_the_new_one_cannot_copy(start_cluster):

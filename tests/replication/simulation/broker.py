@@ -413,7 +413,13 @@ class ReplicaProcess:
         function, broker = self.loop.executing, self._broker
         needs_lock = broker.checker.compacted or any(replica.damaged for replica in broker.replicas)
         if getattr(function, "__func__", None) is Log.flush and not needs_lock:
-            self._maybe_preempt(0.2)
+            # The compression takes that lock too, so it waits for the end of the flush.
+            context, blocked = self.manager.context, self.loop.blocked_executors
+            self.loop.blocked_executors = [context.compression_pool, context.urgent_compression_pool]
+            try:
+                self._maybe_preempt(0.2)
+            finally:
+                self.loop.blocked_executors = blocked
 
     def _check_invariants(self) -> None:
         for partition in self.partitions:

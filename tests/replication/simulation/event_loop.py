@@ -40,6 +40,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         alive: False after `kill`.
         paused: Whether the process is stopped.
         executing: The function that an executor is running, unless the loop has run since it started.
+        blocked_executors: The executors that start no function now, because their threads would wait for a lock.
         executor_delay_us: Returns the time that a function waits in an executor, or None while the executor hangs.
         after_step: Called after each iteration and each function of an executor.
     """
@@ -48,6 +49,7 @@ class EventLoop(asyncio.AbstractEventLoop):
         self.alive = True
         self.paused = False
         self.executing: Callable[..., Any] | None = None
+        self.blocked_executors: list[Any] = []
         self.executor_delay_us: Callable[[Any], int | None] = lambda executor: 0
         self.after_step: Callable[[], None] = lambda: None
         self._scheduler = scheduler
@@ -154,7 +156,7 @@ class EventLoop(asyncio.AbstractEventLoop):
                 self._scheduler.after(delay_us, self._execute, executor, *job)
 
     def _execute(self, executor: Any, future: asyncio.Future[Any], function: Callable[..., Any], args: Any) -> None:
-        if self.paused or not self.alive:
+        if self.paused or not self.alive or executor in self.blocked_executors:
             self._submit(executor, future, function, args)
             return
         if future.cancelled():
