@@ -50,9 +50,9 @@ SECTIONS = {
     "Single events": [
         Row("Latency, {}", _by_columns("row_latency_{}")),
         Row("Write in a loop, batched", {"rows_rate": ""}),
-        Row("The same against msgspec", {"rows_rate_to_msgspec": ""}),
+        Row("Write, if Kafka uses msgspec", {"rows_rate_to_msgspec": ""}),
         Row("Read dicts, {}", _by_columns("events_{}_dicts")),
-        Row("Against msgspec, {}", _by_columns("events_{}_dicts_to_msgspec")),
+        Row("Read, if Kafka uses msgspec, {}", _by_columns("events_{}_dicts_to_msgspec")),
         Row("Read with Ray Data", {"events_10_ray_data": ""}),
         Row("Disk, 2 million {}", {"history_disk": "flights", "history_random_disk": "with random ids"}),
     ],
@@ -81,17 +81,23 @@ SECTIONS = {
 
 # Two runs differ by more than this factor, so a smaller difference has no winner.
 SMALLEST_DIFFERENCE = 1.1
-# Below this factor, a system wins only if it has won every round. Above it, a lost round counts as an outlier.
-CLEAR_DIFFERENCE = 1.5
+# A winner may lose this share of the rounds, which is one of five.
+MAX_LOST_SHARE = 0.2
 
 
 def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
     """Returns a Markdown table with the `SECTIONS`. The results must come from a default run with Kafka and Redis."""
+
+    def rank(key: str) -> tuple[float, float]:
+        """Puts a clear loss before a larger one that is within the noise."""
+        metric, figure = by_key[key], results.figures[key]
+        return _clear_advantage(metric, figure), metric.advantage(figure.ratio)
+
     by_key = {metric.key: metric for metric in metrics}
-    lines = ["| | Workload | Unit | rayqueue | Peer | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
+    lines = ["| | Workload | Unit | rayqueue | Kafka or other | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
     for section, rows in SECTIONS.items():
         for index, row in enumerate(rows):
-            key = min(row.variants, key=lambda key: by_key[key].advantage(results.figures[key].ratio))
+            key = min(row.variants, key=rank)
             metric, figure = by_key[key], results.figures[key]
             cells = (
                 row.label.format(row.variants[key]),
@@ -107,9 +113,16 @@ def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
 
 def name_winner(metric: Metric, figure: Figure, peer: str) -> str:
     """Returns the better system with the ratio of the two figures, such as "Kafka, 1.6 times", or "About equal"."""
-    advantage = metric.advantage(figure.ratio)
-    factor = max(advantage, 1 / advantage)
-    rounds_disagree = min(figure.ratios) < 1 < max(figure.ratios)
-    if factor < (CLEAR_DIFFERENCE if rounds_disagree else SMALLEST_DIFFERENCE):
+    advantage = _clear_advantage(metric, figure)
+    if advantage == 1:
         return "About equal"
+    factor = max(advantage, 1 / advantage)
     return f"{RAYQUEUE if advantage > 1 else peer}, {float(f'{factor:.2g}'):g} times"
+
+
+def _clear_advantage(metric: Metric, figure: Figure) -> float:
+    """Returns rayqueue's advantage, or 1 if the difference is within the noise."""
+    contrary_rounds = sum((ratio > 1) != (figure.ratio > 1) for ratio in figure.ratios)
+    is_small = max(figure.ratio, 1 / figure.ratio) < SMALLEST_DIFFERENCE
+    is_inconsistent = contrary_rounds > MAX_LOST_SHARE * len(figure.ratios)
+    return 1.0 if is_small or is_inconsistent else metric.advantage(figure.ratio)

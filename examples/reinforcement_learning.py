@@ -90,7 +90,8 @@ class Learner:
     def run(self, home: Path, last_version: int) -> dict:
         """Trains from the latest checkpoint until the policy has a version, and returns the last checkpoint."""
         path = home / "checkpoint"
-        state = {"version": 0, "weights": np.zeros(4), "offsets": [0] * PARTITIONS, "rewards": [], "seen": []}
+        offsets = dict.fromkeys(range(PARTITIONS), 0)
+        state = {"version": 0, "weights": np.zeros(4), "offsets": offsets, "rewards": [], "stale": 0, "seen": []}
         state = pickle.loads(path.read_bytes()) if path.exists() else state
         with rayqueue.Consumer(cluster=CLUSTER) as consumer, rayqueue.Producer(cluster=CLUSTER) as producer:
 
@@ -99,7 +100,7 @@ class Learner:
                 producer.produce("policy", {"version": state["version"]})
 
             publish()
-            consumer.assign([TopicPartition("trajectories", *pair) for pair in enumerate(state["offsets"])])
+            consumer.assign([TopicPartition("trajectories", *pair) for pair in state["offsets"].items()])
             for batch in consumer.iter_batches(batch_size=BATCH_SIZE):
                 rows = batch.to_pylist()
                 fresh = [row for row in rows if state["version"] - row["version"] <= MAX_STALENESS]
@@ -107,7 +108,8 @@ class Learner:
                     state["weights"] = improve(state["weights"], fresh)
                     state["version"] += 1
                     state["rewards"].append(np.mean([row["reward"] for row in fresh]))
-                state["offsets"] = [consumer.position(partition) for partition in consumer.assignment()]
+                state["stale"] += len(rows) - len(fresh)
+                state["offsets"] = {one.partition: consumer.position(one) for one in consumer.assignment()}
                 state["seen"] += [(row["partition"], row["offset"]) for row in rows]  # Only the final check needs it.
                 save(path, state)
                 publish()
@@ -145,10 +147,12 @@ def main() -> None:
 
     rewards = [float(np.mean(part)) for part in np.array_split(state["rewards"], 6)]
     print("Mean reward:", " ".join(f"{reward:.0f}" for reward in rewards))
-    expected = [(partition, offset) for partition, end in enumerate(state["offsets"]) for offset in range(end)]
-    if sorted(state["seen"]) != expected or rewards[-1] < 1.5 * rewards[0]:
+    expected = [(partition, offset) for partition, end in state["offsets"].items() for offset in range(end)]
+    if sorted(state["seen"]) != expected or not rewards[-1] > 1.5 * rewards[0]:
         raise SystemExit("The learners have skipped or repeated a trajectory, or the reward has not risen.")
-    print(f"The learners have taken each of {len(expected):,} trajectories once.")
+    print(
+        f"The learners have taken each of {len(expected):,} trajectories once. {state['stale']:,} of them were stale."
+    )
 
 
 if __name__ == "__main__":

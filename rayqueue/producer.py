@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import operator
 import time
 import warnings
 from abc import ABC, abstractmethod
@@ -14,7 +13,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
-from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.exports import open_stream
@@ -280,7 +278,7 @@ class BaseProducer(ABC, Generic[DriverT]):
         return True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.call, (by_stable_name(type(self)), self._settings)
+        return type(self), (self._settings,)
 
     def __repr__(self) -> str:
         state = "" if self._core.sender.error is None else "closed, "

@@ -29,8 +29,8 @@ def benchmarks(*arguments: object) -> str:
         (RATE, [20, 40, 90], [10, 10, 80], "rayqueue, 4 times"),  # The median of the rounds' ratios would be 2.
         (SIZE, [12, 12, 12], [10], "Kafka, 1.2 times"),
         (RATE, [105, 105, 105], [100, 100, 100], "About equal"),
-        (RATE, [13, 13, 9], [10, 10, 10], "About equal"),
-        (RATE, [5, 5, 11], [10, 10, 10], "Kafka, 2 times"),
+        (RATE, [13, 13, 13, 9, 9], [10] * 5, "About equal"),
+        (RATE, [8, 8, 8, 8, 11], [10] * 5, "Kafka, 1.2 times"),
     ],
 )
 def test_verdict_follows_from_the_two_figures_of_its_row(metric, ours, theirs, verdict) -> None:

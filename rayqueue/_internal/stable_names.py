@@ -30,8 +30,6 @@ from typing import Any
 
 # Each entry contains the module of the stable names, the present module, and the names of the classes.
 _MOVED = [
-    ("rayqueue.aio", "rayqueue.aio.admin", ["AdminClient"]),
-    ("rayqueue.aio", "rayqueue.aio.producer", ["Producer"]),
     ("rayqueue.client.share.async_queue", "rayqueue.aio.queue", ["Queue"]),
     ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle"]),
     (

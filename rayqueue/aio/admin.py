@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import operator
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.client.admin import (
     access,
     cluster,
@@ -104,7 +102,7 @@ class AdminClient:
         return f"aio.AdminClient({self._config.bootstrap_servers!r})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return operator.call, (by_stable_name(type(self)), self._settings)
+        return type(self), (self._settings,)
 
     async def __aenter__(self) -> AdminClient:
         return self

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import copy
 import importlib
 import json
 import pickle
@@ -122,6 +123,14 @@ def test_previous_release_unpickles_the_asyncio_clients(old: Build):
     clients = [kind(bootstrap_servers="192.0.2.1:9092") for kind in (aio.AdminClient, aio.Producer)]
     load = "import pickle, sys; print(*(type(one).__name__ for one in pickle.loads(bytes.fromhex(sys.argv[1]))))"
     assert old.python("-c", load, pickle.dumps(clients).hex()).split() == ["AdminClient", "Producer"]
+    assert [type(copy.copy(client)) for client in clients] == [aio.AdminClient, aio.Producer]
+
+
+def test_previous_release_unpickles_the_classes_of_the_asyncio_clients(old: Build):
+    """The pickle of an actor refers to each class that its methods use."""
+    classes = [aio.AdminClient, aio.Consumer, aio.Producer, aio.ShareConsumer, aio.Queue]
+    load = "import pickle, sys; print(*(one.__name__ for one in pickle.loads(bytes.fromhex(sys.argv[1]))))"
+    assert old.python("-c", load, pickle.dumps(classes).hex()).split() == [one.__name__ for one in classes]
 
 
 def test_checkout_imports_every_module_of_the_actors_of_the_previous_release(old: Build):
