@@ -74,8 +74,8 @@ class Rollout:
         """Plays episodes with the newest policy. It never waits long for the learner."""
         random, policy = np.random.default_rng(seed), TopicPartition("policy", 0)
         with rayqueue.Consumer(cluster=CLUSTER) as versions, rayqueue.Producer(cluster=CLUSTER) as producer:
-            end = versions.get_watermark_offsets(policy).high
-            versions.assign([TopicPartition("policy", 0, offset=max(0, end - 1))])
+            start, end = versions.get_watermark_offsets(policy)
+            versions.assign([TopicPartition("policy", 0, offset=max(start, end - 1))])
             version = versions.poll(timeout=None).value["version"]
             while True:
                 weights = pickle.loads((home / f"policy-{version}").read_bytes())
@@ -89,10 +89,13 @@ class Rollout:
 class Learner:
     def run(self, home: Path, last_version: int) -> dict:
         """Trains from the latest checkpoint until the policy has a version, and returns the last checkpoint."""
+        with rayqueue.AdminClient(cluster=CLUSTER) as admin:
+            topic = admin.describe_topic("trajectories")
         path = home / "checkpoint"
-        offsets = dict.fromkeys(range(PARTITIONS), 0)
-        state = {"version": 0, "weights": np.zeros(4), "offsets": offsets, "rewards": [], "stale": 0, "seen": []}
+        state = {"version": 0, "weights": np.zeros(4), "offsets": {}, "rewards": [], "stale": 0, "seen": []}
         state = pickle.loads(path.read_bytes()) if path.exists() else state
+        if state.setdefault("topic_id", topic.topic_id) != topic.topic_id:
+            raise RuntimeError("The topic was created again, so the offsets in the checkpoint refer to other records.")
         with rayqueue.Consumer(cluster=CLUSTER) as consumer, rayqueue.Producer(cluster=CLUSTER) as producer:
 
             def publish() -> None:
@@ -100,7 +103,8 @@ class Learner:
                 producer.produce("policy", {"version": state["version"]})
 
             publish()
-            consumer.assign([TopicPartition("trajectories", *pair) for pair in state["offsets"].items()])
+            offsets = dict.fromkeys(range(len(topic.partitions)), 0) | state["offsets"]
+            consumer.assign([TopicPartition("trajectories", *pair) for pair in offsets.items()])
             for batch in consumer.iter_batches(batch_size=BATCH_SIZE):
                 rows = batch.to_pylist()
                 fresh = [row for row in rows if state["version"] - row["version"] <= MAX_STALENESS]
@@ -141,15 +145,18 @@ def main() -> None:
     versions = parser.parse_args().versions
     with tempfile.TemporaryDirectory() as home, rayqueue.start(CLUSTER, brokers=1, data_dir=f"{home}/disks"):
         with rayqueue.AdminClient(cluster=CLUSTER) as admin:
-            admin.create_topic("trajectories", partitions=PARTITIONS, schema=TRAJECTORY)
+            # The checkpoint survives a power failure, so the records before its offsets must survive it too.
+            admin.create_topic("trajectories", PARTITIONS, schema=TRAJECTORY, config={"flush.messages": 1})
             admin.create_topic("policy", partitions=1, schema={"version": int})
         state = train(Path(home), versions)
 
-    rewards = [float(np.mean(part)) for part in np.array_split(state["rewards"], 6)]
+    rewards = [float(np.mean(part)) for part in np.array_split(state["rewards"], min(6, versions))]
     print("Mean reward:", " ".join(f"{reward:.0f}" for reward in rewards))
     expected = [(partition, offset) for partition, end in state["offsets"].items() for offset in range(end)]
-    if sorted(state["seen"]) != expected or not rewards[-1] > 1.5 * rewards[0]:
-        raise SystemExit("The learners have skipped or repeated a trajectory, or the reward has not risen.")
+    if sorted(state["seen"]) != expected:
+        raise SystemExit("The learners have skipped or repeated a trajectory.")
+    if rewards[-1] < 1.5 * rewards[0]:
+        raise SystemExit("The reward has not risen. Train for more versions.")
     print(
         f"The learners have taken each of {len(expected):,} trajectories once. {state['stale']:,} of them were stale."
     )
