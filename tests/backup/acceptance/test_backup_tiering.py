@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -93,7 +94,7 @@ def test_lost_object_is_reported_until_its_advice_is_followed(site: TieredSite, 
         elif lost == "manifests":
             cli(*re.search(r"'rayqueue (topic .*?)'", problem)[1].split())
         else:
-            away.rename(directory)
+            shutil.copytree(away, directory, dirs_exist_ok=True)  # The leader may have written the descriptor again.
         upload(old, 2)
         cli("backup", "create")
         wait_until(lambda: not reported(), TIMEOUT)

@@ -76,9 +76,12 @@ def test_leaders_that_respond_together_after_timeouts_share_the_limit(start_clus
             assert consumer.consume(500, timeout=0) == []
             return len({request.connection for request in acquiring()}) == BROKERS
 
-        with ExitStack() as disks:  # A leader responds only after its locks have been stored.
+        # A leader responds only after its locks have been flushed. A write that hangs would also stop the leaders that
+        # have not reported their records yet, and the consumer would never ask those.
+        env.admin.alter_topic_config("__share_group_state", {"flush.messages": 1})
+        with ExitStack() as disks:
             for broker in range(BROKERS):
-                disks.enter_context(env.cluster.hanging_disk(broker))
+                disks.enter_context(env.cluster.hanging_disk(broker, only_fsync=True))
             wait_until(has_asked_all_leaders, TIMEOUT, "a request to each leader")
             abandoned = len(acquiring())
             received.clear()
