@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -82,8 +81,11 @@ def test_lost_object_is_reported_until_its_advice_is_followed(site: TieredSite, 
     with site.run(is_lost=True) as old:
         cli = Cli(old.servers)
         create(old, TIERED, 0, 1)
-        old.admin.create_backup()
         directory = directory_of(old, TOPIC) / lost
+        if lost == "topic":  # The leader checks the descriptor at this interval, and writes a missing one again.
+            old.admin.alter_topic_config(TOPIC, {"remote.upload.interval.ms": 3_600_000})
+            wait_until(lambda: "3600000" in max(directory.glob("*.json")).read_text(), TIMEOUT, "the next descriptor")
+        old.admin.create_backup()
         away = directory.rename(site.root / "away")
         with pytest.raises(errors.CorruptRemoteObject, match=TOPIC):
             old.admin.create_backup()
@@ -94,7 +96,8 @@ def test_lost_object_is_reported_until_its_advice_is_followed(site: TieredSite, 
         elif lost == "manifests":
             cli(*re.search(r"'rayqueue (topic .*?)'", problem)[1].split())
         else:
-            shutil.copytree(away, directory, dirs_exist_ok=True)  # The leader may have written the descriptor again.
+            away.rename(directory)
+            old.admin.alter_topic_config(TOPIC, TIERED)
         upload(old, 2)
         cli("backup", "create")
         wait_until(lambda: not reported(), TIMEOUT)
