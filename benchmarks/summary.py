@@ -9,6 +9,8 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
 from benchmarks.systems.base import KAFKA, RAYQUEUE
+from benchmarks.workloads.growth import BY_PARTITIONS
+from benchmarks.workloads.single_writes import ROW_LATENCIES
 
 
 class Row(NamedTuple):
@@ -33,6 +35,7 @@ def _by_items(suffix: str) -> dict[str, str]:
     return {f"queue_items{suffix}": "One item", f"queue_batches{suffix}": "100 items"}
 
 
+_KEYED_RATES = {BY_PARTITIONS.metric("rate", size).key: f"{size} partitions" for size in BY_PARTITIONS.sizes}
 _KAFKA_CLIENT_RATES = {
     "kafka_events_in": "write",
     "kafka_events_out": "read",
@@ -48,7 +51,7 @@ _FAULTS = {
 
 SECTIONS = {
     "Single events": [
-        Row("Latency, {}", _by_columns("row_latency_{}")),
+        Row("Latency, {}", {metric.key: f"{columns} columns" for columns, metric in ROW_LATENCIES.items()}),
         Row("Write in a loop, batched", {"rows_rate": ""}),
         Row("Write, if Kafka uses msgspec", {"rows_rate_to_msgspec": ""}),
         Row("Read dicts, {}", _by_columns("events_{}_dicts")),
@@ -58,9 +61,7 @@ SECTIONS = {
     ],
     "Tables": [
         Row("Write, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),
-        Row(
-            "Write by key, {}", {f"growth_partitions_{size}_rate": f"{size} partitions" for size in (12, 48, 192, 768)}
-        ),
+        Row("Write by key, {}", _KEYED_RATES),
         Row("Read", {"batches_out_streamed": ""}),
         Row("Read with Ray Data", {"ray_data_read": ""}),
         Row("Disk", {"batches_disk": ""}),

@@ -235,13 +235,18 @@ class Topics(NamedTuple):
 
 
 @contextlib.contextmanager
-def _written(session: Session, history: History) -> Iterator[Topics]:
-    def write(system: System, config: Settings) -> Topic:
-        name = stack.enter_context(system.topic(PARTITIONS, config))
+def _written_topic(session: Session, history: History, system: System, config: Settings) -> Iterator[Topic]:
+    with system.topic(PARTITIONS, config) as name:
         session.log(f"  writing {history.events:,} events to {system.name}")
         writer = _write_transactions if history.is_transactional else _write_events
         session.worker(system.leader_node(name)).run(writer, system.kafka_clients, name, history, timeout=TIMEOUT_S)
-        return Topic(system, name, history)
+        yield Topic(system, name, history)
+
+
+@contextlib.contextmanager
+def _written(session: Session, history: History) -> Iterator[Topics]:
+    def write(system: System, config: Settings) -> Topic:
+        return stack.enter_context(_written_topic(session, history, system, config))
 
     ours, *peers = session.systems(brokers=1)
     with contextlib.ExitStack() as stack:
@@ -482,8 +487,9 @@ def run_narrow(session: Session) -> dict[Metric, Figure]:
 
 
 def run_tiering(session: Session) -> dict[Metric, Figure]:
-    with _written(session, History(10, int(session.scaled(NARROW_EVENTS)))) as topics:
-        return _compare_tiering(session, topics.typed)
+    history = History(10, int(session.scaled(NARROW_EVENTS)))
+    with _written_topic(session, history, session.rayqueue(brokers=1), history.typed_config) as topic:
+        return _compare_tiering(session, topic)
 
 
 def run_wide(session: Session) -> dict[Metric, Figure]:

@@ -114,9 +114,8 @@ RATE_TO_MSGSPEC = Metric(
 
 Encoder = Callable[[dict[str, Any]], str | bytes]
 
-
-def _dump_json(row: dict[str, Any]) -> str:
-    return json.dumps(row, default=datetime.isoformat)
+# With the argument `default`, `json.dumps` would construct this encoder again for each row.
+_dump_json: Encoder = json.JSONEncoder(default=datetime.isoformat).encode
 
 
 class Cost(NamedTuple):
