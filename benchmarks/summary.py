@@ -57,7 +57,7 @@ SECTIONS = {
         Row("Read dicts, {}", _by_columns("events_{}_dicts")),
         Row("Read, if Kafka uses msgspec, {}", _by_columns("events_{}_dicts_to_msgspec")),
         Row("Read with Ray Data", {"events_10_ray_data": ""}),
-        Row("Disk, 2 million {}", {"history_disk": "flights", "history_random_disk": "with random ids"}),
+        Row("Disk, 2 million events{}", {"history_disk": "", "history_random_disk": " with UUIDs"}),
     ],
     "Tables": [
         Row("Write, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),

@@ -10,15 +10,18 @@ from pathlib import Path
 import pytest
 
 from benchmarks.metrics import Figure, Metric
-from benchmarks.summary import name_winner
+from benchmarks.results import Results
+from benchmarks.summary import format_summary, name_winner
+from benchmarks.workloads import DEFAULT_WORKLOADS
 
+ROOT = Path(__file__).parents[1]
 RATE = Metric("rate", "A rate", "records/s", higher_is_better=True)
 SIZE = Metric("size", "A size", "bytes")
 
 
 def benchmarks(*arguments: object) -> str:
     command = [sys.executable, "-m", "benchmarks", *map(str, arguments)]
-    result = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return result.stdout
 
@@ -35,6 +38,14 @@ def benchmarks(*arguments: object) -> str:
 )
 def test_verdict_follows_from_the_two_figures_of_its_row(metric, ours, theirs, verdict) -> None:
     assert name_winner(metric, Figure(ours, "Kafka", theirs), "Kafka") == verdict
+
+
+def test_readme_shows_one_whole_run_of_the_default_workloads() -> None:
+    published = Results.load(ROOT / "benchmarks" / "results" / "published.json")
+    metrics = [metric for workload in DEFAULT_WORKLOADS for metric in workload.metrics]
+
+    assert set(published.figures) == {metric.key for metric in metrics}
+    assert format_summary(published, metrics) in (ROOT / "README.md").read_text()
 
 
 @pytest.mark.slow

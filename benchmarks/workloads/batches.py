@@ -35,7 +35,7 @@ def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
     return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 1.1)
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst")
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")

@@ -14,7 +14,7 @@ import contextlib
 import functools
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -59,20 +59,19 @@ MEASURES = {"cpu": ("CPU", "µs/row"), "packets": ("packets", "per 1,000 rows"),
 
 @dataclass(frozen=True)
 class Dimension:
-    """A property of the cluster that one workload varies. `rate_targets` has ratios to Kafka's rate, by size."""
+    """A property of the cluster that one workload varies. The main chart shows the rates of `charted_sizes`."""
 
     name: str
     sizes: tuple[int, ...]
-    rate_targets: Mapping[int, float] = field(default_factory=dict, hash=False)
+    charted_sizes: tuple[int, ...] = ()
 
     def metric(self, measure: str, size: int) -> Metric:
         title, unit = MEASURES[measure]
         key = f"growth_{self.name}_{size}_{measure}"
         title = f"Growth, {self.name} = {size}: {title}"
         if measure == "rate":
-            target = self.rate_targets.get(size)
-            label = None if target is None else f"Keyed tables in, {size} {self.name}"
-            return Metric(key, title, unit, higher_is_better=True, target_ratio=target, chart_label=label)
+            label = f"Keyed tables in, {size} {self.name}" if size in self.charted_sizes else None
+            return Metric(key, title, unit, higher_is_better=True, chart_label=label)
         return Metric(key, title, unit)
 
     def metrics(self) -> list[Metric]:
@@ -91,7 +90,7 @@ class Dimension:
         return figures
 
 
-BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), rate_targets={12: 0.9, 768: 0.5})
+BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), charted_sizes=(12, 768))
 BY_BROKERS = Dimension("brokers", (3, 6, 12))
 BY_PRODUCERS = Dimension("producers", (1, 2, 4, 8))
 BY_WORKERS = Dimension("workers", (1, 2, 4, 8))
