@@ -97,6 +97,7 @@ def test_preview_shows_whether_a_change_keeps_the_held_records(env: Env) -> None
         assert affected.keeps_held_records == waits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("remedy", "loses_name"), [("delete", False), ("delete", True), ("alter-config", False)])
 def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: str, loses_name: bool) -> None:
     topic = env.topic(config=TIERED | {"retention.ms": 1})
@@ -113,6 +114,7 @@ def test_stopped_stage_that_holds_expired_files_is_a_problem(env: Env, remedy: s
     wait_until(lambda: "It holds" not in str(problems_of(stage)), TIMEOUT)
 
 
+@pytest.mark.slow
 def test_held_records_endanger_a_disk_with_their_compressed_size(start_cluster, monkeypatch) -> None:
     limit_disks(monkeypatch, 8 << 20)
     env = start_cluster(config=CONFIG)

@@ -95,6 +95,7 @@ def test_proxy_in_the_environment_is_used(
         CloudStore(f"{scheme}://bucket").read("key")
 
 
+@pytest.mark.slow
 def test_operations_of_the_backup_outlast_throttling_and_fail_when_denied(s3: S3Server, tmp_path: Path):
     with InProcessCluster(tmp_path / "old") as old, closing(Env(old)) as env:
         with s3.disturbed(DENIAL), pytest.raises(errors.ConfigError, match="AccessDenied"):

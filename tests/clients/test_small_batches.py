@@ -163,6 +163,7 @@ def test_no_python_code_runs_for_each_batch(shared_cluster, mapped_reads: bool):
     assert lines < 3 * batches  # Each fetch takes several hundred lines, and the first fetches are small.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])
 def test_compression_never_makes_a_small_batch_larger(shared_cluster, compression):
     def stored_size(value: bytes, compression: str) -> int:

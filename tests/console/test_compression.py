@@ -66,6 +66,7 @@ def test_every_view_has_the_sizes_of_compressed_segments(env: Monitored) -> None
     assert "Waiting" not in cli("topic", "describe", "events").stdout
 
 
+@pytest.mark.slow
 def test_failing_compression_is_reported_once_for_each_broker(env: Monitored, monkeypatch: pytest.MonkeyPatch) -> None:
     errors = {"clicks": errno.EDQUOT, "views": errno.EDQUOT, "orders": errno.EMFILE}
     write = FaultyDisk.write

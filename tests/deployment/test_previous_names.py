@@ -90,6 +90,7 @@ def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
                 yield from global_paths(function, module, is_stable)
 
 
+@pytest.mark.slow
 def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old: Build):
     files = Path(deployment.__file__).parent.glob("[!_]*.py")
     modules = [importlib.import_module(f"{deployment.__name__}.{file.stem}") for file in files]
@@ -119,6 +120,7 @@ def test_node_of_the_previous_release_runs_a_function_whose_module_has_moved(old
     assert nodes.call_on_node(Mock(), "", lambda number: number + 1, 1) == 2  # A nested function has no name there.
 
 
+@pytest.mark.slow
 def test_previous_release_unpickles_the_asyncio_clients(old: Build):
     clients = [kind(bootstrap_servers="192.0.2.1:9092") for kind in (aio.AdminClient, aio.Producer)]
     load = "import pickle, sys; print(*(type(one).__name__ for one in pickle.loads(bytes.fromhex(sys.argv[1]))))"
@@ -126,6 +128,7 @@ def test_previous_release_unpickles_the_asyncio_clients(old: Build):
     assert [type(copy.copy(client)) for client in clients] == [aio.AdminClient, aio.Producer]
 
 
+@pytest.mark.slow
 def test_previous_release_unpickles_the_classes_of_the_asyncio_clients(old: Build):
     """The pickle of an actor refers to each class that its methods use."""
     classes = [aio.AdminClient, aio.Consumer, aio.Producer, aio.ShareConsumer, aio.Queue]

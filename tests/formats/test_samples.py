@@ -369,6 +369,7 @@ def assert_has_subject(env: Env) -> None:
     assert [field["name"] for field in json.loads(env.admin.get_schema(2).text)["fields"]] == ["id", "name"]
 
 
+@pytest.mark.slow
 def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
     shutil.copytree(sample / "store", tmp_path / "store")
     config = {"offsets.topic.num.partitions": 1}
@@ -385,6 +386,7 @@ def env_without_indexes(sample: Path, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(sample, tmp_path / "sample", "*.index")
 
 
+@pytest.mark.slow
 def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
     for topic, expected in RECORDS.items():
         assert contents(env_without_indexes.read(topic)) == expected

@@ -80,6 +80,7 @@ def assert_other_user_can_write(env: SecureEnv) -> None:
         producer.produce(env.topic(), LARGE).result(TIMEOUT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [QuotaType.PRODUCE, QuotaType.REQUEST])
 @pytest.mark.parametrize("value", [LARGE, bytes(60_000)], ids=["large", "small"])
 @pytest.mark.parametrize("protocol", ["native", "kafka"])

@@ -71,6 +71,7 @@ def test_stages_in_a_cycle_pause_only_the_writers_outside_of_it(env: Env) -> Non
     assert IdleStage(env, env.topic(), topics[0]).room() == NO_ROOM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", ["reader runs", "reader is deleted"])
 def test_worker_writes_one_batch_that_exceeds_the_buffer_and_continues_by_itself(env: Env, remedy: str) -> None:
     source = env.topic(schema=NUMBERS)

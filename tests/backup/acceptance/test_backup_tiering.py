@@ -73,6 +73,7 @@ def in_table(env: Env, rows: int) -> list[int]:
 # Lost objects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["data", "manifests", "topic"])
 def test_lost_object_is_reported_until_its_advice_is_followed(site: TieredSite, lost: str) -> None:
     def reported() -> list[str]:
@@ -122,6 +123,7 @@ def test_stalled_backup_keeps_its_files_and_lets_the_uploads_continue(site: Tier
         assert new.read_numbers(TOPIC) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_previous_backup_keeps_its_files_too(site: TieredSite) -> None:
     with site.run(is_lost=True) as old:
         create(old, TIERED, 0)

@@ -211,6 +211,7 @@ def small_disk(directory: Path, capacity: int) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partitions", "is_compressed"), [(4, True), (2, False)], ids=["compressed pieces", "pieces of release 0.6"]
 )

@@ -100,6 +100,7 @@ def test_broker_that_waits_for_its_move_is_a_problem_and_an_obstacle(tmp_path: P
     assert "free-node" in status.problems[0] and "free-node" in status.obstacles[0]
 
 
+@pytest.mark.slow
 def test_broker_without_replicas_is_missed_until_it_has_restarted(tmp_path: Path) -> None:
     with InProcessCluster(tmp_path, brokers=2) as cluster, rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
         cluster.kill_broker(1)

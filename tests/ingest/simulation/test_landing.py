@@ -207,6 +207,7 @@ def test_hidden_files_that_look_like_data_are_counted(tmp_path, bucket, pattern,
         assert (paths(listing), sorted(listing.ignored)) == (selected, ignored)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("log", ["_delta_log/0.json", ".hoodie/hoodie.properties", "metadata/00001-af.metadata.json"])
 def test_table_is_refused(landing, tmp_path, bucket, log):
     for name in (f"t/{log}", "t/data/day=1/a.txt", "t2/a.txt"):

@@ -33,6 +33,7 @@ def failed_reader(env: Env, source: LocalSource, *paths: Path) -> str:
     return stage.group_id
 
 
+@pytest.mark.slow
 def test_advice_brings_a_database_behind_a_model_up_to_date(env: Env, tmp_path: Path) -> None:
     database: dict[str, bytes] = {}
     failing: set[str] = set()
@@ -78,6 +79,7 @@ def test_advice_brings_a_database_behind_a_model_up_to_date(env: Env, tmp_path: 
     assert source.run_once().records_out == 15 and not source.files()  # A new worker repeats no request.
 
 
+@pytest.mark.slow
 def test_each_document_goes_to_its_own_source_and_a_missing_one_keeps_its_record(
     env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

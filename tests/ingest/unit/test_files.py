@@ -178,6 +178,7 @@ def test_read_is_bound_to_the_listed_version(tmp_path: Path) -> None:
 # Rows and files that fail
 
 
+@pytest.mark.slow
 def test_retry_adds_only_the_repaired_rows_and_the_new_ones(env: Env, tmp_path: Path) -> None:
     write(tmp_path / "a.csv", csv([0, "one", 2, "3,3", 4]))
     source = numbers_source(env, tmp_path)
@@ -219,6 +220,7 @@ def test_retry_adds_rows_that_fit_after_a_change_of_the_topic(env: Env, tmp_path
     assert source.column() == [1, 3, 1000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows", "expected"), [("all", [1, 2, 7, 8, 9]), ("none", [1, 2])])
 def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Path, rows: Any, expected: Any) -> None:
     write(tmp_path / "a.csv", csv([1, 2]))
@@ -239,6 +241,7 @@ def test_user_chooses_if_the_committed_rows_have_changed(env: Env, tmp_path: Pat
     assert source.column() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.csv", "a.parquet"])
 def test_allow_overwrites_reads_only_a_replaced_file_again(env: Env, tmp_path: Path, name: str) -> None:
     def export(*numbers: int) -> None:

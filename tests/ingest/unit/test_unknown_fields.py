@@ -61,6 +61,7 @@ def test_null_field_gets_the_type_of_its_first_value(env: Env, tmp_path: Path) -
     assert source.rows()[-1] == row
 
 
+@pytest.mark.slow
 def test_keys_that_are_data_leave_room_for_a_repair(env: Env, tmp_path: Path) -> None:
     target = env.topic(schema=pa.schema({"cart": pa.struct({"sku": pa.int64()})}))
     source = file_source(env, tmp_path, target, add_columns=True)

@@ -112,6 +112,7 @@ def check_chain(seed: int) -> None:
     assert [len(stage.workers) for stage in chain.stages] == [stage.minimum for stage in chain.stages]
 
 
+@pytest.mark.slow
 def test_chain_takes_turns_on_its_gpus_and_frees_them(soak: int) -> None:
     for seed in range(10 * soak):
         check_chain(seed)

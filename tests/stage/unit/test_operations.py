@@ -149,6 +149,7 @@ def test_paused_stage_cannot_be_awaited_or_resumed_without_its_code(env: Env, mo
     assert handle.status().state == "paused"
 
 
+@pytest.mark.slow
 def test_commands_ask_first_and_take_several_names(env: Env) -> None:
     cli = Cli(env.servers)
     first, second = stored_stage(env), stored_stage(env)

@@ -160,6 +160,7 @@ def with_bad_row(batch: pa.Table, fields: dict[str, Any]) -> list[dict[str, Any]
     return [{"n": n, "key": b"k", **(fields if n == 2 else {})} for n in batch["n"].to_pylist()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("config", "fields"), REJECTED_ROWS)
 def test_result_that_a_changed_target_rejects_fails_only_its_record(env: Env, config: Any, fields: Any) -> None:
     spec = new_spec(env, with_bad_row, count=1, fn_args=(fields,), dead_letter_topic=env.topic())
