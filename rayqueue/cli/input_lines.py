@@ -19,7 +19,7 @@ MAX_LINE_BYTES = MAX_RECORD_BYTES
 READ_BYTES = 1 << 20
 
 # Matches the JSON text up to and including the next bracket that is not inside a string.
-_UP_TO_BRACKET = re.compile(rb'(?:[^"\[\]{}]++|"(?:[^"\\]++|\\.)*+")*+[\[\]{}]', re.DOTALL)
+_UP_TO_BRACKET = re.compile(rb'(?>[^"\[\]{}]++|"(?>[^"\\]++|\\.)*+")*+[\[\]{}]', re.DOTALL)
 # For each place between two objects, the punctuation that may follow and the place to which it leads.
 _NEXT_PLACE = {
     "outside of an array": {b"{": "outside of an array", b"[": "at the start of an array"},

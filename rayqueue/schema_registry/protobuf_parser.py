@@ -33,7 +33,7 @@ _CLOSING = {"{": "}", "[": "]"}
 _WORD = re.compile(r"[A-Za-z0-9_.+-]+")
 # The group is empty for a comment. A comment or a string without an end takes the rest, so no text is scanned twice.
 _TOKEN = re.compile(
-    rf"""//[^\n]*|/\*.*?\*/|(/\*.*|{_WORD.pattern}|"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|\S)""", re.DOTALL
+    rf"""//[^\n]*|/\*.*?\*/|(/\*.*|{_WORD.pattern}|"(?>[^"\\]|\\.)*+"?|'(?>[^'\\]|\\.)*+'?|\S)""", re.DOTALL
 )
 _ESCAPE = re.compile(
     rb"\\(?:([0-7]{1,3})|[xX]([0-9a-fA-F]{1,2})|((?:\\?u[0-9a-fA-F]{4})+|U[0-9a-fA-F]{8})|(.))", re.DOTALL

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rayqueue.schema_registry.protobuf_files import ProtobufFiles
 
 # A string, which is the group, or a comment. One without an end takes the rest, so no text is scanned twice.
-_STRING_OR_COMMENT = re.compile(r"""("(?:[^"\\]|\\.)*+"?)|//[^\n]*|/\*.*?(?:\*/|\Z)""", re.DOTALL)
+_STRING_OR_COMMENT = re.compile(r"""("(?>[^"\\]|\\.)*+"?)|//[^\n]*|/\*.*?(?:\*/|\Z)""", re.DOTALL)
 
 
 class SchemaType(enum.StrEnum):

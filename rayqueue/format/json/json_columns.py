@@ -903,7 +903,7 @@ class _Timestamp(_WithUnit):
         self._has_zone = self.type.tz is not None
         fraction = rf"(?:\.\d{{1,{self.digits}}})?" if self.digits else ""
         zone = r"(?:Z|[-+][01]\d:[0-5]\d)" if self._has_zone else ""
-        self._common_form = re.compile(rf"(?:(?:19|20)\d\d-\d\d-\d\dT[\d:]{{8}}{fraction}{zone}\n)*+", re.ASCII)
+        self._common_form = re.compile(rf"(?>(?:19|20)\d\d-\d\d-\d\dT[\d:]{{8}}{fraction}{zone}\n)*+", re.ASCII)
 
     def read_present(self, values: list[Any], classes: set[type], budget: _NullBudget) -> pa.Array:
         # Arrow parses the common form ten times faster. For other forms, its rules differ from those of `parse`.

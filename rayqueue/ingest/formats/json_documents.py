@@ -15,9 +15,9 @@ from rayqueue.ingest.formats.streams import MAX_ROW_BYTES, TruncatedFile, Unread
 # The start of a file from which `is_document` decides.
 HEAD_BYTES = 1 << 20
 
-_STRING = rb'"(?:[^"\\]++|\\.)*+"'
+_STRING = rb'"(?>[^"\\]++|\\.)*+"'
 _SPACE = re.compile(rb"[ \t\r\n]*+")
-_UP_TO_BRACKET = re.compile(rb'(?:[^"{}\[\]]++|%b)*+' % _STRING, re.DOTALL)
+_UP_TO_BRACKET = re.compile(rb'(?>[^"{}\[\]]++|%b)*+' % _STRING, re.DOTALL)
 # A number is complete only if something follows it.
 _SCALAR = re.compile(rb'%b|[^\s"{}\[\],:]++(?=.)' % _STRING, re.DOTALL)
 _ARRAY_OF_OBJECTS = re.compile(rb"\s*\[\s*[{\]]")

@@ -79,20 +79,21 @@ class CsvSplitter(LineSplitter):
         self._can_adjoin_quote[list(b"\r\n" + delimiter + (quote if double_quote else b""))] = True
 
         escaped = b"|%b." % re.escape(escape) if escape else b""
-        unquoted = rb"(?:[^\r\n%b]++%b)*+" % (re.escape(delimiter + escape), escaped)
+        unquoted = rb"(?>[^\r\n%b]++%b)*+" % (re.escape(delimiter + escape), escaped)
         field = unquoted
         regular_field = b".*"
         if quote:
             mark = re.escape(quote)
             doubled = b"|" + mark * 2 if double_quote else b""
-            quoted = b"%b(?:[^%b]++%b%b)*+%b" % (mark, re.escape(quote + escape), escaped, doubled, mark)
+            quoted = b"%b(?>[^%b]++%b%b)*+%b" % (mark, re.escape(quote + escape), escaped, doubled, mark)
             field = b"(?:%b|(?!%b))%b" % (quoted, mark, unquoted)
             first = b"(?:[^%b]%b)" % (re.escape(delimiter + quote + escape), escaped)
-            # Arrow has no possessive quantifiers, and does not need them.
-            regular_field = (b"(?:%b|%b%b|)" % (quoted, first, unquoted)).replace(b"]++", b"]").replace(b")*+", b")*")
+            regular_field = b"(?:%b|%b%b|)" % (quoted, first, unquoted)
+            # Arrow has neither possessive quantifiers nor atomic groups, and does not need them.
+            regular_field = regular_field.replace(b"]++", b"]").replace(b"*+", b"*").replace(b"(?>", b"(?:")
         self.regular_record = b"(?s)^%b(?:%b%b)*$" % (regular_field, re.escape(delimiter), regular_field)
         self.record = re.compile(
-            rb"(%b(?:%b%b)*+)(?:\r?\n|\r(?=[^\n]))" % (field, re.escape(delimiter), field), re.DOTALL
+            rb"(%b(?>%b%b)*+)(?:\r?\n|\r(?=[^\n]))" % (field, re.escape(delimiter), field), re.DOTALL
         )
 
     def split(self, text: bytes) -> tuple[Bounds, int]:

@@ -81,7 +81,7 @@ _PARAMETERS = frozenset(
     | {"aliases", "referenceFormat", "reference_format", "subject"}
 )
 # The JSON that clients send for an option that is not in use: null, false, "", [], or objects with only such values.
-_UNUSED = re.compile(rb'(?:[\s{},]|"\w+"\s*:|null|false|""|\[\s*\])*+')
+_UNUSED = re.compile(rb'(?>[\s{},]|"\w+"\s*:|null|false|""|\[\s*\])*+')
 
 
 # --- Bodies ---

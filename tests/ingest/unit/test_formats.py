@@ -232,6 +232,7 @@ def test_csv_options() -> None:
     window=st.sampled_from([1, 3, 8, 100]),
 )
 @example(text='5" disk,a\n"b\n",7"', quote='"', escape=False, double_quote=True, window=100)
+@example(text='a,"\nbcdef"\n', quote='"', escape=False, double_quote=True, window=3)
 def test_csv_is_split_as_pyarrow_splits_it(text: str, quote: Any, escape: Any, double_quote: bool, window: int) -> None:
     options = {"quote_char": quote, "escape_char": escape, "double_quote": double_quote}
     expected = []
