@@ -24,9 +24,12 @@ from tests.deployment.previous_client import RESULT_PREFIX
 
 ROOT = Path(__file__).parents[2]
 
-PREVIOUS_RELEASE = "0.6.0"
-PREVIOUS_COMMIT = "9c12de2bf1c5fbf75695ac620c05d43f641be571"
-PREVIOUS_LEVEL = 4
+PREVIOUS_RELEASE = "0.7.0"
+PREVIOUS_COMMIT = "b50f28f916d0d8db8e312400cc80a0885e994471"
+PREVIOUS_LEVEL = 5
+PREVIOUS_RPC_VERSION = 6
+# The checkout can still have the version of the previous release. A build with this version can be told from that one.
+CHECKOUT_RELEASE = "998.0.0"
 # The last release that supports a lower level. Its processes cannot run in one cluster with those of the checkout.
 OUTDATED_RELEASE = "0.5.0"
 OUTDATED_COMMIT = "8cba0a8b9630454c0c56e06f01e4d0dc1207ae40"
@@ -171,8 +174,11 @@ def copy_of_checkout(directory: Path, version: str = THIS_RELEASE.version) -> Bu
     return build
 
 
-def previous_release(directory: Path) -> Build:
-    return _from_history(directory, PREVIOUS_RELEASE, PREVIOUS_COMMIT)
+def previous_release(directory: Path, level: int = PREVIOUS_LEVEL) -> Build:
+    """Returns the previous release. With a lower `level`, it creates clusters like those that were not finalized."""
+    build = _from_history(directory, PREVIOUS_RELEASE, PREVIOUS_COMMIT)
+    build.replace("protocol/features.py", rf"max_level={PREVIOUS_LEVEL}", f"max_level={level}")
+    return build
 
 
 def outdated_release(directory: Path) -> Build:

@@ -24,13 +24,12 @@ class Client:
         self._consumers: dict[str, rayqueue.Consumer] = {}
 
     def start_cluster(self, data_dir: str, config: dict[str, Any]) -> str:
-        """Starts a cluster in this process. Returns its address, or the name of the error."""
-        try:
-            return self._cluster.enter_context(InProcessCluster(data_dir, config=config)).bootstrap_servers
-        except rayqueue.RayQueueError as error:
-            return type(error).__name__
+        """Starts a cluster in this process. Returns its address."""
+        return self._cluster.enter_context(InProcessCluster(data_dir, config=config)).bootstrap_servers
 
     def stop_cluster(self) -> None:
+        while self._consumers:
+            self._consumers.popitem()[1].close()
         self._cluster.close()
 
     def write_events(self, servers: str) -> None:

@@ -18,8 +18,7 @@ from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller.features import RaiseFeatureLevel
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.deployment import previous_client
-from tests.deployment.acceptance.test_data_directory import contents
-from tests.deployment.builds import PREVIOUS_LEVEL, RunningProgram, previous_release
+from tests.deployment.builds import RunningProgram, previous_release
 from tests.deployment.previous_client import EVENTS, TOPIC
 from tests.support.env import TIMEOUT, Env
 
@@ -36,11 +35,13 @@ def old(tmp_path_factory) -> Iterator[RunningProgram]:
 
 
 @pytest.fixture(scope="module")
-def old_data(old, tmp_path_factory) -> Path:
-    """The directory of a cluster of the previous release, with several closed segments of single events."""
+def old_data(tmp_path_factory) -> Path:
+    """A directory of the previous release at the lowest feature level, with closed segments of single events."""
     directory = tmp_path_factory.mktemp("data")
-    old.call("write_events", old.call("start_cluster", str(directory), {}))
-    old.call("stop_cluster")
+    build = previous_release(tmp_path_factory.mktemp("releases") / "lower", THIS_RELEASE.min_level)
+    with build.run(previous_client.__file__) as program:
+        program.call("write_events", program.call("start_cluster", str(directory), {}))
+        program.call("stop_cluster")
     return directory
 
 
@@ -73,28 +74,24 @@ def test_client_of_the_checkout_works_with_a_cluster_of_the_previous_release(old
     try:
         with rayqueue.AdminClient(servers) as admin:
             assert_rejects_new_setting(admin)
-            for topic in (TOPIC, None):
-                with pytest.raises(UnsupportedVersion):
-                    admin.preview_config_change(CHANGE, topic=topic)
             admin.alter_topic_config(TOPIC, {"retention.ms": "30d"})
-            assert NEW_SETTING not in admin.describe_topic_config(TOPIC)
+            assert admin.describe_topic_config(TOPIC)["retention.ms"].source == "topic"
             assert admin.describe_topic(TOPIC).records == EVENTS
     finally:
         old.call("stop_cluster")
 
 
-def test_new_setting_waits_until_the_upgrade_is_finalized(env, old):
+def test_new_setting_waits_until_the_upgrade_is_finalized(env):
     status = env.admin.describe_health()
-    assert (status.feature_level, "upgrade --finalize" in status.upgrade_advice) == (PREVIOUS_LEVEL, True)
+    assert (status.feature_level, "upgrade --finalize" in status.upgrade_advice) == (THIS_RELEASE.min_level, True)
     assert_rejects_new_setting(env.admin)
-    assert NEW_SETTING not in old.call("setting_names", env.servers)
 
     env.cluster.stop()
     with pytest.raises(UnsupportedVersion, match="rayqueue upgrade --finalize"):
         InProcessCluster(env.cluster.data_dir, config=CHANGE).start()
 
 
-def test_only_the_checkout_and_kafka_clients_see_the_new_setting(env, old):
+def test_all_clients_see_the_new_setting_after_the_upgrade_is_finalized(env, old):
     finalize(env)
     env.admin.alter_cluster_config({NEW_SETTING: "zstd"})
     kafka = KafkaAdmin({"bootstrap.servers": env.servers})
@@ -102,7 +99,7 @@ def test_only_the_checkout_and_kafka_clients_see_the_new_setting(env, old):
     resource = ConfigResource("topic", TOPIC, incremental_configs=[entry])
     kafka.incremental_alter_configs([resource])[resource].result(TIMEOUT)
 
-    assert NEW_SETTING not in old.call("setting_names", env.servers)
+    assert NEW_SETTING in old.call("setting_names", env.servers)
     old.call("admin", env.servers, "alter_topic_config", TOPIC, {"config": {"retention.ms": "30d"}})
     old.call("admin", env.servers, "alter_cluster_config", {"retention.ms": "30d"}, {})
 
@@ -112,25 +109,37 @@ def test_only_the_checkout_and_kafka_clients_see_the_new_setting(env, old):
     assert kafka.describe_configs([resource])[resource].result(TIMEOUT)[NEW_SETTING].value == "none"
 
 
-def test_previous_release_rejects_finalized_data_and_its_backup_but_reads_a_tiered_topic(env, old, tmp_path):
-    backup, store = {"backup.uri": str(tmp_path / "backup")}, str(tmp_path / "store")
-    finalize(env)
-    env.admin.alter_cluster_config(backup | {"remote.storage.uri": store})
-    env.admin.alter_topic_config(TOPIC, CHANGE | {"remote.storage.enable": True})
+@pytest.mark.parametrize("is_finalized", [False, True])
+def test_previous_release_opens_the_data_the_backup_and_a_tiered_topic_of_the_checkout(
+    env, old, tmp_path, is_finalized
+):
+    def check_records(data_dir: Path, config: dict[str, str], restores_topic: bool = False) -> None:
+        servers = old.call("start_cluster", str(data_dir), config)
+        try:
+            if restores_topic:
+                old.call("admin", servers, "restore_topic", TOPIC, {"read_only": True})
+            assert old.call("read", servers, "all", end) == list(range(end))
+        finally:
+            old.call("stop_cluster")
+
+    backup, store = {"backup.uri": str(tmp_path / "backup")}, {"remote.storage.uri": str(tmp_path / "store")}
+    end = EVENTS + EVENTS // 2
+    env.fill_batches(TOPIC, EVENTS // 2, start=EVENTS)
+    if is_finalized:
+        finalize(env)
+        wait_until(lambda: env.cluster.segment_files(0, TOPIC)[0].suffix == ".zst", TIMEOUT, "a compressed segment")
+    env.admin.alter_cluster_config(backup | store)
+    env.admin.alter_topic_config(TOPIC, {"remote.storage.enable": True})
     env.admin.create_backup()
     env.cluster.stop()
 
-    before = contents(env.cluster.data_dir), contents(tmp_path / "backup")
-    assert old.call("start_cluster", str(env.cluster.data_dir), {}) == "UnsupportedVersion"
-    assert old.call("start_cluster", str(tmp_path / "restored"), backup) == "UnsupportedVersion"
-    assert (contents(env.cluster.data_dir), contents(tmp_path / "backup")) == before
-
-    servers = old.call("start_cluster", str(tmp_path / "reader"), {"remote.storage.uri": store})
-    try:
-        old.call("admin", servers, "restore_topic", TOPIC, {"read_only": True})
-        assert old.call("read", servers, "tiered", EVENTS) == list(range(EVENTS))
-    finally:
-        old.call("stop_cluster")
+    check_records(tmp_path / "reader", store, restores_topic=True)
+    # The previous release continues the backup while it runs on the directory, so the checkout's one is put back.
+    saved = shutil.copytree(tmp_path / "backup", tmp_path / "saved")
+    check_records(env.cluster.data_dir, {})
+    shutil.rmtree(tmp_path / "backup")
+    saved.rename(tmp_path / "backup")
+    check_records(tmp_path / "restored", backup)
 
 
 def test_mapping_consumer_of_the_previous_release_skips_nothing_through_the_compression(env, old):

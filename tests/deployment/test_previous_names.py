@@ -25,7 +25,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from rayqueue.protocol.versions import OLDEST_VERSION
 from tests.controller.unit.harness import Harness
-from tests.deployment.builds import NEXT_SETTING, Build, previous_release
+from tests.deployment.builds import NEXT_SETTING, PREVIOUS_RPC_VERSION, Build, previous_release
 
 # The position of the function among the arguments of `run_on_node` and `call_on_node`.
 FUNCTION_ARGUMENT = 2
@@ -139,7 +139,7 @@ def test_previous_release_unpickles_the_classes_of_the_asyncio_clients(old: Buil
 def test_checkout_imports_every_module_of_the_actors_of_the_previous_release(old: Build):
     """A driver of the previous release sends these names to the nodes that already have the checkout."""
     names = old.python("-c", LIST_ACTORS).split()
-    assert "rayqueue.actors.coordinator_directory" in names
+    assert "rayqueue.actors.runtime.coordinator_directory" in names
     for name in names:
         assert importlib.import_module(name).__name__.rpartition(".")[2] == name.rpartition(".")[2]
     assert importlib.import_module("rayqueue.actors.cpus").usable_cpus is usable_cpus
@@ -155,6 +155,7 @@ def test_stages_of_the_previous_release_accept_the_settings_of_a_topic(old: Buil
     assert [topic.configs["segment.compression"] for topic in response.topics] == ["zstd", "none"]
     first, second = METADATA.decode_response(METADATA.encode(response, OLDEST_VERSION)).topics
     assert (second.configs, second.overrides) == (first.configs, [])
+    _, second = METADATA.decode_response(METADATA.encode(response, PREVIOUS_RPC_VERSION)).topics
     old.python("-c", PARSE, json.dumps(second.configs))
 
 

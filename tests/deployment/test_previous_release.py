@@ -22,6 +22,7 @@ from rayqueue.testing import wait_until
 from tests.deployment import application
 from tests.deployment.acceptance.test_data_directory import contents
 from tests.deployment.builds import (
+    CHECKOUT_RELEASE,
     PREVIOUS_LEVEL,
     Build,
     RunningProgram,
@@ -50,7 +51,6 @@ OLD_STAGE, NEW_STAGE = "old-stage", "new-stage"
 OLD_SOURCE, NEW_SOURCE = "old-source", "new-source"
 STAGES = (OLD_STAGE, OLD_SOURCE, NEW_STAGE, NEW_SOURCE)
 ROWS_PER_FILE = 10
-NEW_SETTING = "segment.compression"
 
 
 class Process(NamedTuple):
@@ -81,7 +81,7 @@ def old(tmp_path_factory) -> Build:
 
 @pytest.fixture(scope="module")
 def new(tmp_path_factory) -> Build:
-    build = copy_of_checkout(tmp_path_factory.mktemp("releases") / "new")
+    build = copy_of_checkout(tmp_path_factory.mktemp("releases") / "new", CHECKOUT_RELEASE)
     build.compile()
     return build
 
@@ -161,7 +161,7 @@ class Workload:
 
     def start(self, slowdown: float = 1.0) -> None:
         with rayqueue.AdminClient(cluster=NAME) as admin:
-            config = {"segment.bytes": "16KiB"}  # The load closes segments, which are compressed after the upgrade.
+            config = {"segment.bytes": "16KiB"}  # The load closes segments, which the replicas compress.
             admin.create_topic(application.TOPIC, application.PARTITIONS, replication_factor=3, config=config)
             for stage in (OLD_STAGE, NEW_STAGE):
                 admin.create_topic(stage, partitions=1, replication_factor=3)
@@ -294,20 +294,18 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_d
         workload.deploy_stage(old_application, OLD_STAGE, installation.directory)
         workload.check_phase(old.version, PREVIOUS_LEVEL)
         first_worker = wait_for_result(OLD_STAGE)
+        for broker in range(3):
+            wait_until(partial(compressed_segments, data_dir, broker), RAY_TIMEOUT, "a compressed segment")
 
         installation.install(new).command("upgrade", "--name", NAME)
         workload.check_phase(new.version, PREVIOUS_LEVEL)
-        assert not any(compressed_segments(data_dir, broker) for broker in range(3))
-
         assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
-        for broker in range(3):
-            wait_until(partial(compressed_segments, data_dir, broker), RAY_TIMEOUT, "a compressed segment")
         assert wait_for_result(OLD_STAGE) == first_worker == (first_worker.pid, old.version)
 
-        # The old release changes and deploys on topics with a setting that it does not know.
-        for topic, value in ((application.TOPIC, "zstd"), (OLD_STAGE, "none")):
-            assert NEW_SETTING in new_application.call("change_topic", topic, {NEW_SETTING: value})
-            assert NEW_SETTING not in old_application.call("change_topic", topic, {"retention.ms": "30d"})
+        # The old release changes and deploys on a topic that the checkout has changed.
+        new_application.call("change_topic", OLD_STAGE, {"segment.compression": "none"})
+        overrides = old_application.call("change_topic", OLD_STAGE, {"retention.ms": "30d"})
+        assert {"segment.compression", "retention.ms"} <= set(overrides)
         workload.deploy_stage(old_application, OLD_STAGE, old.directory)
         wait_until(lambda: wait_for_result(OLD_STAGE) != first_worker, RAY_TIMEOUT, "a result of the new worker")
         assert wait_for_result(OLD_STAGE).release == old.version
@@ -320,8 +318,10 @@ def test_cluster_of_the_previous_release_is_upgraded_under_load(old, new, data_d
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("goes_back", [False, True])
-def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(old, new, data_dir, tmp_path, goes_back):
+@pytest.mark.parametrize(("level", "goes_back"), [(THIS_RELEASE.min_level, False), (PREVIOUS_LEVEL, True)])
+def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(new, data_dir, tmp_path, level, goes_back):
+    old = previous_release(tmp_path / "old", level)
+    old.compile()
     installation = Installation(tmp_path / "installed")
     with old.run(application.__file__, NAME) as old_application, new.run(application.__file__, NAME) as new_application:
         start_cluster(installation.install(old), data_dir, brokers=3)
@@ -333,11 +333,11 @@ def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(old, new,
         # The new release is installed, so the checkout can deploy. The cluster still runs the old release.
         installed = installation.install(new)
         workload.deploy(new_application, NEW_STAGE, NEW_SOURCE)
-        workload.check_phase(old.version, PREVIOUS_LEVEL)
+        workload.check_phase(old.version, level)
 
         # The old actors keep running through the upgrade, although their files have been replaced.
         installed.command("upgrade", "--name", NAME)
-        workload.check_phase(new.version, PREVIOUS_LEVEL)
+        workload.check_phase(new.version, level)
         assert workload.workers(OLD_STAGE, OLD_SOURCE) == first_workers
         workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=old, worker=old)
         workload.kill("worker", OLD_STAGE, OLD_SOURCE)
@@ -350,13 +350,13 @@ def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(old, new,
             workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=new, worker=old)
             workload.kill("supervisor", NEW_STAGE, NEW_SOURCE)
             workload.check_releases(NEW_STAGE, NEW_SOURCE, supervisors=old, worker=old)
-            workload.check_phase(old.version, PREVIOUS_LEVEL)
+            workload.check_phase(old.version, level)
             installation.install(new).command("upgrade", "--name", NAME)
 
         # Ray restarts the supervisors with the arguments that the old release has pickled.
         workload.kill("supervisor", OLD_STAGE, OLD_SOURCE)
         workload.check_releases(OLD_STAGE, OLD_SOURCE, supervisors=new, worker=new)
-        assert rayqueue.status(NAME).feature_level == PREVIOUS_LEVEL
+        assert rayqueue.status(NAME).feature_level == level
         assert finalize_upgrade(NAME) == THIS_RELEASE.max_level
 
         # A deployment of the checkout replaces actors that run the old release, if the operator went back.
@@ -373,7 +373,7 @@ def test_stages_and_sources_of_both_releases_restart_during_an_upgrade(old, new,
 @pytest.mark.soak
 def test_extras_that_the_previous_release_needs_are_reported_before_the_upgrade(old, data_dir, tmp_path):
     start_cluster(old, data_dir, brokers=1)
-    installed = copy_of_checkout(tmp_path / "installed")
+    installed = copy_of_checkout(tmp_path / "installed", CHECKOUT_RELEASE)
     for package in ("protobuf", "pyiceberg"):
         add_old_version(installed.directory, package)
     assert "ok    extras" in installed.command("doctor", "--name", NAME)
@@ -395,7 +395,7 @@ def assert_has_stopped(processes: list[Any]) -> None:
 
 
 @pytest.mark.soak
-def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_checkout(old, data_dir):
+def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_checkout(old, new, data_dir):
     start_cluster(old, data_dir, brokers=1)
     with rayqueue.AdminClient(cluster=NAME) as admin, rayqueue.Producer(cluster=NAME) as producer:
         admin.create_topic("kept")
@@ -406,8 +406,9 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
     assert rayqueue.shutdown(NAME)
     assert_has_stopped(status.processes)
 
-    status = wait_until_healthy(rayqueue.start(NAME, data_dir=data_dir))
-    assert (status.releases, status.feature_level) == ([THIS_RELEASE.version], PREVIOUS_LEVEL)
+    new.command("start", "--name", NAME, "--data-dir", data_dir)
+    status = wait_until_healthy(rayqueue.connect(NAME))
+    assert (status.releases, status.feature_level) == ([new.version], PREVIOUS_LEVEL)
     assert [record.value for record in read_topic("kept")] == [b"before"]
 
 
@@ -415,7 +416,7 @@ def test_cluster_of_the_previous_release_is_shut_down_and_started_with_the_check
 def test_directory_that_was_never_finalized_is_rejected_until_an_older_release_finalizes_it(data_dir, tmp_path):
     lower, outdated = outdated_release(tmp_path / "lower"), outdated_release(tmp_path / "outdated")
     outdated.compile()
-    lower.replace("protocol/features.py", r"max_level=\d+", f"max_level={PREVIOUS_LEVEL - 1}")
+    lower.replace("protocol/features.py", r"max_level=\d+", f"max_level={THIS_RELEASE.min_level - 1}")
     lower.python("-c", f"import rayqueue\nwith rayqueue.testing.InProcessCluster({str(data_dir)!r}): pass")
     before = contents(data_dir)
     with pytest.raises(rayqueue.errors.UnsupportedVersion):

@@ -143,15 +143,17 @@ def test_cluster_works_while_some_nodes_have_the_previous_release(
         assert tuple(releases[broker_id(status, host)] for host in brokers) == expected
         assert status.feature_level == builds.PREVIOUS_LEVEL
 
-    old, new = builds.PREVIOUS_RELEASE, rayqueue.__version__
     previous = builds.previous_release(tmp_path / "previous")
+    checkout = builds.copy_of_checkout(tmp_path / "checkout", builds.CHECKOUT_RELEASE)
     previous.compile()
-    head_path = str(previous.directory) if head_is_old else ""
+    checkout.compile()
+    old, new = previous.version, checkout.version
+    head_path = str(previous.directory if head_is_old else checkout.directory)
     network.environment["PYTHONPATH"] = head_path
     cluster = RayCluster(network)
     network.environment["PYTHONPATH"] = str(previous.directory)
     brokers = cluster.add_nodes(3, labels=BROKER_LABEL)
-    del network.environment["PYTHONPATH"]
+    network.environment["PYTHONPATH"] = str(checkout.directory)
     run_on_head(*start_command(DATA_DIR, 3))
     cluster.create_topic("events", partitions=3, replication_factor=3)
     wait_for_releases(old, old, old)
@@ -163,8 +165,6 @@ def test_cluster_works_while_some_nodes_have_the_previous_release(
         reboot(cluster, brokers[1])
         wait_for_releases(new, new, old)
     records = cluster.read("events")
-    with pytest.raises(HostError, match=old):
-        cluster.head.run("rayqueue", "upgrade", "--finalize")
 
     # A start reads the metadata and the settings on nodes of both releases.
     run_on_head("rayqueue", "shutdown")
