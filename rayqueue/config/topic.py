@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -49,6 +50,11 @@ SAME_AS_TOTAL = -2
 # The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
 # the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
+
+# Retention deletes whole segments, so a segment holds at most this fraction of each limit.
+SEGMENTS_PER_RETENTION_LIMIT = 4
+# A very short retention must not create a segment for each batch.
+_MIN_SEGMENT_SPAN_MS = 5_000
 
 _THROTTLED_REPLICAS = re.compile(r"\*|([0-9]+:[0-9]+(,[0-9]+:[0-9]+)*)?")
 _DEFAULT_LEVEL = "batches are compressed at Arrow's default level"
@@ -102,6 +108,11 @@ class RetentionLimits(NamedTuple):
     def has_size_limit(self) -> bool:
         return self.bytes >= 0 or self.records >= 0
 
+    @property
+    def segment_span_ms(self) -> float:
+        """The time that one segment may cover, which is how long its first record can outlast the limit for the age."""
+        return math.inf if self.ms < 0 else max(self.ms // SEGMENTS_PER_RETENTION_LIMIT, _MIN_SEGMENT_SPAN_MS)
+
     def exceeded(self, later_bytes: int, later_records: int, age_ms: int) -> str:
         """Returns the limit under which records expire, given what their partition has after them, or ""."""
         if 0 <= self.ms < age_ms:
@@ -120,7 +131,8 @@ class TopicConfig(Config, kind="topic"):
     retention_ms: int = setting(
         7 * 24 * 3600 * 1000,
         milliseconds(-1),
-        "Age of its newest record at which a segment is deleted, in milliseconds. -1 means no limit.",
+        "Age of its newest record at which a segment is deleted, in milliseconds. A segment is closed after a quarter "
+        "of this time, or after 5 seconds if that is longer, so a record can stay that much longer. -1 means no limit.",
     )
     retention_bytes: int = setting(
         -1,
@@ -152,7 +164,10 @@ class TopicConfig(Config, kind="topic"):
         "log.disk.reserved.bytes, which is 128 MiB by default.",
     )
     segment_ms: int = setting(
-        7 * 24 * 3600 * 1000, milliseconds(1), "Age at which the log starts a new segment, in milliseconds."
+        7 * 24 * 3600 * 1000,
+        milliseconds(1),
+        "Age at which the log starts a new segment, in milliseconds. A segment also ends at a quarter of "
+        "`retention.ms`, or of `local.retention.ms` in a tiered topic.",
     )
     segment_compression: str = setting(
         "zstd",
@@ -292,8 +307,8 @@ class TopicConfig(Config, kind="topic"):
         SAME_AS_TOTAL,
         milliseconds(SAME_AS_TOTAL),
         "Age at which an uploaded segment of a tiered topic is deleted from the brokers' disks, in milliseconds. The "
-        "age counts from its newest record or its last write, whichever is earlier. -2 means `retention.ms`, and -1 "
-        "means no limit.",
+        "age counts from its newest record or its last write, whichever is earlier. As with `retention.ms`, a record "
+        "can stay a quarter longer. -2 means `retention.ms`, and -1 means no limit.",
     )
     local_retention_bytes: int = setting(
         SAME_AS_TOTAL,

@@ -142,15 +142,21 @@ def _cleaning_end(log: Log, segments: Sequence[Segment], now_ms: int, tombstone_
     return (dirty or clean)[-1].next_offset if due else None
 
 
-def _group_segments(segments: Sequence[Segment], segment_bytes: int) -> list[list[Segment]]:
-    """Groups adjacent segments that fit into one, so that a compacted log does not consist of many small files."""
+def _group_segments(segments: Sequence[Segment], segment_bytes: int, span_ms: float) -> list[list[Segment]]:
+    """Groups adjacent segments that fit into one, so that a compacted log does not consist of many small files.
+
+    A segment expires with its newest record, so a group covers at most `span_ms`. Otherwise each cleaning of a topic
+    with steady traffic would add new records to the oldest segment, and retention would never delete it.
+    """
     groups: list[list[Segment]] = []
     size = 0
     for segment in segments:
         size += segment.size
+        newest_ms = segment.timestamps.largest if segment.timestamps.largest >= 0 else segment.appended_ms
         if (
             groups
             and size <= segment_bytes
+            and newest_ms - groups[-1][0].timestamps.first <= span_ms
             and segment.next_offset - groups[-1][0].base_offset <= MAX_BATCH_OFFSETS
             and segment.layout.schema_version == groups[-1][0].layout.schema_version
         ):
@@ -439,7 +445,10 @@ class _Cleaning:
             self._last_batches = self._find_last_batches(end)
             self._end = dirty = self._build_offset_map(segments, dirty, end)
             segment_bytes = min(log.config.segment_bytes, log.max_segment_bytes)
-            for group in _group_segments([one for one in segments if one.base_offset < dirty], segment_bytes):
+            mapped = [segment for segment in segments if segment.base_offset < dirty]
+            for segment in mapped:  # An earlier pass may have written it.
+                log.with_segment(segment.next_offset - 1, Segment.load_timestamps)
+            for group in _group_segments(mapped, segment_bytes, log.config.local_retention.segment_span_ms):
                 self._clean_group(group)
             with self._locked():
                 log.mark_compacted(max(dirty, log.compacted_offset))

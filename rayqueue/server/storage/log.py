@@ -78,7 +78,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, replace_file, storage_errors
-from rayqueue.config.topic import TopicConfig
+from rayqueue.config.topic import SEGMENTS_PER_RETENTION_LIMIT, TopicConfig
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format import ipc
 from rayqueue.format.batch_header import (
@@ -139,8 +139,6 @@ DELETED_SUFFIX = ".deleted"
 
 # A flush also writes a checkpoint after this many bytes, which bounds the work of recovery.
 CHECKPOINT_INTERVAL_BYTES = 64 << 20
-# Retention deletes whole segments, so a segment is rolled when it holds this fraction of a size or record limit.
-_SEGMENTS_PER_RETENTION_LIMIT = 4
 # `trim_first_segment` copies at most this many bytes for each byte that it frees.
 _MAX_COPIED_PER_FREED_BYTE = 16
 _MAX_BUFFERED_INDEX_BYTES = 64 * 1024
@@ -513,8 +511,9 @@ class Log:
         records = segment.next_offset - segment.base_offset
         limits = config.local_retention
         return (
-            0 <= limits.records <= records * _SEGMENTS_PER_RETENTION_LIMIT
-            or 0 <= limits.bytes <= segment.size * _SEGMENTS_PER_RETENTION_LIMIT
+            abs(age_ms) >= limits.segment_span_ms  # The age is negative after the clock was set back.
+            or 0 <= limits.records <= records * SEGMENTS_PER_RETENTION_LIMIT
+            or 0 <= limits.bytes <= segment.size * SEGMENTS_PER_RETENTION_LIMIT
         )
 
     # Flushing and checkpoints

@@ -33,6 +33,7 @@ from rayqueue.server.storage.cleaner import (
     needs_cleaning,
 )
 from rayqueue.server.storage.log import Log, marker_path
+from rayqueue.server.storage.retention import find_expired
 from tests.storage.unit.harness import (
     NO_LIMIT,
     FastFiles,
@@ -429,3 +430,15 @@ def test_offset_map_distinguishes_hashes_with_an_equal_first_half() -> None:
     offset_map = OffsetMap(10)
     offset_map.add(keys, np.arange(5))
     assert offset_map.superseded(keys, np.arange(5)).tolist() == [True, True, False, False, False]
+
+
+def test_steady_records_expire_although_the_cleaner_merges_segments(directory: Path) -> None:
+    retention_ms, step_ms = 60_000, 5_000
+    log = open_log(directory, **SETTINGS | {"cleanup_policy": "compact,delete", "retention_ms": retention_ms})
+    for number in range(24):
+        now_ms = number * step_ms
+        write_segment(log, (b"key %d" % number, b"value"), now_ms=now_ms)
+        clean(log, now_ms)
+        log.delete_before(find_expired(log, now_ms, NO_LIMIT).offset)
+        assert now_ms - log.start_offset * step_ms <= 1.25 * retention_ms
+    assert log.segment_count <= 5

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue._internal.files import AppendFile
+from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import CorruptLog, CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.format.batch_header import ENTRY_SIZE, SPARSE_BATCH, BatchLayout, pack_entry, parse_valid_entries
 from rayqueue.format.log.batches import gap_batch
@@ -553,6 +554,56 @@ def test_unreadable_segment_still_expires(directory: Path) -> None:
     for path in directory.glob(f"{0:020d}.*"):
         path.unlink()
     assert find_expired(log, 112, 2).offset == 1
+
+
+MINUTE_MS = 60_000
+TIERED = {"remote_storage_enable": True, "retention_ms": -1}
+
+
+@pytest.mark.parametrize(
+    ("settings", "age_ms"),
+    [
+        ({"retention_ms": MINUTE_MS}, 15_000),
+        ({"retention_ms": 0}, 5_000),
+        ({"retention_ms": MINUTE_MS, "cleanup_policy": "compact,delete"}, 15_000),
+        ({**TIERED, "local_retention_ms": MINUTE_MS}, 15_000),
+        # Retention by age does not apply to these.
+        ({"retention_ms": -1}, 10 * MINUTE_MS),
+        ({"retention_ms": MINUTE_MS, "cleanup_policy": "compact"}, 10 * MINUTE_MS),
+        ({"retention_ms": MINUTE_MS, "queue_enable": True}, 10 * MINUTE_MS),
+    ],
+)
+@pytest.mark.parametrize("timestamp", [0, 1 << 42], ids=["old records", "future records"])
+def test_segment_closes_at_a_quarter_of_the_retention(directory: Path, settings, age_ms: int, timestamp: int) -> None:
+    first_append_ms = 100 * MINUTE_MS
+    log = open_log(directory, segment_ms=10 * MINUTE_MS, **settings)
+    fill(log, 1, now_ms=first_append_ms, timestamp=timestamp)
+    fill(log, 1, now_ms=first_append_ms + 4_000, timestamp=timestamp)
+    log.close()
+    log = open_log(directory, segment_ms=10 * MINUTE_MS, **settings)
+    log.roll_if_due(first_append_ms + age_ms - 1)
+    assert log.active_segment is not None
+    log.roll_if_due(first_append_ms + age_ms)
+    assert log.active_segment is None
+
+
+def test_segment_closes_after_the_clock_was_set_back(directory: Path) -> None:
+    log = open_log(directory, retention_ms=MINUTE_MS)
+    fill(log, 1, now_ms=100 * MINUTE_MS)
+    log.roll_if_due(100 * MINUTE_MS - 1_000)
+    assert log.active_segment is not None
+    log.roll_if_due(MINUTE_MS)
+    assert log.active_segment is None
+
+
+def test_shortened_retention_closes_the_active_segment(directory: Path) -> None:
+    log = open_log(directory)
+    fill(log, 1, now_ms=1000)
+    log.roll_if_due(MINUTE_MS)
+    assert log.active_segment is not None
+    log.config = TopicConfig.parse({"retention.ms": MINUTE_MS})
+    log.roll_if_due(MINUTE_MS)
+    assert log.active_segment is None
 
 
 def test_segment_age_survives_a_restart(directory: Path) -> None:
