@@ -33,7 +33,6 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.settings import Scope
 from rayqueue.errors import (
     BrokerNotAvailable,
-    ClusterMismatch,
     ConfigError,
     MissingDependency,
     NotController,
@@ -566,7 +565,7 @@ class Coordinator(Actor[CoordinatorOptions]):
                 )
                 with closing(connection):
                     await connection.call(api, request, CHECK_TIMEOUT_S)
-            except (BrokerNotAvailable, ClusterMismatch):
+            except BrokerNotAvailable:
                 return ""
             except (MissingDependency, StorageError, RequestTimeout) as error:
                 return f"Broker {broker.broker_id} on {broker.host} cannot use it. {error}"
@@ -838,11 +837,11 @@ class Coordinator(Actor[CoordinatorOptions]):
         known = self.addresses[number]
         given = self.options.peers.get(number, known)
         try:
-            return await self.connector.connect(*known, CONNECT_TIMEOUT_S, broker_id=number)
+            return await self.connector.connect(*known, CONNECT_TIMEOUT_S, broker_id=number, role="coordinator")
         except RayQueueError:
             if given == known:
                 raise
-        connection = await self.connector.connect(*given, CONNECT_TIMEOUT_S, broker_id=number)
+        connection = await self.connector.connect(*given, CONNECT_TIMEOUT_S, broker_id=number, role="coordinator")
         self._update_addresses({number: given})
         return connection
 

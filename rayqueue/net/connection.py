@@ -19,6 +19,7 @@ import msgspec
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
+    ClusterMismatch,
     ProtocolError,
     RayQueueError,
     RequestTimeout,
@@ -488,6 +489,7 @@ class Connector:
         *,
         broker_id: int = -1,
         incarnation: str = "",
+        role: str = "",
         allocate: Allocator = bytearray,
     ) -> ClientConnection:
         """Connects to a server and authenticates.
@@ -498,18 +500,43 @@ class Connector:
             timeout_s: The limit for connecting and the handshake together, in seconds.
             broker_id: The broker or coordinator that must be listening, or -1 for any.
             incarnation: The process that must be listening, or "" for any.
+            role: The kind of process that must be listening, or "" for any.
             allocate: Allocates the memory for large responses.
 
         Raises:
-            BrokerNotAvailable: The server is unreachable.
+            BrokerNotAvailable: The server is unreachable, or another program or process has its port.
             RequestTimeout: The server did not respond in time.
-            ClusterMismatch: Another cluster or process listens on the port.
+            ClusterMismatch: Another cluster or broker listens on the port.
             AuthenticationError: The server rejected the token, or its certificate is not trusted.
+
+        With an incarnation, the last two are also `BrokerNotAvailable`. That process has registered in this cluster, so
+        a server that rejects the caller has most likely taken over its port.
         """
+        request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)
+        try:
+            connection = await self._open(host, port, timeout_s, request, allocate)
+        except (BrokerNotAvailable, RequestTimeout):
+            raise
+        except RayQueueError as error:
+            if not incarnation and type(error) in (AuthenticationError, ClusterMismatch):
+                raise
+            raise BrokerNotAvailable(
+                f"Cannot use the server at {format_address(host, port)}. Another process may have that port. {error}"
+            ) from error
+        actual_role = connection.handshake.identity.role
+        if role not in ("", actual_role):
+            connection.close()
+            raise BrokerNotAvailable(f"A {actual_role} has the port of the {role} at {connection.address}.")
+        return connection
+
+    async def _open(
+        self, host: str, port: int, timeout_s: float, request: HandshakeRequest, allocate: Allocator
+    ) -> ClientConnection:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         address = format_address(host, port)
         connection = ClientConnection(address, self._client_id, allocate)
+        connection.max_frame_bytes = framing.MAX_HANDSHAKE_RESPONSE_BYTES
         try:
             async with asyncio.timeout(timeout_s):
                 await self.open_transport(connection, host, port)
@@ -518,13 +545,13 @@ class Connector:
         except OSError as error:
             failure = BrokerNotAvailable(f"Failed to connect to {address}: {error}")
             raise certificate_error(address, error) or failure from error
-        request = HandshakeRequest(self._token, self.cluster_id, broker_id, incarnation)
         try:
             remaining_s = max(0.0, deadline - loop.time())
             connection.handshake = await connection.call(HANDSHAKE, request, remaining_s)
         except BaseException:
             connection.close()
             raise
+        connection.max_frame_bytes = framing.MAX_FRAME_BYTES
         return connection
 
     async def open_transport(self, connection: ClientConnection, host: str, port: int) -> None:

@@ -42,6 +42,8 @@ _BODY_HEADER = struct.Struct(">II")
 _PADDING = [bytes(-size % 8) for size in range(8)]
 
 MAX_FRAME_BYTES = 2**31 - 1
+# The limit until a server has accepted the handshake. The bytes of another protocol look like a much larger frame.
+MAX_HANDSHAKE_RESPONSE_BYTES = 64 * 1024
 MAX_BUFFERS = 100_000
 MAX_CLIENT_ID_BYTES = 200
 MAX_CORRELATION_ID = 2**31 - 1

@@ -218,7 +218,7 @@ class CoordinatorClient:
         while not self._loader.failed:
             connection = None
             try:
-                connection = await self._connector.connect(*address, self._timeout_s)
+                connection = await self._connector.connect(*address, self._timeout_s, role="coordinator")
                 while not self._loader.failed:
                     request = self._heartbeat_request()
                     response = await connection.call(HEARTBEAT, request, self._timeout_s)
@@ -245,7 +245,9 @@ class CoordinatorClient:
                 log.info("The connection to the active coordinator %s:%d has ended", *address)
         elif not error.retriable and str(error) != str(self._errors.get(address)):
             log.error("Failed to send a heartbeat to coordinator %s:%d: %s", *address, error)
-        self._errors[address] = error
+        # A coordinator has accepted this process before, so a server that rejects the handshake is another one.
+        is_foreign = connection is None and self.epoch != NOT_ACTIVE
+        self._errors[address] = BrokerNotAvailable(str(error)) if is_foreign else error
         self._changed.notify()
 
     def _heartbeat_request(self) -> HeartbeatRequest:

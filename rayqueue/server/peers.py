@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Protocol
 
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
 from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.net.framing import Buffer
 from rayqueue.protocol.api import Api, Request, Response
@@ -76,8 +75,6 @@ class PeerConnections:
             connection = await self._process.connector.connect(
                 peer.host, peer.port, CONNECT_TIMEOUT_S, broker_id=peer.broker_id, incarnation=peer.incarnation
             )
-        except ClusterMismatch as error:
-            raise BrokerNotAvailable(str(error)) from error
         finally:
             del self._connecting[peer.incarnation]
 

@@ -94,7 +94,7 @@ class RaftTransport:
                 await peer.wakeup.wait()
             try:
                 connection = await self._connector.connect(
-                    *peer.address, CONNECT_TIMEOUT_S, broker_id=voter.coordinator_id
+                    *peer.address, CONNECT_TIMEOUT_S, broker_id=voter.coordinator_id, role="coordinator"
                 )
             except RayQueueError as error:
                 is_unexpected = not error.retriable and not failures

@@ -38,6 +38,7 @@ from tests.ordinary_events.world import (
     World,
 )
 from tests.stage.ordinary_events import Stage
+from tests.support.foreign_server import foreign_server, ports_of_broker
 from tests.support.tiering_support import copy_stores
 
 # An outage of this length outlasts every timeout of an impatient application, as ten minutes outlast the defaults.
@@ -363,6 +364,19 @@ def brokers_are_restarted_in_turn(app: Feature) -> None:
         world.cluster.stop_broker(broker_id)
         world.cluster.start_broker(broker_id)
         app.wait_for(lambda: not world.problems(), "all replicas to be in sync")
+
+
+@event(brokers=3)
+def another_program_has_the_ports_of_a_broker(app: Feature) -> None:
+    world = app.world
+    ports = ports_of_broker(world.admin, 0)
+    app.feed()
+    world.cluster.kill_broker(0)
+    with foreign_server(ports):
+        app.keep_working()
+        app.redeploy()  # New clients get that address too.
+        app.keep_working()
+    world.cluster.start_broker(0)
 
 
 @event(is_impatient=True)

@@ -175,6 +175,9 @@ _SOAK = {
     (ServeAdapter, "every_call_is_slow"),
     (ServeAdapter, "cluster_is_restarted"),
     (TieredTopic, "connections_are_reset"),
+    *itertools.product(
+        [ConsumerGroup, Stream, ServeAdapter, TieredTopic], ["another_program_has_the_ports_of_a_broker"]
+    ),
     (TieredTopic, "cluster_is_down"),
     (TieredTopic, "brokers_are_restarted_in_turn"),
 }

@@ -120,7 +120,9 @@ def _describe_stored_topic(info: StoredTopicInfo) -> StoredTopic:
 
 async def list_stored_topics(core: AdminCore, uri: str | os.PathLike[str] | None) -> list[StoredTopic]:
     request = ListStoredTopicsRequest(_store_uri(uri))
-    response = await core.network.call(await _first_broker(core), LIST_STORED_TOPICS, request, RESTORE_TIMEOUT_S)
+    response = await core.network.call(
+        await _first_broker(core), LIST_STORED_TOPICS, request, RESTORE_TIMEOUT_S, "broker"
+    )
     return list(map(_describe_stored_topic, response.topics))
 
 
@@ -144,7 +146,7 @@ async def restore_topic(
         bool(force),
         bool(read_only),
     )
-    response = await core.network.call(await _first_broker(core), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S)
+    response = await core.network.call(await _first_broker(core), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S, "broker")
     await core.await_brokers(response.index)
     for group, reason in response.groups.items():
         if group == "*":
@@ -188,7 +190,7 @@ async def rebuild_manifests(core: AdminCore, name: str) -> list[int]:
             if broker.alive and broker.broker_id in leaders:
                 endpoint = Endpoint(-1, broker.host, broker.port, "")
                 request = RebuildManifestsRequest(name)
-                response = await core.network.call(endpoint, REBUILD_MANIFESTS, request, RESTORE_TIMEOUT_S)
+                response = await core.network.call(endpoint, REBUILD_MANIFESTS, request, RESTORE_TIMEOUT_S, "broker")
                 unchecked -= response.partitions.keys()
                 rebuilt.update(number for number, was_lost in response.partitions.items() if was_lost)
         if not unchecked:

@@ -2,6 +2,10 @@
 
 This module does no I/O. A `NodeConnection` receives bytes from its `Transport` and passes frames to it. The module
 `client.network.transport` implements a transport with a socket, and tests implement one in memory.
+
+After a reboot, any program can have the port of a server. A *rejection* is a failed login, a response in another
+protocol, or a response from another cluster or process. It describes only that address, so the requests fail with
+`BrokerNotAvailable`. Only `ClusterMetadata`, which asks all brokers, can conclude that the fault is permanent.
 """
 
 from __future__ import annotations
@@ -25,9 +29,12 @@ from rayqueue.client.network.reachability import Reachability
 from rayqueue.client.network.scheduler import Future, Operation, TaskScheduler, Timer
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
+    AuthenticationError,
     BrokerNotAvailable,
     ClientClosed,
     ClusterMismatch,
+    ConfigError,
+    NotController,
     ProtocolError,
     RayQueueError,
     RequestTimeout,
@@ -65,12 +72,13 @@ T = TypeVar("T")
 # Receives a response and its buffers. After a failure, it receives the error instead of the response.
 ResponseHandler = Callable[[Any, Sequence[Buffer]], None]
 
-MAX_HANDSHAKE_BYTES = 64 * 1024
 SETUP_CORRELATION_ID = 1
 # An operation can retry for a minute, for example with a wrong address. It logs the reason after this time.
 RETRY_WARNING_S = 3.0
 # A connection checks for progress this many times within a request's timeout.
 PROGRESS_CHECKS = 10
+# These errors can end a connection before its handshake although no server has rejected it.
+_NOT_REJECTIONS = (BrokerNotAvailable, RequestTimeout, ClientClosed, ConfigError)
 
 
 class Channel(enum.Enum):
@@ -81,6 +89,7 @@ class Channel(enum.Enum):
     FETCH = "fetch"
     GROUP = "group"
     SHARE = "share"
+    LOGIN_CHECK = "login check"
 
 
 class Security(NamedTuple):
@@ -168,6 +177,8 @@ class NodeConnection:
         ready: Whether the handshake has completed and the connection is still open.
         closed: Whether the connection has been closed.
         error: The reason why the connection was closed.
+        rejection: What showed that the server is not the expected one, or that it does not accept the login.
+        other_cluster_id: The cluster of a server that was rejected because of it, or "".
         opened: Completes after the handshake, or fails with `error`.
         handshake: The server's response to the handshake.
         pending: The requests that await a response, by correlation id.
@@ -181,6 +192,8 @@ class NodeConnection:
         self.ready = False
         self.closed = False
         self.error: RayQueueError = BrokerNotAvailable(f"The connection to {self.address} was closed.")
+        self.rejection: RayQueueError | None = None
+        self.other_cluster_id = ""
         self.opened: Future[None] = Future()
         self.handshake: HandshakeResponse
         self.pending: dict[int, _PendingRequest] = {}
@@ -199,7 +212,7 @@ class NodeConnection:
         self._has_received = False
         self._answered_end = math.inf  # The smallest `end` of the requests that have had a response.
 
-        self._max_frame_bytes = MAX_HANDSHAKE_BYTES
+        self._max_frame_bytes = framing.MAX_HANDSHAKE_RESPONSE_BYTES
         self._buffer = memoryview(bytearray(SMALL_FRAME_BYTES))
         self._filled = 0
         self._large_frame: memoryview | None = None
@@ -271,8 +284,10 @@ class NodeConnection:
         if frame is not None:
             self.transport.write(frame)
 
-    async def call(self, api: Api[Any, T], request: Any, timeout: float) -> T:
+    async def call(self, api: Api[Any, T], request: Any, timeout: float, role: str = "") -> T:
         """Sends a request and returns its response.
+
+        With a `role`, a process of another kind that cannot serve the request counts as unavailable.
 
         Raises:
             RequestTimeout: The request made no progress for `timeout` seconds. It may have taken effect.
@@ -281,7 +296,15 @@ class NodeConnection:
         """
         outcome: Future[Any] = Future()
         self.send(api, request, lambda response, _: outcome.set_result(response), timeout)
-        response: T = await response_of(outcome)
+        try:
+            response: T = await response_of(outcome)
+        except (UnsupportedVersion, NotController) as error:
+            # Both errors occur only after the handshake, because `close` replaces earlier ones.
+            if role in ("", self.handshake.identity.role):
+                raise
+            if not self.closed:
+                self.reject(error)
+            raise copy_error(self.error) from error
         return response
 
     def throttle(self, seconds: float) -> None:
@@ -325,20 +348,28 @@ class NodeConnection:
         self._send_setup(HANDSHAKE, request, self._on_handshake)
 
     def _on_handshake(self, response: HandshakeResponse | RayQueueError, _: Sequence[Buffer]) -> None:
-        if isinstance(response, ClusterMismatch) and self.endpoint.incarnation:
-            # During a failover, a new process listens on the port before the metadata names it.
-            response = BrokerNotAvailable(f"Another process now listens on {self.address}.")
         if isinstance(response, RayQueueError):
             self.close(response)
             return
         self.handshake = response
+        self.check_cluster()
+        if self.closed:
+            return
         self.ready = True
+        self._network.login_is_invalid = False
         self._network.reachability.reached(self.endpoint)
         self._max_frame_bytes = framing.MAX_FRAME_BYTES
         queued, self._queued = self._queued, []
         for request in queued:
             self._send_queued(request)
         self.opened.set_result(None)
+
+    def check_cluster(self) -> None:
+        """Closes the connection if the handshake has named another cluster than the client's."""
+        expected, actual = self._network.cluster_id, self.handshake.identity.cluster_id
+        if expected not in ("", actual):
+            self.other_cluster_id = actual
+            self.reject(ClusterMismatch(f"The server belongs to cluster {actual!r}, and not to {expected!r}."))
 
     def _send_queued(self, queued: _QueuedRequest) -> None:
         api, correlation_id, message, buffers = queued
@@ -484,9 +515,26 @@ class NodeConnection:
         """Closes the connection and fails its pending requests in order. Call it only on the scheduler."""
         if self.closed:
             return
+        if error is None or self.ready or isinstance(error, _NOT_REJECTIONS):
+            self._close(error or self.error)
+        else:
+            self.reject(error)
+
+    def reject(self, rejection: RayQueueError) -> None:
+        """Closes an open connection whose server is not the expected one, or does not accept the login."""
+        network = self._network
+        self.rejection = rejection
+        if isinstance(rejection, AuthenticationError):
+            if network.login_is_invalid:
+                self._close(rejection)
+                return
+            network.scheduler.call_soon(network.on_login_rejected)
+        self._close(network.reachability.rejected(self.endpoint, rejection))
+
+    def _close(self, error: RayQueueError) -> None:
         self.closed = True
         self.ready = False
-        self.error = error or self.error
+        self.error = error
         self.transport.close()
         self._network.connections.pop((self.endpoint, self.channel), None)
         if self._timer is not None:
@@ -543,6 +591,10 @@ class NetworkClient:
     Attributes:
         request_timeout: `request.timeout.ms` in seconds.
         reachability: Explains the failures to connect.
+        cluster_id: The cluster to which all servers must belong, or "" until `use_cluster` is called.
+        login_is_invalid: Whether the brokers have rejected the credentials, and no server has accepted them since. A
+            failed login then is an `AuthenticationError` at every address.
+        on_login_rejected: Called after any other failed login.
     """
 
     def __init__(
@@ -563,7 +615,17 @@ class NetworkClient:
         self.request_timeout = config.request_timeout_ms / 1000
         self.connections: dict[tuple[Endpoint, Channel], NodeConnection] = {}
         self.reachability = Reachability(config.bootstrap_servers, scheduler.now, self._warn_about_retries)
+        self.cluster_id = ""
+        self.login_is_invalid = False
+        self.on_login_rejected: Callable[[], None] = lambda: None
         self._warned_about_retries = False
+
+    def use_cluster(self, cluster_id: str) -> None:
+        """Makes the servers of all other clusters count as unavailable."""
+        self.cluster_id = cluster_id
+        for connection in list(self.connections.values()):
+            if connection.ready:
+                connection.check_cluster()
 
     def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> NodeConnection:
         """Returns the open connection to a server, or starts a new one. Call it only on the scheduler."""
@@ -572,9 +634,14 @@ class NetworkClient:
             found = self.connections[endpoint, channel] = NodeConnection(self, endpoint, channel)
         return found
 
-    async def call(self, endpoint: Endpoint, api: Api[Any, T], request: Any, timeout: float | None = None) -> T:
-        """Sends one request, as `NodeConnection.call` does. The default timeout is `request.timeout.ms`."""
-        return await self.connection(endpoint).call(api, request, timeout or self.request_timeout)
+    async def call(
+        self, endpoint: Endpoint, api: Api[Any, T], request: Any, timeout: float | None = None, role: str = ""
+    ) -> T:
+        """Sends one request, as `NodeConnection.call` does. The default timeout is `request.timeout.ms`.
+
+        `role` is the kind of process that the caller expects at an endpoint without an incarnation.
+        """
+        return await self.connection(endpoint).call(api, request, timeout or self.request_timeout, role)
 
     def backoff(self, failures: int) -> float:
         """Returns the seconds to wait before a retry. The time doubles with each earlier failure (KIP-580)."""

@@ -9,14 +9,17 @@ from __future__ import annotations
 import difflib
 import logging
 import math
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from rayqueue._internal.backoff import doubled
 from rayqueue._internal.commands import advised
-from rayqueue.client.network.client import NetworkClient, Security
+from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security, copy_error
 from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
 from rayqueue.config.names import check_topic_name
 from rayqueue.errors import (
+    AuthenticationError,
     BrokerNotAvailable,
     ClusterRolledBack,
     NotController,
@@ -60,7 +63,9 @@ T = TypeVar("T")
 SLOW_RESPONSE_S = 1.0
 # A background refresh is sent without backoff if the previous one is at least this old.
 BACKOFF_RESET_S = 1.0
+# A broker that has failed is asked last for this time. It doubles whenever the broker fails and another one responds.
 FAILED_BROKER_DELAY_S = 10.0
+FAILED_BROKER_DELAY_MAX_S = 120.0
 
 _ROLLED_BACK = (
     "The cluster was restored from a backup that may lack the latest records which this client has read or written. "
@@ -144,6 +149,10 @@ class ClusterMetadata:
         self._latest_servers = latest_servers if servers == "auto" else None
         self._discovery: Future[tuple[str, Security]] | None = None
         self._broker_turns: dict[Endpoint, float] = {}
+        self._broker_failures: Counter[Endpoint] = Counter()
+        self._has_reached_broker = False
+        self._login_check: ScheduledTask[None] | None = None
+        network.on_login_rejected = self._start_login_check
 
         self._max_age = network.config.metadata_max_age_ms / 1000
         self._refreshed_at: dict[str, float] = {}
@@ -348,6 +357,7 @@ class ClusterMetadata:
         accept: Callable[[T], None] | None = None,
         slow: bool = False,
         wait_s: float = 0.0,
+        channel: Channel = Channel.CONTROL,
     ) -> T:
         """Sends a request to one broker after another until one responds. Several brokers may execute it.
 
@@ -357,9 +367,23 @@ class ClusterMetadata:
             accept: Raises a retriable error if a response is not acceptable.
             slow: Whether a healthy broker can need more than a second, so that it gets all of `request.timeout.ms`.
             wait_s: The additional time for which a healthy broker may wait for other processes, in seconds.
+            channel: The connections to use.
+
+        Raises:
+            AuthenticationError: The brokers have rejected the login. See `_judge_rejections`.
+            ProtocolError: The client has never reached a broker, and another server is at one of its addresses.
         """
         await self.bootstrap()
         timeout = self.network.request_timeout if slow else SLOW_RESPONSE_S + wait_s
+
+        async def ask(connection: NodeConnection) -> T:
+            if not self.network.cluster_id:
+                if not await self.scheduler.wait(connection.opened, timeout):
+                    raise RequestTimeout(f"{connection.address} did not accept the connection in {timeout:.3g} s.")
+                if connection.ready:
+                    await self._choose_cluster(connection)
+            call = connection.call(api, request, self.network.request_timeout, "broker")
+            return await self.scheduler.with_timeout(call, timeout)
 
         async def try_all() -> T:
             nonlocal timeout
@@ -369,24 +393,34 @@ class ClusterMetadata:
                 f"Cannot reach a broker at {addresses}. Run `rayqueue status` to check the cluster and its address."
             )
             failure = BrokerNotAvailable(unreachable)
+            failed: list[NodeConnection] = []
             for endpoint in endpoints:
-                try:
-                    response = await self.scheduler.with_timeout(self.network.call(endpoint, api, request), timeout)
-                except (BrokerNotAvailable, RequestTimeout) as error:
-                    failure = BrokerNotAvailable(f"{unreachable} The last error was: {error}")
-                    failure.__cause__ = error
-                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
-                    self.scheduler.record_error(failure)
-                    continue
-                try:
-                    if accept is not None:
-                        accept(response)
-                except BrokerNotAvailable as error:
-                    failure = error
-                    self._broker_turns[endpoint] = self.scheduler.now() + FAILED_BROKER_DELAY_S
-                    continue
+                connection = self.network.connection(endpoint, channel)
                 self._broker_turns[endpoint] = self.scheduler.now()
-                return response
+                try:
+                    response = await ask(connection)
+                except RayQueueError as error:
+                    if connection.rejection is None and not isinstance(error, BrokerNotAvailable | RequestTimeout):
+                        raise
+                    # A rejection explains more than a refused connection after it.
+                    if connection.rejection is not None or not any(one.rejection for one in failed):
+                        failure = BrokerNotAvailable(f"{unreachable} The last error was: {error}")
+                        failure.__cause__ = error
+                    self.scheduler.record_error(failure)
+                else:
+                    try:
+                        if accept is not None:
+                            accept(response)
+                    except BrokerNotAvailable as error:
+                        failure = error
+                    else:
+                        self._broker_failures.update(one.endpoint for one in failed)
+                        del self._broker_failures[endpoint]
+                        self._has_reached_broker = True
+                        return response
+                failed.append(connection)
+                self._postpone(endpoint)
+            self._judge_rejections(failed)
             timeout = min(2 * timeout, max(timeout, self.network.request_timeout))
             raise failure
 
@@ -397,13 +431,104 @@ class ClusterMetadata:
 
         The brokers take turns, because one that is cut off from the coordinators keeps responding with old metadata.
         """
-        alive = [Endpoint(-1, broker.host, broker.port, "") for broker in self.brokers if broker.alive]
         if self._latest_servers is not None and (servers := self._latest_servers(self.cluster_id)):
             self._bootstrap = _bootstrap_endpoints(servers)
-        endpoints = list(dict.fromkeys([*alive, *self._bootstrap]))
+        endpoints = list(dict.fromkeys([*self._live_brokers(), *self._bootstrap]))
         self.network.random.shuffle(endpoints)
         endpoints.sort(key=lambda endpoint: self._broker_turns.get(endpoint, -math.inf))
         return endpoints
+
+    def _live_brokers(self) -> list[Endpoint]:
+        return [Endpoint(-1, broker.host, broker.port, "") for broker in self.brokers if broker.alive]
+
+    def _postpone(self, endpoint: Endpoint) -> None:
+        delay = doubled(FAILED_BROKER_DELAY_S, self._broker_failures[endpoint], FAILED_BROKER_DELAY_MAX_S)
+        self._broker_turns[endpoint] = self.scheduler.now() + delay
+
+    # Other servers at the cluster's addresses
+
+    async def _choose_cluster(self, first: NodeConnection) -> None:
+        """Binds a new client to the cluster that has most of its bootstrap addresses, starting with an open connection.
+
+        A cluster has an address if it responds there or lists it as a broker. The first response usually settles that.
+        """
+        network = self.network
+        bootstrap = set(self._bootstrap)
+        addresses: dict[str, set[Endpoint]] = defaultdict(set, {first.handshake.identity.cluster_id: {first.endpoint}})
+        now = self.scheduler.now()
+        not_failed = [endpoint for endpoint in self._broker_endpoints() if self._broker_turns.get(endpoint, now) <= now]
+        for endpoint in dict.fromkeys([first.endpoint, *not_failed]):
+            if network.cluster_id or 2 * max(map(len, addresses.values())) > len(bootstrap):
+                break
+            connection = network.connection(endpoint)
+            call = connection.call(METADATA, MetadataRequest([]), network.request_timeout)
+            try:
+                response = await self.scheduler.with_timeout(call, SLOW_RESPONSE_S)
+            except RayQueueError as error:
+                log.debug("Failed to ask %s for its cluster: %s", connection.address, error)
+                self._postpone(endpoint)
+            else:
+                listed = {Endpoint(-1, broker.host, broker.port, "") for broker in response.brokers}
+                addresses[connection.handshake.identity.cluster_id] |= {endpoint} | (listed & bootstrap)
+        if not network.cluster_id:  # Another request may have chosen meanwhile.
+            network.use_cluster(max(addresses, key=lambda cluster_id: len(addresses[cluster_id])))
+
+    def _judge_rejections(self, connections: list[NodeConnection]) -> None:
+        """Decides what it means that a request has failed on one connection to each broker.
+
+        A new client fails if any server has rejected it. A running client knows that its addresses were right, so it
+        needs the same rejection from half of its bootstrap servers or of its live brokers. For example, one failed
+        login and two refused connections are a cluster that is down. Two failed logins are a changed password. It takes
+        more than half to conclude that another cluster has replaced this one, because the client then writes to it.
+
+        Raises:
+            RayQueueError: The rejection is permanent.
+        """
+        network = self.network
+        if any(one.opened.error is None and one.rejection is None for one in connections):
+            return  # A server has accepted the client, or is slow and may still do so.
+        other_clusters: dict[str, set[Endpoint]] = defaultdict(set)
+        for connection in connections:
+            if connection.other_cluster_id:
+                other_clusters[connection.other_cluster_id].add(connection.endpoint)
+        for cluster_id, endpoints in other_clusters.items():
+            if self._share_of_brokers(endpoints) > 0.5:
+                log.warning("Cluster %s has replaced cluster %s at its addresses", cluster_id, network.cluster_id)
+                network.use_cluster(cluster_id)
+                return
+
+        rejections = {one.endpoint: one.rejection for one in connections if one.rejection is not None}
+        logins = {endpoint: error for endpoint, error in rejections.items() if isinstance(error, AuthenticationError)}
+        is_new = not self._has_reached_broker
+        if logins and (is_new or self._share_of_brokers(set(logins)) >= 0.5):
+            network.login_is_invalid = True
+            raise copy_error(next(iter(logins.values())))
+        if rejections and is_new:
+            raise copy_error(next(iter(rejections.values())))
+
+    def _share_of_brokers(self, endpoints: set[Endpoint]) -> float:
+        """Returns the fraction of the bootstrap servers or of the live brokers in a set, whichever is larger."""
+        groups = (set(self._bootstrap), set(self._live_brokers()))
+        return max(len(endpoints & group) / len(group) for group in groups if group)
+
+    def _start_login_check(self) -> None:
+        """Finds out whether the brokers reject a login that one server has rejected.
+
+        Open connections outlast a change of the password. Without one, the next request to a broker is the check.
+        """
+        is_running = self._login_check is not None and not self._login_check.done
+        if not is_running and any(connection.ready for connection in self.network.connections.values()):
+            self._login_check = self.scheduler.spawn(self._check_login())
+
+    async def _check_login(self) -> None:
+        try:
+            await self.call_broker(METADATA, MetadataRequest([]), channel=Channel.LOGIN_CHECK)
+        except RayQueueError as error:  # The requests that need a new connection raise it.
+            log.debug("The brokers have also rejected the client: %s", error)
+        finally:
+            for connection in list(self.network.connections.values()):
+                if connection.channel is Channel.LOGIN_CHECK:
+                    connection.close()
 
     # Requests to the coordinator and to leaders
 
@@ -442,7 +567,8 @@ class ClusterMetadata:
                 if await locate() != endpoint:
                     raise replaced("Another coordinator has become active.")
 
-            return await self._unless_replaced(self.network.call(endpoint, api, request, timeout), check)
+            role = "" if endpoint.incarnation else "coordinator"
+            return await self._unless_replaced(self.network.call(endpoint, api, request, timeout, role), check)
 
         return await self.network.retry(attempt)
 

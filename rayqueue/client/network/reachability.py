@@ -1,11 +1,11 @@
-"""Explains why a client that has reached its bootstrap servers cannot connect to an advertised address."""
+"""Explains why a client cannot use an address, and logs the reason if that lasts."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from rayqueue.config.environment import BOOTSTRAP_VARIABLE, is_from_environment
-from rayqueue.errors import BrokerNotAvailable
+from rayqueue.errors import BrokerNotAvailable, RayQueueError
 from rayqueue.net.addresses import format_address, parse_addresses
 from rayqueue.protocol.controller import Endpoint
 
@@ -19,7 +19,7 @@ class Reachability:
     Args:
         bootstrap_servers: The client's setting.
         clock: Returns monotonic time in seconds.
-        warn: Logs the error of an advertised address that has not worked for `WARNING_S`.
+        warn: Logs the error of an address that has rejected the client, or has never worked, for `WARNING_S`.
 
     Raises:
         ConfigError: `bootstrap_servers` is malformed.
@@ -37,6 +37,17 @@ class Reachability:
     def reached(self, endpoint: Endpoint) -> None:
         """Records that a server has accepted a connection."""
         self._known.add((endpoint.host, endpoint.port))
+        self._first_failures.pop((endpoint.host, endpoint.port), None)
+
+    def rejected(self, endpoint: Endpoint, rejection: RayQueueError) -> BrokerNotAvailable:
+        """Records that the server at an address is not usable, and returns the error for its requests."""
+        address = endpoint.host, endpoint.port
+        error = BrokerNotAvailable(
+            f"Cannot use the server at {format_address(*address)}. Another process may have that port. {rejection}"
+        )
+        error.__cause__ = rejection
+        self._warn_if_lasting(address, error, 0.0)
+        return error
 
     def failed(self, endpoint: Endpoint, reason: str, waited_s: float = 0.0) -> BrokerNotAvailable:
         """Records that a connection could not be established within `waited_s` seconds, and returns the error."""
@@ -51,7 +62,10 @@ class Reachability:
             "servers. If the process is running, open the ports that `rayqueue status -v` lists. From another network, "
             "use the external listener (the setting advertised.host), or run `rayqueue proxy` on a forwarded port."
         )
+        self._warn_if_lasting(address, error, waited_s)
+        return error
+
+    def _warn_if_lasting(self, address: tuple[str, int], error: BrokerNotAvailable, waited_s: float) -> None:
         now = self._clock()
         if now - self._first_failures.setdefault(address, now - waited_s) > WARNING_S:
             self._warn(error)
-        return error

@@ -20,6 +20,7 @@ from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION
 
 APIS = {api.key: api for module in (controller, replica) for api in vars(module).values() if isinstance(api, Api)}
 APIS[HANDSHAKE.key] = HANDSHAKE
+VERSIONS = dict.fromkeys(APIS, (OLDEST_VERSION, NEWEST_VERSION))
 
 # Receives the transport, the correlation id and the request. It responds through the transport.
 Server = Callable[["FakeTransport", int, Any], None]
@@ -54,10 +55,19 @@ class FakeTransport:
         key, _, correlation_id, name_length = framing.REQUEST_HEADER.unpack_from(frame, framing.SIZE.size)
         message, _ = framing.split_body(frame, framing.REQUEST_HEADER_END + max(0, name_length), True)
         if key == HANDSHAKE.key:
-            versions = dict.fromkeys(APIS, (OLDEST_VERSION, NEWEST_VERSION))
-            self.respond(correlation_id, HandshakeResponse(Identity("broker", "cluster", 0, ""), versions, 5))
+            self.greet(correlation_id)
         else:
             self._network.servers[self.port](self, correlation_id, APIS[key].decode_request(message))
+
+    def greet(self, correlation_id: int) -> None:
+        """Responds to the handshake."""
+        greeting = self._network.greetings.get(self.port)
+        if isinstance(greeting, bytes):
+            self.send_bytes(greeting)
+        else:
+            self.respond(
+                correlation_id, greeting or HandshakeResponse(Identity("broker", "cluster", 0, ""), VERSIONS, 5)
+            )
 
     def respond(self, correlation_id: int, response: Any, buffers: Sequence[bytes] = ()) -> None:
         """Sends a response message, or an error if `response` is an exception."""
@@ -101,12 +111,14 @@ class FakeNetwork:
     Attributes:
         servers: The server on each port. Connections to other ports are refused.
         frozen: The ports whose servers accept connections but ignore all requests.
+        greetings: The response to the handshake on a port, if it is not a broker's. It is a message, an error or bytes.
     """
 
     def __init__(self, config: CommonConfig, seed: int = 0) -> None:
         self.now = 0.0
         self.servers: dict[int, Server] = {}
         self.frozen: set[int] = set()
+        self.greetings: dict[int, Any] = {}
         self.transports: deque[FakeTransport] = deque()
         self.chunk_bytes = itertools.repeat(1 << 30)
         self.scheduler = TaskScheduler(lambda: self.now)

@@ -57,6 +57,26 @@ class HeartbeatConnection:
             self._on_close()
 
 
+class RequestConnection:
+    """Replaces a `NodeConnection` that carries the other requests. Its server is always the expected one."""
+
+    rejection = None
+
+    def __init__(self, endpoint: Endpoint, scheduler: TaskScheduler, send_request: SendRequest) -> None:
+        self.endpoint, self._scheduler, self._send_request = endpoint, scheduler, send_request
+        self.opened: Future[None] = Future()
+        self.opened.set_result(None)
+
+    async def call(self, api: Any, request: Any, timeout: float, role: str) -> Any:
+        outcome: Future[Any] = Future()
+        self._send_request(self.endpoint.broker_id, request, outcome.set_result)
+        if not await self._scheduler.wait(outcome, timeout) or outcome.result() is None:
+            raise RequestTimeout("The request timed out.")
+        if isinstance(outcome.result(), RayQueueError):
+            raise outcome.result()
+        return outcome.result()
+
+
 class MessageNetwork(NetworkClient):
     """A network client that passes requests and new heartbeat connections to the test."""
 
@@ -70,20 +90,14 @@ class MessageNetwork(NetworkClient):
     ) -> None:
         super().__init__(config, scheduler, None, seed=seed)
         self._send_request, self._connect = send_request, connect
+        self.use_cluster("cluster")
 
     def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> Any:
+        if channel is Channel.CONTROL:
+            return RequestConnection(endpoint, self.scheduler, self._send_request)
         connection = HeartbeatConnection(endpoint.broker_id)
         self._connect(connection)
         return connection
-
-    async def call(self, endpoint: Endpoint, api: Any, request: Any, timeout: float | None = None) -> Any:
-        outcome: Future[Any] = Future()
-        self._send_request(endpoint.broker_id, request, outcome.set_result)
-        if not await self.scheduler.wait(outcome, timeout) or outcome.result() is None:
-            raise RequestTimeout("The request timed out.")
-        if isinstance(outcome.result(), RayQueueError):
-            raise outcome.result()
-        return outcome.result()
 
 
 class GroupClient:
