@@ -316,13 +316,15 @@ class CorruptRecord(RayQueueError):
 
     Attributes:
         offset: The offset at which the partition cannot be read, or `None` if it is unknown.
+        next_offset: The offset to which a consumer can `seek` to skip the damaged records, or `None` if it is unknown.
     """
 
     code = 2
 
-    def __init__(self, *args: object, offset: int | None = None) -> None:
+    def __init__(self, *args: object, offset: int | None = None, next_offset: int | None = None) -> None:
         super().__init__(*args)
         self.offset = offset
+        self.next_offset = next_offset
 
 
 class OffsetOutOfRange(RayQueueError):

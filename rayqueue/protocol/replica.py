@@ -5,6 +5,7 @@ A result for one partition has an `error` code, which is 0 on success, and a `me
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -256,12 +257,22 @@ class VerifyBatchRequest(ApiMessage):
     """Reports that the batch at an offset arrived corrupt, so that the replica checks its copy.
 
     The response is empty if the copy is valid. Otherwise the error is `NotLeaderOrFollower` if another replica takes
-    over, or `CorruptRecord` if this is the only copy.
+    over, or `CorruptRecord` if this is the only copy. The text of that error ends with `NEXT_INTACT_OFFSET`.
     """
 
     topic_id: TopicId
     partition: int
     offset: int
+
+
+# An error has only a code and a text, so the text carries this offset.
+NEXT_INTACT_OFFSET = "The damage ends before offset {}."
+
+
+def parse_next_intact_offset(error: Exception) -> int | None:
+    """Returns the offset in the error of a `VerifyBatchRequest`, or None if the error has none."""
+    match = re.search(NEXT_INTACT_OFFSET.format("([0-9]{1,18})") + "$", str(error))
+    return None if match is None else int(match[1])
 
 
 # Replication

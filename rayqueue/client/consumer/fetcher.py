@@ -79,6 +79,7 @@ from rayqueue.protocol.replica import (
     OffsetQuery,
     OffsetResult,
     VerifyBatchRequest,
+    parse_next_intact_offset,
 )
 
 if TYPE_CHECKING:
@@ -707,25 +708,35 @@ class Fetcher:
     # Corrupt batches
 
     def on_corrupt_batch(self, state: TopicPartitionState, error: CorruptRecord, next_offset: int | None) -> None:
-        """Reports the corrupt batch at the position to its replica, which resigns if another replica has a copy."""
+        """Reports the corrupt batch at the position to its replica, which resigns if another replica has a copy.
+
+        Args:
+            state: The partition.
+            error: The reason why the batch cannot be read.
+            next_offset: The offset after the batch, or None if the batch has not arrived.
+        """
         offset = state.buffer.next_offset
         replica = self._sessions.replica_of(state)
         problem = f"Cannot read {state} at offset {offset}: {error}"
         request = VerifyBatchRequest(state.topic_id, state.partition, offset)
-        advice = f" To skip the batch, call seek(TopicPartition({state.topic!r}, {state.partition}, {next_offset}))."
-        permanent = CorruptRecord(problem + (advice if next_offset else ""), offset=offset)
         if replica is not None and self._sessions.is_follower(state, replica):
             self._stop_mapping(state)
             operation = self._verify_at_follower(replica, request)
         elif state.verified_offset == offset:
-            self.fail(state, permanent)
+            self._fail_at_damage(state, problem, next_offset)
             return
         else:
             self.discard(state)
             state.verifying = True
-            operation = self._verify_at_leader(state, request, permanent)
+            operation = self._verify_at_leader(state, request, problem, next_offset)
         self._warn(f"{problem} Asking the replica to verify its copy.")
         self._scheduler.call_soon(partial(self._scheduler.spawn, operation))
+
+    def _fail_at_damage(self, state: TopicPartitionState, problem: str, next_offset: int | None) -> None:
+        if next_offset is not None:
+            target = f"TopicPartition({state.topic!r}, {state.partition}, {next_offset})"
+            problem += f" To skip the damaged records, call seek({target})."
+        self.fail(state, CorruptRecord(problem, offset=state.buffer.next_offset, next_offset=next_offset))
 
     async def _verify_at_follower(self, follower: Endpoint, request: VerifyBatchRequest) -> None:
         try:
@@ -734,7 +745,7 @@ class Fetcher:
             log.debug("The follower did not confirm the batch at offset %d: %s", request.offset, error)
 
     async def _verify_at_leader(
-        self, state: TopicPartitionState, request: VerifyBatchRequest, permanent: CorruptRecord
+        self, state: TopicPartitionState, request: VerifyBatchRequest, problem: str, next_offset: int | None
     ) -> None:
         async def attempt() -> None:
             await self._metadata.refresh([state.topic])
@@ -755,7 +766,8 @@ class Fetcher:
         if failure is None:
             state.verified_offset = request.offset
         elif isinstance(failure, CorruptRecord):
-            self.fail(state, permanent)
+            # The damage can extend over many batches. A leader of release 0.7 does not report where it ends.
+            self._fail_at_damage(state, problem, parse_next_intact_offset(failure) or next_offset)
         else:
             message = (
                 f"Cannot read {state} at offset {request.offset}, and failed to find a valid copy: {failure} Run "

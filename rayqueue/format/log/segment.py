@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
@@ -25,6 +27,7 @@ from rayqueue.format.batch_header import (
     SPARSE_BATCH,
     BatchLayout,
     count_valid_entries,
+    entry_at,
     entry_is_valid,
     pack_entry,
 )
@@ -425,6 +428,27 @@ class Segment:
         fitting = max(1, bisect_right(sizes, max_bytes))
         below_limit = bisect_left(last_offsets, limit, hi=consecutive)
         return entries[: min(fitting, below_limit)]
+
+    def skip_damage(self, offset: int) -> int:
+        """Returns the start of the first intact batch after the one that contains `offset`, or `next_offset`."""
+        next_offset = self.next_offset
+        file_size = self.data_file.size()
+        # An index cannot be rebuilt from damaged data, so the batches behind a corrupt entry cannot be found.
+        with contextlib.suppress(CorruptIndex, FileNotFoundError):
+            for row in range(self.find_row(offset) + 1, self.batch_count):
+                stored_entry = self.entries(row).tobytes()
+                entry = entry_at(stored_entry, 0)
+                if entry.position >= file_size:
+                    break
+                try:
+                    data = self.read_file(self.data_file, entry.position, entry.length)
+                except OSError as error:
+                    if error.errno != errno.EIO:
+                        raise
+                    continue  # A bad sector affects only the batches that it contains.
+                if codec.count_intact_batches(data, stored_entry):
+                    return entry.base_offset
+        return next_offset
 
     def load_timestamps(self) -> Timestamps:
         """Updates `timestamps` from the index entries that it does not cover yet, and returns it."""

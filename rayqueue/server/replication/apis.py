@@ -16,6 +16,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.errors import (
+    CorruptRecord,
     FencedLeaderEpoch,
     NotEnoughReplicas,
     ProtocolError,
@@ -244,7 +245,12 @@ class ReplicaApis:
         return self._data_directory if may_map_files else rpc.DataDirectory("", "")
 
     async def _verify_batch(self, request: rpc.VerifyBatchRequest) -> Empty:
-        await self._manager.get_partition(request.topic_id, request.partition).verify(request.offset)
+        partition = self._manager.get_partition(request.topic_id, request.partition)
+        try:
+            await partition.verify(request.offset)
+        except CorruptRecord as error:
+            next_offset = await partition.read_log(lambda log: log.next_intact_offset(request.offset))
+            raise CorruptRecord(f"{error} {rpc.NEXT_INTACT_OFFSET.format(next_offset)}") from error
         return Empty()
 
     async def _list_offsets(self, request: rpc.ListOffsetsRequest) -> rpc.ListOffsetsResponse:

@@ -831,6 +831,17 @@ class Log:
         if found is not None:
             check_crc(pa.py_buffer(found.data), 0, parse_valid_entries(found.entries)[0])
 
+    def next_intact_offset(self, offset: int) -> int:
+        """Returns the first offset from `offset` on whose batch passes `verify`, or the end of the log."""
+        while (offset := max(offset, self.start_offset)) < self.end_offset:
+            with contextlib.suppress(OffsetOutOfRange):  # The records were deleted in the meantime.
+                try:
+                    self.verify(offset)
+                    break
+                except CorruptRecord:
+                    offset = self.with_segment(offset, functools.partial(Segment.skip_damage, offset=offset))
+        return offset
+
     def entries_from(self, offset: int) -> Iterator[Entries]:
         """Yields the index entries from the batch that contains `offset` to the current end, in non-empty blocks."""
 

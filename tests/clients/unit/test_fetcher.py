@@ -242,17 +242,30 @@ def test_storage_error_is_raised_once_and_the_fetch_is_retried(new_cluster):
     assert cluster.poll(wait=1) == [0, 1, 2]
 
 
-@pytest.mark.parametrize("verification", [Empty(), CorruptRecord("only copy")], ids=["valid", "corrupt"])
-def test_batch_that_stays_corrupt_raises_until_a_seek(new_cluster, verification):
-    cluster = new_cluster(end=9)
+@pytest.mark.parametrize(
+    ("verification", "next_offset"),
+    [(Empty(), 6), (CorruptRecord("only copy"), 6), (CorruptRecord(replica.NEXT_INTACT_OFFSET.format(9)), 9)],
+    ids=["valid", "corrupt in release 0.7", "two corrupt batches"],
+)
+def test_batch_that_stays_corrupt_raises_until_a_seek(new_cluster, verification, next_offset: int):
+    cluster = new_cluster(end=12)
     cluster.corrupt_at, cluster.verification = 3, verification
     assert cluster.start().poll() == [0, 1, 2]
     for _ in range(2):
         with pytest.raises(CorruptRecord) as raised:
             cluster.poll(wait=1)
-        assert raised.value.offset == 3
-    cluster.network.run(cluster.core.seek(None, 6))
-    assert cluster.poll() == [6, 7, 8]
+        assert (raised.value.offset, raised.value.next_offset) == (3, next_offset)
+    cluster.network.run(cluster.core.seek(None, next_offset))
+    assert cluster.poll() == list(range(next_offset, 12))
+
+
+def test_seek_below_the_start_of_the_log_returns_no_buffered_records(new_cluster):
+    cluster = new_cluster(end=9).start()
+    assert cluster.poll(5) == list(range(5))
+    cluster.log_start = 3
+    cluster.append(0)
+    cluster.network.run(cluster.core.seek(None, 1))
+    assert cluster.poll(wait=1) == list(range(3, 9))
 
 
 @pytest.mark.parametrize("fault", ["corrupt", "deleted"])

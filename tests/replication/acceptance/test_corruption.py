@@ -151,7 +151,7 @@ def test_corrupt_batch_of_the_only_replica_raises_and_can_be_skipped(single: Env
     for _ in range(2):
         with pytest.raises(errors.CorruptRecord) as raised:
             consumer.poll(TIMEOUT)
-        assert raised.value.offset == 7
+        assert (raised.value.offset, raised.value.next_offset) == (7, 8)
     consumer.seek((topic, 0), 8)
     assert numbers(take(consumer, RECORDS - 8)) == ALL[8:]
     assert single.stored_bytes(0, topic) == stored

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import threading
@@ -31,6 +32,7 @@ from tests.storage.unit.harness import (
     batch,
     batch_of,
     contents,
+    corrupt_record,
     expected,
     flip_bit,
     open_log,
@@ -417,3 +419,39 @@ def test_damaged_frame_loses_only_its_batches(directory: Path) -> None:
     assert plan.lost == [(first, last)] and not problems(directory)
     assert read_all(open_log(directory)) == expected(0, first) | expected(last + 1, TOTAL)
     assert [path.name[:20] for path in directory.glob("*.arrow")] == [f"{COUNT:020d}"]  # The rest is compressed again.
+
+
+@pytest.mark.parametrize("damage", ["frame", "two frames", "last frame", "missing file", "missing files"])
+def test_next_intact_offset_skips_exactly_the_damaged_batches(directory: Path, damage: str) -> None:
+    log = compressed_log(directory)
+    segment = log.segments[0]
+    (entries,) = segment.entry_blocks()
+    last = segment.size // FRAME_BYTES
+    frames = {"frame": [1], "two frames": [0, 1], "last frame": [last]}.get(damage, range(last + 1))
+    for frame in frames:
+        flip_bit(Path(segment.data_path), segment.data_file.compressed.frame_start(frame * FRAME_BYTES))
+    if damage.startswith("missing"):
+        os.remove(segment.data_path)
+    if damage == "missing files":
+        os.remove(segment.index_path)
+    starts, ends = entries["position"], entries["position"] + entries["length"]
+    damaged = entries["base_offset"][(ends > frames[0] * FRAME_BYTES) & (starts < (frames[-1] + 1) * FRAME_BYTES)]
+    assert log.next_intact_offset(int(damaged[0])) == damaged[-1] + 1
+
+
+def test_next_intact_offset_passes_corrupt_batches_bad_sectors_and_a_lost_end(directory: Path) -> None:
+    class BadSector(FastFiles):
+        position = -1
+
+        def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
+            if path.endswith(".arrow") and position <= self.position < position + length:
+                raise OSError(errno.EIO, os.strerror(errno.EIO), path)
+            return super().read(path, position, length)
+
+    log = closed_log(directory, files := BadSector(), count=10)
+    positions = next(log.segments[0].entry_blocks())["position"].tolist()
+    for offset in (2, 4, 10, 19):
+        corrupt_record(directory, offset)
+    files.position = positions[3] + 1
+    os.truncate(log.segments[0].data_path, positions[7] + 1)
+    assert [log.next_intact_offset(offset) for offset in (1, 2, 7, 19)] == [1, 5, 11, 20]

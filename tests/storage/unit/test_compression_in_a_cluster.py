@@ -13,7 +13,7 @@ import pytest
 import rayqueue
 from rayqueue import TopicPartition
 from rayqueue._internal.files import Space
-from rayqueue.errors import OffsetOutOfRange
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.testing import wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
@@ -229,3 +229,21 @@ def test_replica_with_a_damaged_frame_copies_the_partition_again(start_cluster, 
     assert env.read_numbers(topic, mapped_reads=mapped_reads) == list(range(80))
     env.move_leader(topic, leader)
     assert env.read_numbers(topic, mapped_reads=False) == list(range(80))
+
+
+@pytest.mark.slow
+def test_error_for_a_damaged_frame_of_the_only_copy_has_the_next_intact_offset(single: Env, mapped_reads):
+    topic = single.topic(config=SMALL_SEGMENTS)
+    single.fill_batches(topic, 80)
+    wait_until_compressed(single, topic)
+    _, start, end, *_ = (int(path.name[:20]) for path in single.cluster.segment_files(0, topic))
+    single.cluster.corrupt_record(0, topic, offset=start)
+    for method in ("consume", "consume_arrow"):
+        consumer = single.consumer(topic, mapped_reads=mapped_reads)
+        assert numbers(take(consumer, start)) == list(range(start))
+        with pytest.raises(CorruptRecord) as raised:
+            getattr(consumer, method)(1, timeout=TIMEOUT)
+        assert (raised.value.offset, raised.value.next_offset) == (start, end)
+        assert f"seek(TopicPartition({topic!r}, 0, {end}))" in str(raised.value)
+        consumer.seek(TopicPartition(topic, 0, end))
+        assert numbers(take(consumer, 80 - end)) == list(range(end, 80))
