@@ -46,6 +46,8 @@ class FetchBuffer:
         turn_bytes: The amount that the collector has last wanted to decode at once, or 0.
         mapped_end: The offset up to which the mapped files can be read, or -1.
         mapped_batch_bytes: The average size of the batches in the latest read from those files, or 0.
+        aborted_start: The offset from which the buffer knows the aborted transactions of those files. It never reads
+            them below this offset.
     """
 
     def __init__(self, check_crcs: bool) -> None:
@@ -60,6 +62,7 @@ class FetchBuffer:
         self.turn_bytes = 0
         self.mapped_end = -1
         self.mapped_batch_bytes = 0
+        self.aborted_start = 0
         self._check_crcs = check_crcs
         self.consumed: list[CompletedFetch] = []
         self._fetches: deque[CompletedFetch] = deque()  # These follow `current`.
@@ -78,6 +81,15 @@ class FetchBuffer:
         return any(fetch and fetch.is_mapped for fetch in (self.current, *self._fetches))
 
     @property
+    def _start(self) -> int:
+        """The lowest offset to which a seek can return without a new subscription.
+
+        A batch in memory may have to be read from the files again, because `drop_run` can free it.
+        """
+        first = self.consumed[0] if self.consumed else self.current
+        return max(self.aborted_start, self.next_offset if first is None else first.base_offset)
+
+    @property
     def _end(self) -> int:
         """The offset after the last batch of both sources."""
         last = self._fetches[-1] if self._fetches else self.current
@@ -92,9 +104,7 @@ class FetchBuffer:
 
     def contains(self, offset: int) -> bool:
         """Returns whether the batches from an offset on are in the buffer, or are the next ones to arrive."""
-        first = self.consumed[0] if self.consumed else self.current
-        start = self.next_offset if first is None else first.base_offset
-        return self.position is not None and start <= offset <= self._end
+        return self.position is not None and self._start <= offset <= self._end
 
     def seek(self, offset: int | None, last_epoch: int) -> None:
         """Moves both offsets, and drops the waiting rows. Unless the buffer `contains` the offset, it must be empty."""
@@ -140,18 +150,28 @@ class FetchBuffer:
         self.mapped_end = end
         return True
 
-    def add_aborted(self, transactions: Sequence[tuple[int, int, int]]) -> None:
-        """Adds aborted transactions of the mapped files, and forgets the old ones if they are the majority."""
+    def add_aborted(self, transactions: Sequence[tuple[int, int, int]], log_start: int) -> None:
+        """Adds aborted transactions of the mapped files, and forgets the unneeded ones if they are the majority.
+
+        Args:
+            transactions: The fields of each `AbortedTransaction`.
+            log_start: The first offset that has not been deleted.
+        """
         aborted = self._aborted or AbortedTransactions()
-        passed = aborted.position_of(self.next_offset)
-        self._aborted = AbortedTransactions(aborted.ordered[passed:]) if 2 * passed > len(aborted.ordered) else aborted
+        start = max(self._start, log_start)
+        unneeded = aborted.position_of(start)
+        if 2 * unneeded > len(aborted.ordered):
+            self.aborted_start = start
+            aborted = AbortedTransactions(aborted.ordered[unneeded:])
         for fields in transactions:
-            self._aborted.add(AbortedTransaction(*fields))
+            aborted.add(AbortedTransaction(*fields))
+        self._aborted = aborted
 
     def unmap(self) -> None:
         """Stops reading the files. The batches that were taken from them remain valid."""
         self._mapped_log = self._aborted = None
         self.mapped_end = -1
+        self.aborted_start = 0
 
     @property
     def _is_copying(self) -> bool:
@@ -176,7 +196,7 @@ class FetchBuffer:
         The batches of a compressed segment take private memory. They are therefore read for one run at a time.
 
         Raises:
-            OffsetOutOfRange: The files do not have the offset.
+            OffsetOutOfRange: The files do not have the offset, or its aborted transactions are unknown.
             StorageError: The files are missing or belong to another generation.
             CorruptRecord: The index is corrupt, or the data file is too short.
         """
@@ -184,8 +204,8 @@ class FetchBuffer:
         limit = self.mapped_end
         if self._fetches and self._fetches[0].base_offset > offset:
             limit = min(limit, self._fetches[0].base_offset)
-        is_deleted = offset < log_start  # The files may still contain records that were deleted.
-        if is_deleted or (found := self._mapped_log.read(offset, max_bytes, limit, self.turn_bytes)) is None:
+        is_readable = offset >= max(log_start, self.aborted_start)  # The files may still contain deleted records.
+        if not is_readable or (found := self._mapped_log.read(offset, max_bytes, limit, self.turn_bytes)) is None:
             raise OffsetOutOfRange(f"The mapped files do not have offset {offset}.")
         fetch = CompletedFetch(found.data, found.entries, found.decompressed_size, self._check_crcs, True)
         self.mapped_batch_bytes = fetch.size * ENTRY_SIZE // len(found.entries)

@@ -467,6 +467,8 @@ class Fetcher:
         )
         if self._reads_ranges and state.end is not None:
             request.credit = self._config.max_partition_fetch_bytes
+        if request.mapped and request.read_committed:
+            state.buffer.aborted_start = request.offset  # The replica sends no transaction that ended before it.
         self._sessions.subscribe(state, replica, request)
 
     def _expected_mask(self, layout: TopicLayout) -> bytes:
@@ -567,7 +569,7 @@ class Fetcher:
         state.log_start = part.log_start
         self._on_ready(state)
         if part.aborted:
-            state.buffer.add_aborted(part.aborted)
+            state.buffer.add_aborted(part.aborted, part.log_start)
         if part.entries:
             if part.column_mask and part.column_mask != subscription.request.column_mask:
                 raise ProtocolError("A fetch response has other columns than the consumer has requested.")
