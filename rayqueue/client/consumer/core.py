@@ -17,8 +17,9 @@ from __future__ import annotations
 import logging
 import math
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -193,6 +194,7 @@ class ConsumerCore:
 
         self._ends: dict[GroupPartition, int] | None = None
         self._ends_token: object = None
+        self._unfinished: deque[TopicPartitionState] = deque()  # These were not at their ends in the last full check.
         self._auto_commit_started = False
         self._commit_warned_at = -math.inf
         self._previous_commit_queued: Future[None] | None = None
@@ -719,8 +721,19 @@ class ConsumerCore:
             self._notify()
 
     def all_partitions_at_end(self) -> bool:
-        """Any thread may call this method. A member must also ask `iteration_finished`."""
-        return all(state.at_end for state in list(self.subscriptions.assignment.values()))
+        """Returns whether all partitions are at their ends. A member must also ask `iteration_finished`.
+
+        An iteration calls this method after each response, so it does not check the finished partitions every time.
+        Any thread may call it.
+        """
+        unfinished = self._unfinished
+        with suppress(IndexError):  # All of them have finished, but a seek or a rebalance may have added others.
+            while unfinished[0].at_end or not self.subscriptions.is_assigned(unfinished[0]):
+                unfinished.popleft()
+            return False
+        unfinished = deque(state for state in list(self.subscriptions.assignment.values()) if not state.at_end)
+        self._unfinished = unfinished
+        return not unfinished
 
     async def iteration_finished(self) -> bool:
         """Returns whether all records up to the ends have been returned, and the group is not about to assign more."""

@@ -14,6 +14,7 @@ import math
 from bisect import bisect_left
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,7 @@ from msgspec.structs import astuple
 from rayqueue.client.consumer.completed_fetch import DecodedBatches, Deserializers, resolve_deserializer
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.consumer.min_bytes import MinBytesGate
 from rayqueue.client.consumer.subscription_state import (
     NO_MESSAGES,
     PreparedMessages,
@@ -50,6 +52,8 @@ MAX_TURN_S = 0.5  # A slow application must not leave the other partitions waiti
 MAX_DECODED_RUNS = 8
 # A call blocks the client or its event loop, so it stops decoding `value.format` or an exact batch after this time.
 MAX_DECODING_S = 0.05
+# A table ends if this many partitions with other schemas are next in turn.
+MAX_SKIPPED_PARTITIONS = 64
 
 
 class _Rows(msgspec.Struct):
@@ -105,7 +109,7 @@ class FetchCollector:
         self._tables = TableBuilder()
         self._prepared: PreparedMessages | None = None
         self._taken_records = 0
-        self._min_bytes_deadline = math.inf
+        self._min_bytes = MinBytesGate(fetcher, ready, config, scheduler, on_change)
         self._bytes_per_row = 1.0  # As of the latest run.
         self._turn: TopicPartitionState | None = None
         self._turn_deadline = math.inf
@@ -114,6 +118,8 @@ class FetchCollector:
 
         self._batch_shape: tuple[int, tuple[str, ...] | None] | None = None  # The size and the columns.
         self._waiting: dict[TopicPartitionState, None] = {}  # The partitions that may have rows for an exact batch.
+        # The number of those rows for each schema. It is too high if rows were removed since `_count_waiting_rows`.
+        self._waiting_counts: Counter[bytes] = Counter()
         self._kept_bytes = 0  # The stored size of the rows for which `_keep_for_seek` keeps batches.
         self._ends_batch = False
 
@@ -129,7 +135,8 @@ class FetchCollector:
         self._prepared = None
         self.messages = NO_MESSAGES
         self.ready.clear()
-        self._min_bytes_deadline = math.inf
+        self._min_bytes.reset()
+        self._waiting_counts.clear()
 
     # Messages
 
@@ -180,6 +187,7 @@ class FetchCollector:
         for state in self._waiting:
             self._fetcher.rewind(state)
         self._waiting = {}
+        self._waiting_counts.clear()
         self._ends_batch = False
 
     # Tables
@@ -231,9 +239,9 @@ class FetchCollector:
         if self._prepared is not None or self._batch_shape != (size, columns):
             self._take_back()
             self._batch_shape = size, columns
-        counts = self._count_waiting_rows()
+        counts = self._waiting_counts
         is_short, self._ends_batch = self._ends_batch, False
-        if is_short and counts:
+        if is_short and (counts := self._count_waiting_rows()):
             return self._finish_batch(next(iter(counts)), columns)
         deadline = self._scheduler.now() + MAX_DECODING_S
         while self._scheduler.now() <= deadline:
@@ -260,7 +268,7 @@ class FetchCollector:
             state.buffer.add_waiting(rows, decoded.leader_epoch)
             self._advance(state, int(decoded.offsets[stop - 1]) + 1)
             counts[key] += stop - start
-            # `_next_rows` can rewind a partition, so the count is confirmed.
+            # A seek, a pause or `_next_rows` can have rewound a partition, so the count is confirmed.
             if counts[key] == size and (counts := self._count_waiting_rows())[key] == size:
                 return self._finish_batch(key, columns)
         self._on_change()
@@ -286,20 +294,20 @@ class FetchCollector:
         counts: Counter[bytes] = Counter()
         for state in self._waiting:
             counts[_schema_key_of(state.buffer.waiting)] += state.buffer.waiting_count
+        self._waiting_counts = counts
         return counts
 
     def _outdated_schema_key(self) -> bytes | None:
         """Returns the schema of waiting rows whose topic has had another one since, or None."""
-        decoders = self._fetcher.decoders
         for state in self._waiting:
-            layout = (state if decoders is None else decoders.of(state.layout) or state).layout
-            if state.buffer.waiting and _schema_key_of(state.buffer.waiting) != layout.schema_key:
+            if state.buffer.waiting and _schema_key_of(state.buffer.waiting) != self._current_schema_key(state):
                 return _schema_key_of(state.buffer.waiting)
         return None
 
     def _finish_batch(self, schema_key: bytes, columns: tuple[str, ...] | None) -> pa.Table:
         """Returns the waiting rows with one schema, and moves the positions behind them."""
         pieces: list[PartitionRows] = []
+        del self._waiting_counts[schema_key]
         for state in list(self._waiting):
             if state.buffer.waiting and _schema_key_of(state.buffer.waiting) == schema_key:
                 self._begin_result(state, state.buffer.last_epoch)
@@ -332,6 +340,8 @@ class FetchCollector:
         # A partition without a subscription keeps its place, because `Fetcher.next_fetch` lets it subscribe again.
         if is_subscribed and not has_batches:
             self.ready.pop(state, None)
+            if not self.ready:
+                self._min_bytes.close()
         elif state.buffer.decoded is not None and self._scheduler.now() < self._start_turn(state):
             return
         elif state in self.ready:
@@ -365,23 +375,33 @@ class FetchCollector:
                 "A consumer with columns cannot return messages, which are whole records. Call consume_arrow() or "
                 "iter_batches(), or create the consumer without columns."
             )
-        if self._config.fetch_min_bytes > 1 and not self._has_min_bytes():
+        if self._config.fetch_min_bytes > 1 and not self._min_bytes.try_open():
             return None
         ready = self.ready
         decoders = self._fetcher.decoders
-        skipped = 0
-        while len(ready) > skipped:
-            state = next(iter(ready))
+        while ready:
+            state = next(iter(ready)) if schema_key is None else self._next_with_schema(schema_key)
+            if state is None:
+                return None
             decoder = None if decoders is None else decoders.of(state.layout)
-            if schema_key is not None and (decoder or state).layout.schema_key != schema_key:
-                ready.move_to_end(state)
-                skipped += 1
-            elif (found := self._decode(state, decoder, max_bytes, as_table, columns)) is None:
+            if (found := self._decode(state, decoder, max_bytes, as_table, columns)) is None:
                 del ready[state]  # The fetcher adds the partition again when it has something new.
             elif found.start < found.stop:
                 # If the columns of decoded values have grown, these records start the next table.
                 return found if schema_key is None or schema_key == found.decoded.layout.schema_key else None
+        self._min_bytes.close()
         return None
+
+    def _next_with_schema(self, schema_key: bytes) -> TopicPartitionState | None:
+        """Returns the first partition in turn that has a schema, or None. The partitions before it keep their turns."""
+        for state in islice(self.ready, MAX_SKIPPED_PARTITIONS):
+            if self._current_schema_key(state) == schema_key:
+                return state
+        return None
+
+    def _current_schema_key(self, state: TopicPartitionState) -> bytes:
+        decoders = self._fetcher.decoders
+        return (state if decoders is None else decoders.of(state.layout) or state).layout.schema_key
 
     def _run_bytes(self, rows: int) -> int:
         """Returns the size of a run for tables with some rows. The rest of a run takes memory until the next call."""
@@ -499,24 +519,6 @@ class FetchCollector:
             return None
         stored.latest_values = decoder, values
         return values
-
-    def _has_min_bytes(self) -> bool:
-        """Returns whether `fetch.min.bytes` are available, or the oldest of them has waited `fetch.max.wait.ms`."""
-        config = self._config
-        now = self._scheduler.now()
-        available = 0
-        for state in list(self.ready):
-            if state.position is not None and not (state.paused or state.revoking):
-                available += self._fetcher.available_bytes(state, config.fetch_min_bytes)
-        if not available:
-            self._min_bytes_deadline = math.inf
-            return True  # There is nothing to return, and the caller removes the partitions from `ready`.
-        if available >= config.fetch_min_bytes:
-            self._min_bytes_deadline = now
-        elif self._min_bytes_deadline == math.inf:
-            timer = self._scheduler.call_later(config.fetch_max_wait_ms / 1000, self._on_change)
-            self._min_bytes_deadline = timer.deadline
-        return now >= self._min_bytes_deadline
 
 
 def _schema_key_of(pieces: list[PartitionRows]) -> bytes:

@@ -23,7 +23,7 @@ As in HTTP/2 (RFC 9113, section 5.2), a batch needs two kinds of credit:
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -131,7 +131,7 @@ class SessionListener(NamedTuple):
         on_progress: Called after a response that the caller's thread has not read itself.
         on_open: Receives each partition that has waited for a session to open.
         on_close: Receives the connection of a session that has ended, and its partitions.
-        on_crowded: Called when `partition_to_evict` has a result. It may run on the caller's thread.
+        on_crowded: Called when `partitions_to_evict` has a result. It may run on the caller's thread.
     """
 
     on_part: Callable[[FetchSubscription, FetchPart, Buffer], None]
@@ -169,6 +169,7 @@ class FetchSessions:
         self._buffered_bytes = 0  # This includes the buffers of sessions that have closed.
         self._busy: set[FetchSubscription] = set()  # These have buffered batches that can be read, or a demand.
         self._blocked: set[FetchSubscription] = set()  # These have buffered batches that cannot be read now.
+        self._blocked_bytes = 0  # The size of those batches.
         self._short: dict[FetchSessionHandler, None] = {}  # These wait for room, in the order of their turns.
 
     # Subscriptions
@@ -236,6 +237,7 @@ class FetchSessions:
         self._buffered_bytes = 0
         self._busy = set()
         self._blocked = set()
+        self._blocked_bytes = 0
         self._short = {}
         for session in sessions.values():
             session.connection.close()
@@ -252,6 +254,9 @@ class FetchSessions:
         if subscription is None:
             return False
         session = subscription.session
+        if subscription in self._blocked:
+            self._blocked.remove(subscription)
+            self._blocked_bytes -= subscription.buffered_bytes
         size = state.buffer.size
         growth = size - subscription.buffered_bytes
         subscription.buffered_bytes = size
@@ -270,9 +275,9 @@ class FetchSessions:
         session.demand += demand - subscription.demand
         subscription.demand = demand
         self._busy.discard(subscription)
-        self._blocked.discard(subscription)
         if size and not is_readable:
             self._blocked.add(subscription)
+            self._blocked_bytes += size
         elif size or demand:
             self._busy.add(subscription)
         if not (size or subscription.is_active):
@@ -335,17 +340,21 @@ class FetchSessions:
                 del self._short[session]
             if session.to_grant or session.to_add or session.to_remove:
                 self._send_changes(session, 0)
-        if self._blocked and self.partition_to_evict() is not None:
+        if self._blocked and self._is_crowded():
             self._listener.on_crowded()
 
-    def partition_to_evict(self) -> TopicPartitionState | None:
-        """Returns a partition whose buffer must make room, because it cannot be read while others wait for batches."""
-        blocked_bytes = sum(subscription.buffered_bytes for subscription in self._blocked)
+    def _is_crowded(self) -> bool:
+        """Returns whether buffers that cannot be read take the room for which other partitions wait."""
         # While the readable partitions have a fair part of the room, they free enough of it for each other.
-        is_crowded = 4 * blocked_bytes > 3 * self._buffered_bytes
-        if is_crowded and any(session.demand and session.credit <= 0 for session in self._short):
-            return max(self._blocked, key=lambda one: (one.buffered_bytes, one.request.subscription)).state
-        return None
+        is_mostly_blocked = 4 * self._blocked_bytes > 3 * self._buffered_bytes
+        return is_mostly_blocked and any(session.demand and session.credit <= 0 for session in self._short)
+
+    def partitions_to_evict(self) -> Iterator[TopicPartitionState]:
+        """Yields the partitions whose buffers must make room, largest first. The caller clears each buffer at once."""
+        if self._is_crowded():
+            blocked = sorted(self._blocked, key=lambda one: (one.buffered_bytes, one.request.subscription))
+            while blocked and self._is_crowded():
+                yield blocked.pop().state
 
     def _send_changes(self, session: FetchSessionHandler, credit: int) -> None:
         added = [partition for partition in session.to_add if partition.subscription in session.subscriptions]

@@ -404,7 +404,7 @@ class Fetcher:
 
     def _update(self) -> None:
         """Looks up the positions and starts the subscriptions that the changed partitions need."""
-        while (crowding := self._sessions.partition_to_evict()) is not None:
+        for crowding in self._sessions.partitions_to_evict():
             self.discard(crowding)
         self._update_scheduled = False
         changed, self._changed = self._changed, {}

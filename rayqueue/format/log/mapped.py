@@ -16,21 +16,24 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import mmap
 import os
 import sys
 from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError, UnsupportedVersion
 from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.log.checkpoint import read_checkpoint
+from rayqueue.format.log.checkpoint import offset_path, read_checkpoint
 from rayqueue.format.log.segment import DATA_SUFFIX, CorruptIndex, LogSlice, Segment
-from rayqueue.format.log.segment_file import segment_offsets
+from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, segment_offsets
 
 _MIN_MAPPING_BYTES = 16 << 20
+_CACHED_LISTINGS = 32
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.mmap.restype = ctypes.c_void_p
@@ -71,6 +74,16 @@ def _map_file(path: str) -> tuple[pa.Buffer, int]:
     return pa.foreign_buffer(address, length, _Mapping(address, length)), status.st_ino
 
 
+def _list_segments(directory: str) -> list[int]:
+    return segment_offsets(os.listdir(directory), DATA_SUFFIX)
+
+
+@functools.lru_cache(_CACHED_LISTINGS)
+def _list_segments_cached(directory: str, modified_ns: int) -> list[int]:
+    """Shares a listing among the readers that seeks create. It can lack a change in the same tick of the clock."""
+    return _list_segments(directory)
+
+
 class _SegmentChanged(Exception):
     """The mapped file was replaced or has outgrown its mapping."""
 
@@ -88,6 +101,7 @@ class MappedLog:
         self._directory = directory
         self._files = OsFiles()
         self._segment: Segment | None = None
+        self._base_offset = 0  # That of the latest segment, also after `release`.
         self._data = pa.py_buffer(b"")
         self._inode = 0
 
@@ -120,17 +134,26 @@ class MappedLog:
             except (CorruptIndex, _SegmentChanged, OSError):
                 self._segment = None  # The offset is in the next segment, or this one was replaced or deleted.
         try:
-            # The replica may compress the segment between two steps of the first attempt.
-            with contextlib.suppress(CorruptIndex, _SegmentChanged, FileNotFoundError):
-                return read_from(self._open_segment(offset))
-            return read_from(self._open_segment(offset))
+            # A new listing comes last, because its cost grows with the number of segments. An attempt also fails if the
+            # replica compresses the segment between two of its steps.
+            for bases in self._likely_base_offsets(offset):
+                with contextlib.suppress(CorruptIndex, _SegmentChanged, FileNotFoundError, OffsetOutOfRange):
+                    return read_from(self._open_segment(offset, bases))
+            return read_from(self._open_segment(offset, _list_segments(self._directory)))
         except CorruptIndex as error:
             raise CorruptRecord(f"{error.segment.index_path} has no valid entry for offset {offset}.") from None
         except (OSError, _SegmentChanged, UnsupportedVersion) as error:
             raise StorageError(f"Failed to map the log in {self._directory}: {error!r}") from error
 
-    def _open_segment(self, offset: int) -> Segment:
-        bases = segment_offsets(os.listdir(self._directory), DATA_SUFFIX)
+    def _likely_base_offsets(self, offset: int) -> Iterator[Sequence[int]]:
+        """Yields base offsets among which the segment of an offset probably is, the cheapest ones first."""
+        # A sequential reader continues at the start of a segment, or in the segment that it has released.
+        path = offset_path(self._directory, offset, DATA_SUFFIX)
+        starts_segment = os.path.exists(path) or os.path.exists(path + COMPRESSED_SUFFIX)
+        yield [offset if starts_segment else self._base_offset]
+        yield _list_segments_cached(self._directory, os.stat(self._directory).st_mtime_ns)
+
+    def _open_segment(self, offset: int, bases: Sequence[int]) -> Segment:
         if not bases or offset < bases[0]:
             raise OffsetOutOfRange(f"Offset {offset} is no longer in {self._directory}.")
         # The layout of a segment matters only to its writer. A reader takes it from each index entry.
@@ -142,6 +165,7 @@ class MappedLog:
         if checkpoint is None or checkpoint.generation != self.generation:
             raise StorageError(f"The log in {self._directory} was truncated or replaced.")
         self._segment = segment
+        self._base_offset = segment.base_offset
         return segment
 
     def _slice(self, position: int, length: int) -> pa.Buffer:

@@ -247,6 +247,15 @@ def test_full_window_counts_as_fetch_min_bytes(start):
         assert servers.take(10_000)
 
 
+def test_consumer_waits_for_fetch_min_bytes_again_after_it_has_returned_all_records(start):
+    servers = start([0], fetch_min_bytes=MIB)
+    for batches in (1, 2):
+        servers.set_ends({0: batches * BATCH_RECORDS})
+        assert servers.take(BATCH_RECORDS) == []
+        servers.network.advance(0.5)
+        assert servers.take(BATCH_RECORDS) == [0] * BATCH_RECORDS
+
+
 def test_idle_and_frozen_servers_leave_the_credit_to_the_busy_one(start):
     servers = start([0] * 800, 4, round_trip_s=0.1, fetch_max_bytes=8 * MIB)
     servers.withholding.add(FIRST_PORT + 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -114,3 +115,27 @@ def test_reader_stops_at_a_corrupt_index_entry_or_a_short_file(directory: Path) 
     for offset in (3, 6, 9):
         with pytest.raises(CorruptRecord):
             reader.read(offset, NO_LIMIT, 10)
+
+
+def test_reader_lists_no_directory_to_continue_and_seeks_share_one_listing(directory: Path, monkeypatch) -> None:
+    log, reader = open_log(directory), MappedLog(str(directory), 0)
+    for _ in range(10):
+        fill(log, 2)
+        log.roll()
+    monkeypatch.setattr(mapped, "segment_offsets", listings := Mock(wraps=mapped.segment_offsets))
+    for offset in range(20):
+        assert values(reader.read(offset, 1, 20)) == [record(offset)[1]]
+        reader.release()
+    assert listings.call_count == 0
+    for offset in range(1, 20, 2):
+        assert values(MappedLog(str(directory), 0).read(offset, 1, 20)) == [record(offset)[1]]
+    assert listings.call_count == 1
+
+
+def test_reader_finds_a_segment_that_the_shared_listing_lacks(directory: Path) -> None:
+    log = open_log(directory)
+    for offset in (1, 3, 5):
+        fill(log, 2)
+        log.roll()
+        os.utime(directory, ns=(0, 0))  # All changes happen within one tick of the clock.
+        assert values(MappedLog(str(directory), 0).read(offset, 1, 6)) == [record(offset)[1]]
