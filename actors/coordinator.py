@@ -43,7 +43,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.backup import BackupStore
-from rayqueue.format.schema.log_schema import LogSchema, evolve
+from rayqueue.format.schema.log_schema import LogSchema, evolve, reassigned_names
 from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
 from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, parse_columns, serialize_schema
 from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord, SettingsRecord
@@ -1052,3 +1052,7 @@ class ArrowSchemas:
             IncompatibleSchema: A change breaks a rule.
         """
         return evolve(schema, changes, max_record_bytes)
+
+    def reassigns_names(self, schema: SchemaDefinition) -> bool:
+        """Returns whether the last change of a schema has given a name another meaning."""
+        return bool(reassigned_names(LogSchema(schema.at_version(schema.version - 1)), LogSchema(schema)))

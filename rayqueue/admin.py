@@ -413,6 +413,9 @@ class AdminClient:
             IncompatibleSchema: A field does not exist, a change breaks a rule, or the topic is untyped. The attribute
                 `field` has the path of the field.
             UnknownTopicOrPartition: The topic does not exist.
+            BrokerNotAvailable: The change gives a name another meaning, but a partition has no leader that could apply
+                it. The schema is unchanged.
+            RequestTimeout: A replica has not applied the change. The message states whether the schema was changed.
         """
         edit = SchemaEdit.of(add, rename, drop, widen, make_optional, schema)
         return self._run(schema_changes.alter_topic_schema, name, edit, dry_run)

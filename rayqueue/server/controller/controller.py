@@ -490,7 +490,8 @@ class Controller:
         missing = self._missing_actors(deferred)
         if not missing:
             return Reply(call, deferred.response, is_read)
-        if not expired:
+        has_lost_actor = deferred.result.expires_when_fenced and not missing.isdisjoint(self.state.fenced_actors)
+        if not (expired or has_lost_actor):
             deferred.blockers = set(map(self.state.incarnation_of, missing))
             return None
         if deferred.result.on_timeout is not None:

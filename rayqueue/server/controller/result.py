@@ -25,6 +25,7 @@ class ControllerResult:
         timeout_ms: The maximum time to wait.
         on_timeout: Builds the response if some actors have not applied the records in time, from the original response
             and those actors. Without it, the request fails with `RequestTimeout`.
+        expires_when_fenced: Whether the time ends when an awaited actor is fenced before it has applied the records.
     """
 
     records: list[Record]
@@ -33,3 +34,4 @@ class ControllerResult:
     await_disconnected: bool = False
     timeout_ms: int = 30_000
     on_timeout: Callable[[Any, frozenset[ActorKey]], Any] | None = None
+    expires_when_fenced: bool = False

@@ -26,6 +26,7 @@ from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
 from rayqueue.config.settings import INT64_MAX
 from rayqueue.config.topic import QUEUE_FORMAT, TopicConfig
 from rayqueue.errors import (
+    BrokerNotAvailable,
     ConfigError,
     IncompatibleSchema,
     InvalidPartitions,
@@ -138,6 +139,10 @@ class Schemas(Protocol):
 
     def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange], max_record_bytes: int) -> dict[str, str]:
         """Checks changes, and returns the new name of each column that remains. Raises `IncompatibleSchema`."""
+        ...
+
+    def reassigns_names(self, schema: SchemaDefinition) -> bool:
+        """Returns whether the last change of a schema has given a name another meaning."""
         ...
 
     def check_table_types(self, schema: SchemaDefinition) -> None:
@@ -575,22 +580,48 @@ def _tiering_records(
 def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: ControllerContext) -> ControllerResult:
     """Adds a version to a topic's schema. The response waits for the replica actors that are not fenced.
 
+    A fenced leader without followers still acknowledges writes, with the names that it knows. A change that gives a
+    name another meaning therefore succeeds only when every leader has applied it.
+
     `partition.by` follows its column through a rename, in the same entry of the metadata log.
     """
     try:
         topic = state.topic(request.name)
         if topic.topic_id != request.topic_id:
             raise UnknownTopicOrPartition(f"Topic {topic.name!r} has been deleted and created again.")
-        records = [] if _was_applied(topic.schema, request) else _schema_records(state, topic, request, context)
+        records: list[Record] = []
+        if _was_applied(topic.schema, request):
+            changed = topic.schema.at_version(request.base_version + 1)
+        else:
+            changed, records = _change_schema(state, topic, request, context)
+        needs_leaders = context.schemas.reassigns_names(changed)
+        if needs_leaders and records:
+            _check_leaders_are_unfenced(state, topic)
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:
         return _validated([NamedError(topic.name)])
     hosting = _hosting_actors(state, topic)
-    # A leader that has not reached a new coordinator yet would still accept writes with the old meaning of the names.
-    waits = {topic.name: lambda: hosting.intersection(state.replica_actors) - state.fenced_actors}
+    # A replica that becomes a leader later applies the change before its election.
+    leaders = _leader_actors(state, topic.topic_id) if needs_leaders else frozenset()
+    waits = {topic.name: lambda: leaders | (hosting.intersection(state.replica_actors) - state.fenced_actors)}
     progress = "The schema was changed, but the change is not in effect on every replica yet."
-    return _await_actors(records, [NamedError(topic.name)], waits, request.timeout_ms, progress, True)
+    if needs_leaders:
+        progress += " Until it is, new records can get the previous meaning of a name. Do not repeat the change."
+    # A leader that has not reached a new coordinator yet has no session, but it still accepts writes.
+    results = [NamedError(topic.name)]
+    return _await_actors(records, results, waits, request.timeout_ms, progress, True, expires_when_fenced=True)
+
+
+def _check_leaders_are_unfenced(state: ClusterState, topic: Topic) -> None:
+    for partition in topic.partitions:
+        leader = state.leader_actor(partition)
+        if leader is None or (leader.broker_id, leader.slot) in state.fenced_actors:
+            raise BrokerNotAvailable(
+                f"The schema of topic {topic.name!r} was not changed. The change gives a name another meaning, so "
+                f"every leader must apply it, but partition {partition.partition} has no available leader. Run "
+                "`rayqueue status`, and repeat the change when the partition is available."
+            )
 
 
 def _was_applied(schema: SchemaDefinition, request: AlterSchemaRequest) -> bool:
@@ -600,9 +631,10 @@ def _was_applied(schema: SchemaDefinition, request: AlterSchemaRequest) -> bool:
     return (update.changes, update.timestamp_ms) == (request.changes, request.timestamp_ms)
 
 
-def _schema_records(
+def _change_schema(
     state: ClusterState, topic: Topic, request: AlterSchemaRequest, context: ControllerContext
-) -> list[Record]:
+) -> tuple[SchemaDefinition, list[Record]]:
+    """Validates a change, and returns the new schema and the records that store it."""
     schema = topic.schema
     if state.is_read_only(topic.topic_id):
         raise read_only_error(topic.name, "change the schema of")
@@ -629,12 +661,13 @@ def _schema_records(
         )
     key_column = schema.key_column and new_names[schema.key_column]
     update = SchemaUpdate(request.changes, key_column, request.timestamp_ms)
+    changed = schema.with_update(update)
     if topic.overrides.get(ICEBERG_ENABLE) == "true":
-        context.schemas.check_table_types(replace(schema, updates=(*schema.updates, update)))
+        context.schemas.check_table_types(changed)
     records: list[Record] = [SchemaRecord(topic.topic_id, update)]
     if partition_by and new_names[partition_by] != partition_by:
         records.append(ConfigRecord(topic.topic_id, "partition.by", new_names[partition_by]))
-    return records
+    return changed, records
 
 
 def _check_history_size(topic: Topic, changes: Sequence[FieldChange]) -> None:
@@ -687,6 +720,7 @@ def _await_actors(
     timeout_ms: int,
     progress: str,
     await_disconnected: bool,
+    expires_when_fenced: bool = False,
 ) -> ControllerResult:
     """Builds a result that waits for replica actors. After the timeout, each delayed topic gets `RequestTimeout`."""
 
@@ -705,7 +739,9 @@ def _await_actors(
         return TopicsResponse(response.index, [with_timeout(result, missing) for result in response.results])
 
     response = TopicsResponse(-1, results)
-    return ControllerResult(records, response, awaited_actors, await_disconnected, timeout_ms, on_timeout)
+    return ControllerResult(
+        records, response, awaited_actors, await_disconnected, timeout_ms, on_timeout, expires_when_fenced
+    )
 
 
 def _hosting_actors(state: ClusterState, topic: Topic) -> frozenset[ActorKey]:

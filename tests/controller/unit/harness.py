@@ -8,7 +8,7 @@ from typing import Any
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.schema_changes import SchemaDefinition
+from rayqueue.format.schema.schema_changes import RenameField, SchemaDefinition
 from rayqueue.metadata.records import PartitionRecord, SettingsRecord, decode_record, encode_record
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol.controller import (
@@ -63,6 +63,10 @@ class FakeSchemas:
     def evolve(self, schema: SchemaDefinition, changes: Any, max_record_bytes: float) -> dict[str, str]:
         return {name: name for name in self.columns(schema)}
 
+    def reassigns_names(self, schema: SchemaDefinition) -> bool:
+        """Takes every rename for an exchange of two names."""
+        return any(isinstance(change, RenameField) for change in schema.updates[-1].changes)
+
 
 def dump(state: ClusterState) -> dict[str, Any]:
     """Returns the part of the state that comes from the log, in a form that can be compared."""
@@ -100,8 +104,13 @@ class Harness:
     """A controller with its log and its responses. Records are committed immediately unless `hold` is set."""
 
     def __init__(
-        self, config: dict[str, Any] | None = None, formatted: bool = True, timeouts: SessionTimeouts = TIMEOUTS
+        self,
+        config: dict[str, Any] | None = None,
+        formatted: bool = True,
+        timeouts: SessionTimeouts = TIMEOUTS,
+        schemas: Any = None,
     ) -> None:
+        self._schemas = schemas or FakeSchemas()
         self.settings = stored_settings(config)
         self.now_ms = 1_000
         self.log: list[bytes] = []
@@ -123,7 +132,7 @@ class Harness:
         self.epoch += 1
         self.pending.clear()
         context = ControllerContext(
-            self.settings, FakeSchemas(), lambda: next(self._ids).to_bytes(16, "big"), lambda _: self._timeouts
+            self.settings, self._schemas, lambda: next(self._ids).to_bytes(16, "big"), lambda _: self._timeouts
         )
         image = MetadataImage()
         for data in self.log:

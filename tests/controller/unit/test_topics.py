@@ -19,7 +19,7 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.schema.schema_changes import MakeOptional
+from rayqueue.format.schema.schema_changes import MakeOptional, RenameField
 from rayqueue.metadata.records import GROUPS, GroupActorRecord, PartitionRecord
 from rayqueue.metadata.state import ClusterState, MetadataImage
 from rayqueue.protocol.controller import (
@@ -371,6 +371,65 @@ def test_schema_change_waits_for_a_disconnected_leader_until_it_is_fenced(small_
     small_cluster.apply_all()
     assert call in small_cluster.pending
     small_cluster.fence(leader)
+    assert errors(small_cluster.responses[call]) == [OK]
+
+
+def typed_topic(cluster: Harness, replicas: int) -> PartitionRecord:
+    cluster.change(create(TopicSpec("a", 1, replicas, {}, b"x", "")))
+    return cluster.state.topics["a"].partitions[0]
+
+
+def exchange_names(cluster: Harness, validate_only: bool = False) -> int:
+    """Sends a change of version 1 that gives a name another meaning, and returns its call number."""
+    topic_id = cluster.state.topics["a"].topic_id
+    return cluster.send(AlterSchemaRequest("a", topic_id, 1, (RenameField(1, "y"),), 0, validate_only=validate_only))
+
+
+@pytest.mark.parametrize("validate_only", [False, True])
+def test_fenced_leader_prevents_only_a_new_meaning_of_a_name(small_cluster: Harness, validate_only: bool) -> None:
+    partition = typed_topic(small_cluster, replicas=1)
+    small_cluster.fence(partition.leader)
+
+    assert errors(small_cluster.responses[exchange_names(small_cluster, validate_only)]) == [BrokerNotAvailable.code]
+    assert small_cluster.state.topics["a"].schema.version == 1
+    other_change = AlterSchemaRequest("a", partition.topic_id, 1, (MakeOptional(1),), 0)
+    assert errors(small_cluster.change(other_change)) == [OK]
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+@pytest.mark.parametrize("has_applied", [False, True])
+def test_new_meaning_fails_if_a_leader_is_fenced_before_it_has_applied_it(
+    small_cluster: Harness, replicas: int, has_applied: bool
+) -> None:
+    leader = typed_topic(small_cluster, replicas).leader
+    call = exchange_names(small_cluster)
+    if has_applied:
+        small_cluster.step(Applied(small_cluster.incarnation(leader), len(small_cluster.log)))
+    small_cluster.fence(leader)
+    small_cluster.apply_all()
+
+    assert errors(small_cluster.responses[call]) == [OK if has_applied else RequestTimeout.code]
+    assert small_cluster.state.topics["a"].schema.version == 2
+
+
+def test_repeated_request_for_a_new_meaning_fails_until_the_leader_returns(small_cluster: Harness) -> None:
+    leader = typed_topic(small_cluster, replicas=1).leader
+    exchange_names(small_cluster)
+    small_cluster.fence(leader)
+    assert errors(small_cluster.responses[exchange_names(small_cluster)]) == [RequestTimeout.code]
+
+    small_cluster.step(SessionOpened(small_cluster.incarnation(leader)))
+    call = exchange_names(small_cluster)
+    small_cluster.apply_all()
+    assert errors(small_cluster.responses[call]) == [OK]
+
+
+def test_new_meaning_never_waits_for_a_fenced_follower(small_cluster: Harness) -> None:
+    _, before, during = typed_topic(small_cluster, replicas=3).replicas
+    small_cluster.fence(before)
+    call = exchange_names(small_cluster)
+    small_cluster.fence(during)
+    small_cluster.apply_all()
     assert errors(small_cluster.responses[call]) == [OK]
 
 
