@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.client.conversion.decoding import to_python, to_python_or_scalars, to_storage
-from rayqueue.client.conversion.python_values import exact_array, plain_column, unknown_field
+from rayqueue.client.conversion.python_values import BOOL8, exact_array, plain_column, unknown_field
 from rayqueue.client.conversion.rejections import RejectedValue, UnfitValue, explaining_rejections, inside_field
 from rayqueue.client.conversion.tensors import (
     items_from_numpy,
@@ -28,6 +28,7 @@ from rayqueue.client.conversion.tensors import (
 )
 from rayqueue.format.json.json_columns import is_json
 from rayqueue.format.schema.column_types import (
+    UUID,
     ColumnType,
     fixed_width_values,
     flatten,
@@ -145,6 +146,8 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
         raise TypeError("Python objects can be written only to a column of Python objects")
     if target.is_pickled:  # Ray Data infers the type of each block, so some blocks of objects have other types.
         return exact_array(to_python(rows, source), target)
+    if _needs_python_values(source, target):
+        return exact_array(_python_values(rows, source), target)
     if target.is_json and not is_text_or_bytes(rows.type):
         if any(node.extension and not node.tensor for node in source.walk()):
             raise TypeError(f"it has the type {source}, whose extension types have no meaning in JSON")
@@ -181,6 +184,27 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
     elif not source.children:
         converted = _cast_exactly(rows, kind)
     return exact_array(_python_values(rows, source), target) if converted is None else converted
+
+
+def _needs_python_values(source: ColumnType, target: ColumnType) -> bool:
+    """Returns whether a cast of the storage could accept a value that `python_values` rejects.
+
+    For example, the storage of a UUID accepts text, and the storage of a boolean in `bool8` is a number.
+    """
+    if source.extension == BOOL8:
+        return target.extension != BOOL8
+    if source.extension == UUID:
+        return _is_text(target.storage)
+    if target.extension == UUID:
+        return _is_text(source.storage)
+    if target.is_json:
+        return is_text_or_bytes(source.storage) and not _is_text(source.storage)
+    # Flat values do not show their shape. Only the exact storage type is taken for tensors without their type.
+    return target.tensor is not None and not _is_rearranged(source, target) and source.storage != target.storage
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_string(kind) or pa.types.is_large_string(kind))
 
 
 def _python_values(rows: pa.Array, source: ColumnType) -> list[Any]:

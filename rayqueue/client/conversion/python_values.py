@@ -482,6 +482,8 @@ def _to_text(value: Any) -> Any:
 
 
 def _to_bytes(value: Any) -> Any:
+    if isinstance(value, uuid.UUID):
+        return value.bytes
     if not isinstance(value, (str, bytes, bytearray, memoryview)):
         raise _wrong_class("bytes")
     return value

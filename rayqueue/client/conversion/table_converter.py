@@ -504,7 +504,10 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
         raise ValueError("the array has no dimensions")
     if array.dtype == np.object_:
         return _from_list(array.tolist(), column)
-    if column is not None and (column.has_pickles or (column.tensor and array.dtype.kind in "mMU")):
+    tensor = None if column is None else column.tensor
+    # Arrow would take an array with fewer dimensions for the storage of the tensors.
+    is_unusual_tensor = tensor is not None and (array.dtype.kind in "mMU" or array.ndim - 1 != tensor.ndim)
+    if column is not None and (column.has_pickles or is_unusual_tensor):
         return exact_array(list(array), column)
     if column is not None and array.dtype.kind in "mM" and not _has_time_unit_of_arrow(array):
         return exact_array(list(array), column)
