@@ -186,7 +186,7 @@ class InvalidRecord(RayQueueError, ValueError):
 
 
 class InvalidTimestamp(InvalidRecord):
-    """A record's timestamp is too far from the leader's clock, or outside the years that a log can store."""
+    """A record's timestamp is too far from the current time, or outside the years that a log can store."""
 
     code = 32
 

@@ -20,7 +20,7 @@ from rayqueue.client.conversion.serialization import Headers, make_serializer
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import CollectedBatch, OnDelivery, ProducerTopic, TableBatch
-from rayqueue.client.producer.core import PreparedRecord, ProducerCore, WouldBlock
+from rayqueue.client.producer.core import PreparedRecord, ProducerCore, WouldBlock, has_key
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.table_stream import TableStream
@@ -119,6 +119,8 @@ class BaseProducer(ABC, Generic[DriverT]):
         Raises:
             UnknownTopicOrPartition: The topic or the partition does not exist.
             RecordTooLarge: The record exceeds the topic's `max.message.bytes`.
+            InvalidRecord: The topic is compacted and the record has no key, or the timestamp is too far from the
+                producer's clock (`InvalidTimestamp`). In a transaction, the future gets this error instead.
             SerializationError: The key or the value cannot be converted to bytes.
             SchemaMismatch: The value does not match the schema of a typed topic.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
@@ -136,12 +138,18 @@ class BaseProducer(ABC, Generic[DriverT]):
         ):
             self._reopen_after_fork()
             state, partition = self._call(partial(self._core.find_topic, topic, partition))
-        # Most records need only this step. `client.producer.accumulator` explains why it needs no lock.
+        # Most records need only this step. `client.producer.accumulator` explains why it needs no lock. The last
+        # condition and the buffer decline each record that may break a rule of the leader.
         if (
             state.accepts_arguments
             and (batch := state.open_batch) is not None
             and (records := batch.records) is not None
             and (on_delivery is None or batch.context.callbacks.started)
+            and (
+                key is not None
+                or not batch.requires_key
+                or (type(value) is dict and value.get(batch.key_column) is not None)
+            )
         ):
             stored = value if (writer := state.row_writer) is None else writer.encode(value)
             row = records.append(stored, key, partition, headers, timestamp, on_delivery, state.max_record_size)
@@ -153,16 +161,23 @@ class BaseProducer(ABC, Generic[DriverT]):
         except WouldBlock:
             arguments = (state, value, key, partition, headers, timestamp, on_delivery)
             record = self._call(partial(self._core.prepare_record, *arguments))
-        return self._append_record(state, record, on_delivery)
+        lacks_key = state.requires_key and not has_key(state, record, value)
+        return self._append_record(state, record, on_delivery, lacks_key)
 
     def _append_record(
-        self, state: ProducerTopic, record: PreparedRecord, on_delivery: OnDelivery | None
+        self, state: ProducerTopic, record: PreparedRecord, on_delivery: OnDelivery | None, lacks_key: bool
     ) -> RecordFuture:
         """Adds a record that needed Python code to the open batch, or to a new one."""
         value, key, partition, headers, timestamp, size = record
-        if size > state.max_record_size:
-            resume = partial(self._append_record, state, record, on_delivery)
+        records = None if (batch := state.open_batch) is None else batch.records
+        is_usual_time = timestamp is None or (
+            records is not None and records.timestamps_start <= timestamp < records.timestamps_stop
+        )
+        if size > state.max_record_size or lacks_key or not is_usual_time:
+            resume = partial(self._append_record, state, record, on_delivery, lacks_key)
             self._call(partial(self._core.check_size, state, size, resume))
+            if state.checks_records:
+                self._call(partial(self._core.check_rules, state, lacks_key, timestamp, resume))
         future_type = self._future_type
         version = value.schema.version if state.typed else UNTYPED_VERSION
         while (batch := state.open_batch) is not None and (records := batch.records) is not None:
@@ -373,6 +388,7 @@ class Producer(BaseProducer[BlockingDriver]):
             SchemaMismatch: A column is missing, is unknown, or cannot be cast without loss.
             SerializationError: A key, value or timestamp cannot be converted.
             RecordTooLarge: A row exceeds the topic's `max.message.bytes`.
+            InvalidRecord: A row lacks a key or has an invalid timestamp, as in `produce`.
             UnknownTopicOrPartition: The topic or the partition does not exist.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
             RayQueueError: The reader of a stream has raised an error, which is the cause of this one, or rows of the

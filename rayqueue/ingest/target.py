@@ -35,7 +35,7 @@ from rayqueue.stage.calls import CallFailed
 from rayqueue.stage.inputs.interface import InputFailed
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.waiting import ClusterWait
-from rayqueue.stage.worker.output import OutputProducer, check_rows
+from rayqueue.stage.worker.output import OutputProducer
 
 log = logging.getLogger("rayqueue.stage")
 
@@ -137,7 +137,7 @@ class Target:
         topic = self.topic
         schema = topic.schema
         rows = topic.convert_parsed(parse(raw, schema), schema)
-        check_rows(topic, rows)
+        topic.check_rows(rows)
         return rows
 
     def _divide(self, raw: pa.Table, parse: Parse, place: str) -> Iterator[Converted]:

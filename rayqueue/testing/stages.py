@@ -28,7 +28,6 @@ from rayqueue.stage.inputs.topic_columns import TopicColumns
 from rayqueue.stage.records import Batch, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.function import OnEnd, UserFunction
-from rayqueue.stage.worker.output import check_rows
 from rayqueue.stage.worker.results import InvalidResult, ResultBuilder
 from rayqueue.types import TIMESTAMP_CREATE_TIME
 
@@ -122,7 +121,7 @@ class _LocalTopic:
 
     def convert_result(self, target: ProducerTopic, table: Any, inherited: pa.Table | None) -> pa.RecordBatch:
         rows = target.convert_table(table, None, inherited)
-        check_rows(target, rows)
+        target.check_rows(rows)
         return rows
 
     def read(self, batches: list[pa.RecordBatch], columns: tuple[str, ...] | None) -> pa.Table:

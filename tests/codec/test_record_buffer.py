@@ -85,6 +85,13 @@ def test_default_timestamp_is_the_current_time(codec):
     assert before <= buffer.times()[0] <= time.time_ns() // 1_000_000
 
 
+def test_timestamp_outside_the_range_of_the_buffer_needs_a_size(codec):
+    buffer = codec.RecordBuffer(NO_LIMIT)
+    buffer.timestamps_start, buffer.timestamps_stop = NOW, NOW + 2
+    assert [buffer.append(*arguments(timestamp=NOW + step)) for step in range(-1, 3)] == [-1, 0, 1, -1]
+    assert [buffer.append(*arguments(timestamp=NOW + step), 100) for step in (-1, 2)] == [2, 3]
+
+
 def test_rows_are_kept_as_objects_and_count_with_their_given_size(codec):
     buffer, rows = codec.RecordBuffer(100, True), [{"a": 1}, {"a": 2}, {"a": 3}]
     assert [buffer.append(*arguments(row, b"k", timestamp=-1), 40) for row in rows] == [0, 1, -1]

@@ -25,19 +25,6 @@ from rayqueue.format.log.projection import layout_converter
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import LogSchema, reassigned_names
 
-# A field with another type may have changed what it was given. For example, float32 rounds a number, and a timestamp
-# interprets an integer.
-_EXACT_TYPES = (
-    pa.types.is_boolean,
-    pa.types.is_integer,
-    pa.types.is_float64,
-    pa.types.is_decimal,
-    pa.types.is_string,
-    pa.types.is_large_string,
-    pa.types.is_binary,
-    pa.types.is_large_binary,
-)
-
 
 def convert_by_name(
     rows: pa.RecordBatch, old: LogSchema, new: LogSchema, topic: str, lost_names: Collection[str], max_added_bytes: int
@@ -85,12 +72,15 @@ def outdated_names(topic: str, name: str | None = None) -> SchemaMismatch:
 
 
 def _may_have_changed_values(rows: pa.RecordBatch, old: SchemaField, new: SchemaField) -> bool:
-    """Returns whether the rows may have other values in the field `old` than a write to `new` would have stored."""
+    """Returns whether the rows may have other values in the field `old` than a write to `new` would have stored.
+
+    Only equal types are certain to store the same value. For example, float64 stores the integer 5 as 5.0, which would
+    become the text "5.0" instead of "5" in a JSON column.
+    """
     if old.dropped or new.dropped:
         return False
     old_type, new_type = (field.to_field().with_name("").with_nullable(True) for field in (old, new))
-    is_exact = not old.metadata and any(has_type(old.type) for has_type in _EXACT_TYPES)
-    if is_exact or old_type.equals(new_type, check_metadata=True):
+    if old_type.equals(new_type, check_metadata=True):
         return False
     column_name, *_ = old.names()
     return bool(rows.column(column_name).null_count < rows.num_rows)

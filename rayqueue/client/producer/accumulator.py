@@ -44,6 +44,7 @@ import weakref
 from abc import abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import compress, islice, repeat
 from operator import attrgetter, is_not
 from random import Random
@@ -53,6 +54,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.commands import advised
 from rayqueue.client.conversion.name_changes import convert_by_name, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
@@ -64,8 +66,8 @@ from rayqueue.client.producer.expiry import age_limit_ms
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array, Partitioner
 from rayqueue.config.clients import ProducerConfig
-from rayqueue.config.topic import STORED_CODECS
-from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
+from rayqueue.config.topic import STORED_CODECS, TopicConfig
+from rayqueue.errors import InvalidRecord, InvalidTimestamp, RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.format.batch_header import CODEC_ATTRIBUTES, HAS_KEYS, OPTIONAL_COLUMNS, BatchLayout
 from rayqueue.format.codec import (
     NAME as CODEC_NAME,
@@ -77,12 +79,14 @@ from rayqueue.format.codec import (
     write_buffers,
 )
 from rayqueue.format.codec.plain import TableCopier
-from rayqueue.format.codec.types import Rows, row_array
+from rayqueue.format.codec.types import USUAL_TIMESTAMPS, Rows, row_array
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
+from rayqueue.format.log.record_rules import accepted_timestamps, check_records, check_summary
 from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
 from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
 from rayqueue.format.schema.schema_changes import SchemaCheck
+from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.types import RecordMetadata
@@ -91,8 +95,17 @@ OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]
 # Functions, each with its arguments.
 Calls = Iterator[tuple[Callable[..., object], tuple[Any, ...]]]
 
-# The schema version and the `server_limits` of a topic, which decide whether it accepts a record.
-Rules = tuple[int, dict[str, int]]
+# The schema version, the `server_limits` and the `record_settings` of a topic decide whether it accepts a record.
+Rules = tuple[int, dict[str, int], TopicConfig]
+# The settings that `record_rules` reads.
+_RECORD_SETTINGS = (
+    "cleanup.policy",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.type",
+    "queue.enable",
+    "schema.validation",
+)
 
 # The row number with which a waiter waits for all records of a topic batch.
 ALL_ROWS = -1
@@ -101,6 +114,8 @@ ALL_ROWS = -1
 DEFAULT_MAX_REQUEST_BYTES = 100 << 20
 # The limit for collecting records of a topic with many partitions. It bounds the time to partition one topic batch.
 MAX_TOPIC_BATCH_BYTES = 4 << 20
+# `SendPolicy` holds an open batch for at most this long after `linger.ms`.
+MAX_EXTRA_LINGER_MS = 1000
 # A row takes up to this multiple of its size while it is a dict.
 DICT_SIZE_FACTOR = 32
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
@@ -154,6 +169,8 @@ class ProducerTopic:
         info: The topic's metadata.
         config: The producer's settings.
         random: Chooses the partition at which round robin starts.
+        checks_records: Whether `produce` and `produce_batch` apply `record_rules`. In a transaction, they leave that to
+            the leader, whose rejection prevents the commit.
 
     Attributes:
         schemas: The versions of the topic's schema that the producer knows.
@@ -172,6 +189,8 @@ class ProducerTopic:
         table_overhead: The memory of an Arrow batch of the topic without its values, in bytes.
         metadata_size: The size of the metadata in an Arrow message of the topic, in bytes.
         server_limits: The limits of the topic and of the cluster for the size of a record, by their names.
+        record_settings: The topic's settings for `record_rules`. All others have their defaults.
+        requires_key: Whether `produce` rejects a record without a key.
         max_record_size: The size of the largest record that these limits and the buffer allow, in bytes.
         max_request_size: The size up to which the producer fills a request, in bytes.
         max_slice_size: The size up to which the records of `produce` form one batch for a partition, in bytes.
@@ -187,8 +206,11 @@ class ProducerTopic:
         error: The reason why the topic accepts no more records, or None.
     """
 
-    def __init__(self, info: TopicInfo, config: ProducerConfig, random: Random | None = None) -> None:
+    def __init__(
+        self, info: TopicInfo, config: ProducerConfig, random: Random | None = None, checks_records: bool = True
+    ) -> None:
         self.name = info.name
+        self.checks_records = checks_records
         self.schemas = SchemaHistory(info.schema)
         self.announced_version = 0
         self.notifier: NodeConnection | None = None
@@ -245,7 +267,7 @@ class ProducerTopic:
     @property
     def rules(self) -> Rules:
         """The current rules. An update replaces the limits, so it does not change an earlier result."""
-        return self.schema.version, self.server_limits
+        return self.schema.version, self.server_limits, self.record_settings
 
     def update(self, info: TopicInfo) -> None:
         """Applies new metadata of the topic. Records that were already accepted keep their schema version."""
@@ -270,6 +292,10 @@ class ProducerTopic:
         self.keeps_dicts = self.typed and self.row_writer is None
         self.max_batch_size = min(batches, config.buffer_memory // (2 * DICT_SIZE_FACTOR if self.keeps_dicts else 4))
         self.age_limit_ms = age_limit_ms(settings)
+        self.record_settings = _parse_settings(tuple(item for item in settings.items() if item[0] in _RECORD_SETTINGS))
+        self.requires_key = self.checks_records and self.record_settings.compacted
+        if (open_batch := self.open_batch) is not None:
+            open_batch.copy_rules()
         codec = settings.get("compression.type", "producer")
         self.codec: str = config.compression_type if codec == "producer" else codec
         strategy = config.partitioner if isinstance(config.partitioner, str) else settings.get("partitioner", "default")
@@ -309,6 +335,36 @@ class ProducerTopic:
         rows = converter.convert(table, time.time_ns() // 1_000_000)
         self.check_sizes(rows)
         return rows
+
+    # The leader's rules for keys and timestamps
+
+    def accepted_timestamps(self) -> tuple[int, int]:
+        """Returns the smallest and the largest timestamp that `produce` accepts now."""
+        if not self.checks_records:
+            return MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS
+        return accepted_timestamps(self.record_settings, wall_ms())
+
+    def check_record(self, lacks_key: bool, timestamp: int | None) -> None:
+        """Raises the `InvalidRecord` with which the leader would reject a record of `produce`."""
+        now_ms = wall_ms()
+        timestamp = now_ms if timestamp is None else timestamp
+        null_keys = 1 if lacks_key and self.requires_key else 0
+        check_summary(self.record_settings, now_ms, 0, 1, null_keys, timestamp, timestamp, "producer")
+
+    def check_rows(self, rows: pa.RecordBatch) -> None:
+        """Raises the error with which the leader would reject converted rows, and with them their whole batch."""
+        check_records(self.record_settings, wall_ms(), self.schemas.version_of(rows), rows)
+
+    def rejects_every_record(self, batch: ProducerBatch, error: InvalidRecord) -> bool:
+        """Returns whether the leader's error for a batch is known to apply to each of its records."""
+        if isinstance(error, InvalidTimestamp):
+            earliest, latest = self.accepted_timestamps()
+            low, high = batch.min_timestamp, batch.max_timestamp
+            return low == high or low > latest or high < earliest
+        if not self.requires_key:
+            return False
+        keys = self.schemas.version(batch.schema_version).record_keys(_decode(self, batch))
+        return bool(keys.null_count == batch.record_count)
 
     # Schema changes
 
@@ -425,6 +481,11 @@ class ProducerTopic:
             f"Topic {self.name!r} has partitions 0 to {self.partition_count - 1}, not {partition!r}. To add "
             f"partitions, run {advised('topic add-partitions', self.name, 'TOTAL')}."
         )
+
+
+@lru_cache
+def _parse_settings(settings: tuple[tuple[str, str], ...]) -> TopicConfig:
+    return TopicConfig.parse(dict(settings))
 
 
 class BatchSlice(msgspec.Struct, eq=False):
@@ -696,10 +757,28 @@ class CollectedBatch(TopicBatch):
     Attributes:
         schema_version: The version of all rows.
         partitions: The partition that the caller chose for each record, or None if it chose none.
+        requires_key: Whether a record of the open batch needs a key.
+        key_column: The name of the key column, or None.
     """
 
     schema_version: int = 0
     partitions: list[int | None] | None = None
+    requires_key: bool = False
+    key_column: str | None = None
+
+    def copy_rules(self) -> None:
+        """Copies the topic's rules to the open batch, where `produce` can apply them without a call or a clock.
+
+        The buffer then accepts only timestamps that stay valid until the batch is sent. The others need `check_record`.
+        """
+        topic = self.topic
+        earliest, latest = topic.accepted_timestamps()
+        if (records := self.records) is not None:
+            earliest_at_send = earliest + math.ceil(topic.config.linger_ms) + MAX_EXTRA_LINGER_MS
+            records.timestamps_start = max(USUAL_TIMESTAMPS.start, earliest_at_send)
+            records.timestamps_stop = latest + 1
+        self.requires_key = topic.requires_key
+        self.key_column = topic.schema.key_column or None
 
     def _slice_source(self) -> list[BatchSlice]:
         topic = self.topic
@@ -1039,6 +1118,7 @@ class RecordAccumulator:
         # The schema can change while the caller validates the first record. Later records then have the new version.
         if type(batch) is CollectedBatch and can_grow and batch.schema_version == topic.schemas.latest:
             open_batch = batch
+            batch.copy_rules()
             room = max(0, min(MIN_RESERVATION_BYTES, topic.max_batch_size, available) - batch.size)
         # These statements contain no call, so a signal handler cannot run between them.
         batch.created = now

@@ -22,6 +22,7 @@ import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
+from rayqueue.client.conversion.rows import TypedValue
 from rayqueue.client.conversion.serialization import (
     Headers,
     header_pairs,
@@ -55,6 +56,7 @@ from rayqueue.errors import (
     BufferFull,
     ClientClosed,
     ConfigError,
+    InvalidRecord,
     RayQueueError,
     RecordTooLarge,
     SchemaMismatch,
@@ -82,7 +84,7 @@ SCHEMA_REFRESH_S = 0.5
 SCHEMA_REFRESH_INTERVAL_S = 1.0
 
 # These errors can result from outdated metadata, for example after `max.message.bytes` was raised.
-_REJECTIONS = (RecordTooLarge, SchemaMismatch, SerializationError)
+_REJECTIONS = (InvalidRecord, RecordTooLarge, SchemaMismatch, SerializationError)
 # Reading a value of these types does not change it.
 _PLAIN_TYPES = (NoneType, str, bytes, bytearray, Number, date, np.ndarray, np.generic, pa.Table, pa.RecordBatch)
 
@@ -189,7 +191,7 @@ class ProducerCore:
         timestamp: int | datetime | None,
         on_delivery: OnDelivery | None,
     ) -> PreparedRecord:
-        """Validates and serializes the arguments of `Producer.produce`. The caller then applies `check_size`.
+        """Validates and serializes the arguments of `Producer.produce`. `check_size` and `check_rules` follow.
 
         Raises:
             WouldBlock: The schema may be outdated.
@@ -222,7 +224,8 @@ class ProducerCore:
             if size > topic.max_record_size and topic.typed:
                 size += validator.stored_size(given, value, value_size, topic.max_record_size) - value_size
         except _REJECTIONS as error:
-            self._check_for_newer_metadata(topic, (validator.schema.version, topic.server_limits), given, error)
+            rules = validator.schema.version, topic.server_limits, topic.record_settings
+            self._check_for_newer_metadata(topic, rules, given, error)
             raise
         if topic.partition_function is not None and partition is None:
             if topic.partition_column is None:
@@ -248,6 +251,20 @@ class ProducerCore:
             error = record_too_large("the record", size, topic.name, limits)
             raise WouldBlock(partial(self._wait_for_newer_rules, topic, topic.rules, error), resume)
 
+    def check_rules(
+        self, topic: ProducerTopic, lacks_key: bool, timestamp: int | None, resume: Callable[[], Any]
+    ) -> None:
+        """Checks the key and the timestamp of a prepared record, for which the leader would reject the whole batch.
+
+        Raises:
+            WouldBlock: The record breaks a rule. The wait raises `InvalidRecord` unless the settings have changed.
+        """
+        rules = topic.rules
+        try:
+            topic.check_record(lacks_key, timestamp)
+        except InvalidRecord as error:
+            raise WouldBlock(partial(self._wait_for_newer_rules, topic, rules, error), resume) from None
+
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):
             raise TypeError(f"on_delivery must be a function that takes (error, metadata), not {on_delivery!r}.")
@@ -260,10 +277,10 @@ class ProducerCore:
         Raises:
             WouldBlock: The caller should wait for the metadata, and convert the data again if `rules` are outdated.
         """
-        is_too_large = isinstance(error, RecordTooLarge)
-        depends_on_rules = is_too_large or (topic.typed and isinstance(error, SchemaMismatch))
+        depends_on_settings = isinstance(error, (InvalidRecord, RecordTooLarge))
+        depends_on_rules = depends_on_settings or (topic.typed and isinstance(error, SchemaMismatch))
         has_own_serializer = callable(self._config.key_serializer) or callable(self._config.value_serializer)
-        if depends_on_rules and _can_be_read_again(data, was_serialized=is_too_large and has_own_serializer):
+        if depends_on_rules and _can_be_read_again(data, was_serialized=depends_on_settings and has_own_serializer):
             raise WouldBlock(partial(self._wait_for_newer_rules, topic, rules, error))
         self._scheduler.call_soon(self._metadata.request_update)
 
@@ -608,7 +625,10 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
     tables: list[pa.RecordBatch] = []
     try:
         for part in divide(lists_as_arrays(data)):
-            tables.append(topic.convert_table(part, key_column))
+            table = topic.convert_table(part, key_column)
+            if topic.checks_records:
+                topic.check_rows(table)
+            tables.append(table)
     except _REJECTIONS as error:
         if tables:
             first_row = sum(table.num_rows for table in tables)
@@ -620,6 +640,16 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
             "fewer rows in each call."
         ) from error
     return tables
+
+
+def has_key(topic: ProducerTopic, record: PreparedRecord, given_value: Any) -> bool:
+    """Returns whether a prepared record has a key, either as an argument or in the key column of its row."""
+    value, key, *_ = record
+    if not (topic.typed and value.schema.key_column):
+        return key is not None
+    # The extension encodes a row only if it has the current names, and only None as a null.
+    row = value.row if isinstance(value, TypedValue) else given_value
+    return row.get(value.schema.key_column) is not None
 
 
 def partition_without_keys(batches: list[TableBatch]) -> int | None:

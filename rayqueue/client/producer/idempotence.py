@@ -8,6 +8,9 @@ partition then *drains*. It sends the later batches again under their old number
 log (it is acknowledged) or known not to be (`OutOfOrderSequence`). Only then does the partition start the next epoch
 and renumber the remaining batches. With an earlier bump, a batch that the log holds under its old number could be
 written again under a new one. A batch whose earlier attempt may still be written fails instead of being renumbered.
+
+Without idempotence, the leader accepts the batches behind one that it has rejected. A partition therefore sends a batch
+alone if a rejection is likely. That is the case for the parts of a split batch, and around a change of the schema.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import msgspec
 
 from rayqueue.errors import ClientClosed, ClosedDuringDelivery, DeliveryTimeout, RayQueueError
 from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
+from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
 
 MAX_EPOCH = (1 << 15) - 1
 NO_SEQUENCE = -1
@@ -57,6 +61,8 @@ class ProducerBatch(msgspec.Struct, eq=False):
         request: The request in which the batch is in flight, or None. Responses to other requests are ignored.
         retries: The number of attempts that have failed with a retriable error.
         open_attempts: The number of attempts that the leader has not definitely rejected.
+        is_split: Whether the batch is a part of one that the leader has rejected.
+        has_wrong_version: Whether a leader has rejected the schema version of the batch.
     """
 
     slices: list[Any]
@@ -73,6 +79,8 @@ class ProducerBatch(msgspec.Struct, eq=False):
     request: object = None
     retries: int = 0
     open_attempts: int = 0
+    is_split: bool = False
+    has_wrong_version: bool = False
 
     def final_error(self, error: RayQueueError) -> RayQueueError:
         """Returns the outcome for an error that ends the delivery. It is a timeout if the log may have the batch."""
@@ -116,6 +124,7 @@ class SequenceState:
         # A leader accepts any sequence number from a producer that it does not know. Until the first acknowledgement,
         # only one batch may be in flight, because a second one could overtake the first.
         self._acknowledged = not idempotent
+        self._acknowledged_version = UNTYPED_VERSION  # The schema version of the last acknowledged batch.
 
     def set_producer_id(self, producer_id: int, epoch: int, next_sequence: int = 0) -> None:
         """Starts numbering under a producer id. No batch may have a sequence number."""
@@ -153,10 +162,28 @@ class SequenceState:
             batch.number = self._next_number
             self._next_number += 1
             batches.append(batch)
-        if self.idempotent and batch.sequence == NO_SEQUENCE:
+        if not self.idempotent:
+            return None if self._may_change_order(batch) else batch
+        if batch.sequence == NO_SEQUENCE:
             batch.sequence = self._next_sequence
             self._next_sequence = (batch.sequence + batch.record_count) % SEQUENCE_MODULUS
         return batch
+
+    def _may_change_order(self, batch: ProducerBatch) -> bool:
+        """Returns whether a batch without a sequence number must wait for the responses to the batches in flight."""
+        in_flight = [other for other in self.batches if other.request is not None]
+        return bool(in_flight) and any(map(self._is_sent_alone, (batch, *in_flight)))
+
+    def _is_sent_alone(self, batch: ProducerBatch) -> bool:
+        return batch.is_split or batch.has_wrong_version or batch.schema_version != self._acknowledged_version
+
+    def overtaken_by(self, batch: ProducerBatch) -> list[ProducerBatch]:
+        """Returns the batches with a rejected version that can no longer precede an acknowledged batch in the log.
+
+        For example, two names are exchanged twice. The leader rejects a batch after the first change, but accepts the
+        next one after the second change.
+        """
+        return [other for other in self.batches if other.number < batch.number and other.has_wrong_version]
 
     def _bump_epoch(self) -> None:
         if self._fenced or self.epoch >= MAX_EPOCH:
@@ -170,6 +197,7 @@ class SequenceState:
     def acknowledge(self, batch: ProducerBatch) -> None:
         """Removes a batch that the log contains."""
         self._acknowledged = True
+        self._acknowledged_version = batch.schema_version
         batch.request = None
         self.batches.remove(batch)
 
@@ -201,9 +229,10 @@ class SequenceState:
         """Works like `renumber`, but sends the records as several new batches."""
         position = self.batches.index(batch)
         self.batches[position : position + 1] = parts
-        self._draining = True
+        self._draining = self.idempotent
         for later in self.batches[position + len(parts) :]:
             later.number += len(parts) - 1
         for number, part in enumerate(parts, batch.number):
             part.number = number
+            part.is_split = True
         self._next_number += len(parts) - 1

@@ -10,6 +10,11 @@ signal interrupts it, `recover` closes the connections and sends the unacknowled
 # Reason: A producer learns of the new topic only when a request fails. It cannot distinguish a record that was produced
 #   just before the deletion from one that was produced just after the creation, and the second must succeed.
 # Cost: A record that waited for `linger.ms` during the deletion can reach the new topic.
+#
+# Decision: A producer without idempotence also splits a batch that the leader has rejected for one record.
+# Reason: The other records are valid. Only one batch in flight would keep their order in every case, and that would
+#   limit each partition to one batch for each round trip.
+# Cost: They can follow the batches that were already in flight, as after any other retry of such a producer.
 
 from __future__ import annotations
 
@@ -21,12 +26,14 @@ from operator import attrgetter
 
 import msgspec
 
+from rayqueue.client.conversion.name_changes import outdated_names
 from rayqueue.client.conversion.serialization import record_too_large
 from rayqueue.client.metrics import Metrics, ProducerCounters, average, latency_metrics
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask, Timer
 from rayqueue.client.producer.accumulator import (
+    CollectedBatch,
     PartitionQueue,
     ProducerTopic,
     RecordAccumulator,
@@ -168,7 +175,7 @@ class Sender:
         info = await self._metadata.topic(name, auto_create=True)
         if self._config.enable_idempotence and self._identity is None and self._producer_id == NO_PRODUCER:
             await self._request_producer_id()
-        topic = ProducerTopic(info, self._config, self._network.random)
+        topic = ProducerTopic(info, self._config, self._network.random, checks_records=self._identity is None)
         topic.schema_checked_at = self._scheduler.now()
         self._update_topic(topic, info)
         self.topics[name] = topic
@@ -641,6 +648,8 @@ class Sender:
             else:
                 accumulator.complete(batch.slices, result.base_offset, result.timestamp, None)
                 queue.sequence.acknowledge(batch)
+                if not queue.sequence.idempotent:
+                    self._fail_overtaken(queue, batch)
                 queue.failures = 0
                 queue.last_error = None
                 if result.schema_version > queue.topic.schemas.latest:  # A leader of release 0.6 sends no notice.
@@ -654,27 +663,33 @@ class Sender:
                 self.request_run()
             self._send_ready(self._scheduler.now())
 
+    def _fail_overtaken(self, queue: PartitionQueue, acknowledged: ProducerBatch) -> None:
+        for batch in queue.sequence.overtaken_by(acknowledged):
+            self._accumulator.complete(batch.slices, -1, -1, batch.final_error(outdated_names(queue.topic.name)))
+            queue.sequence.fail(batch)
+
     def _on_error(self, queue: PartitionQueue, batch: ProducerBatch, error: RayQueueError, disconnected: bool) -> None:
         state = queue.sequence
         batch.request = None
+        batch.has_wrong_version |= isinstance(error, UnknownSchemaVersion)
         is_stale = isinstance(error, _STALE_METADATA_ERRORS)
         # An outdated batch is too large because of its new nulls, for which the buffer has no memory.
         exceeds_lowered_limit = isinstance(error, RecordTooLarge) and not queue.topic.is_outdated(batch.schema_version)
-        if is_stale or exceeds_lowered_limit:
+        if is_stale or exceeds_lowered_limit or isinstance(error, InvalidRecord):
             self._metadata.request_update()
-        # The other errors often apply to every record of a slice, which would then be sent one at a time.
-        parts = batch.record_count if exceeds_lowered_limit else len(batch.slices)
         if isinstance(error, OutOfOrderSequence) and batch.sequence != NO_SEQUENCE:
             if not state.is_first_numbered(batch):
                 return  # The batch is sent again after the earlier one that is missing.
             if self._identity is None and state.can_renumber(batch):
                 state.renumber(batch)
                 return
-        elif isinstance(error, _RECORD_ERRORS) and parts > 1 and not batch.open_attempts:
-            # A bad row must not fail the other tables that were joined with its own, so the halves are sent again, as
-            # in KIP-126. Only a new epoch keeps them before the later batches.
-            if state.idempotent and self._identity is None:
+        elif isinstance(error, _RECORD_ERRORS):
+            # A bad record must not fail the records of other calls, so the halves are sent again, as in KIP-126. That
+            # needs a new epoch, and it would duplicate a batch that an earlier attempt has written.
+            may_split = self._identity is None and not batch.open_attempts
+            if may_split and _may_have_valid_part(queue.topic, batch, error, exceeds_lowered_limit):
                 self._counters.retried_records += batch.record_count
+                queue.last_error = error
                 queue.split_batch(batch)
                 return
         elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
@@ -762,6 +777,19 @@ class Sender:
         self._accumulator.recover(list(self.topics.values()))
         self._run_requested = False
         self.request_run()
+
+
+def _may_have_valid_part(
+    topic: ProducerTopic, batch: ProducerBatch, error: RayQueueError, exceeds_lowered_limit: bool
+) -> bool:
+    """Returns whether the leader may accept a part of a rejected batch that has an outcome of its own."""
+    if exceeds_lowered_limit:
+        return batch.record_count > 1
+    if not isinstance(error, InvalidRecord):
+        # An error of the schema usually applies to every record of a slice, which would then fail one at a time.
+        return len(batch.slices) > 1
+    calls = sum(len(piece.rows) if type(piece.batch) is CollectedBatch else 1 for piece in batch.slices)
+    return calls > 1 and not topic.rejects_every_record(batch, error)
 
 
 def _sends_notices(connection: NodeConnection) -> bool:

@@ -200,15 +200,29 @@ class RecordBuffer:
 
     Attributes:
         room: The size of the further records that the buffer accepts, in bytes. The owner can increase it.
+        timestamps_start: The smallest timestamp that `append` accepts without `size`.
+        timestamps_stop: The end of those timestamps. The owner can narrow this range, which is `USUAL_TIMESTAMPS`.
         row_writer: The `RowWriter` that has encoded all rows, or None if there is no such writer.
     """
 
-    __slots__ = ("_fields", "_has_options", "_is_open", "_sealed_lengths", "_stores_rows", "_times", "room")
+    __slots__ = (
+        "_fields",
+        "_has_options",
+        "_is_open",
+        "_sealed_lengths",
+        "_stores_rows",
+        "_times",
+        "room",
+        "timestamps_start",
+        "timestamps_stop",
+    )
 
     row_writer: RowWriter | None = None
 
     def __init__(self, room: int, stores_rows: bool = False) -> None:
         self.room = room
+        self.timestamps_start = USUAL_TIMESTAMPS.start
+        self.timestamps_stop = USUAL_TIMESTAMPS.stop
         self._stores_rows = stores_rows
         self._is_open = True
         self._fields: list[Any] = []
@@ -244,7 +258,7 @@ class RecordBuffer:
             key: Like `value`.
             partition: None or a partition number.
             headers: None, a dict, or a list or a tuple of tuples. A name is a `str`, and a content is like `value`.
-            timestamp: None for the current time, or an int in `USUAL_TIMESTAMPS`.
+            timestamp: None for the current time, or an int from `timestamps_start` up to `timestamps_stop`.
             on_delivery: None or a callable object.
             max_size: The size of the largest record that the buffer may accept, in bytes.
             size: The size of a record that the caller has converted, in bytes. Its key and its value are not `str`, its
@@ -269,7 +283,9 @@ class RecordBuffer:
                 except ValueError:
                     return -1
                 size += headers_size
-            if timestamp is not None and (type(timestamp) is not int or timestamp not in USUAL_TIMESTAMPS):
+            if timestamp is not None and not (
+                type(timestamp) is int and self.timestamps_start <= timestamp < self.timestamps_stop
+            ):
                 return -1
         if partition is None and headers is None and on_delivery is None:
             options = None

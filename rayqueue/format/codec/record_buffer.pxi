@@ -147,7 +147,7 @@ cdef int add_buffered_records(RecordBuilders* builders, Span records, TimeRange*
 
 
 cdef class RecordBuffer:
-    cdef public int64_t room
+    cdef public int64_t room, timestamps_start, timestamps_stop
     cdef readonly int64_t count
     cdef bint stores_rows, is_sealed, has_partitions
     cdef Buffer records
@@ -158,6 +158,8 @@ cdef class RecordBuffer:
 
     def __cinit__(self, int64_t room, bint stores_rows=False):
         self.room = room
+        self.timestamps_start = USUAL_TIMESTAMPS_START
+        self.timestamps_stop = USUAL_TIMESTAMPS_STOP
         self.stores_rows = stores_rows
         self.row_objects = []
         self.callback_objects = []
@@ -186,7 +188,10 @@ cdef class RecordBuffer:
         if timestamp is None:
             prefix.timestamp = current_time_ms()
         elif not is_integer_in(
-            timestamp, -INT64_MAX if is_prepared else USUAL_TIMESTAMPS_START, USUAL_TIMESTAMPS_STOP, &prefix.timestamp
+            timestamp,
+            -INT64_MAX if is_prepared else self.timestamps_start,
+            USUAL_TIMESTAMPS_STOP if is_prepared else self.timestamps_stop,
+            &prefix.timestamp,
         ):
             return -1
         cdef int64_t header_count = writer.part_count // 2 - 1

@@ -5,19 +5,17 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.error_text import summary, with_traceback
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.producer.accumulator import ProducerTopic, TableBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, partitions_of_keys
 from rayqueue.config.clients import ProducerConfig
-from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import (
     CommitOutcomeUnknown,
     InvalidRecord,
@@ -32,7 +30,6 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
 )
 from rayqueue.format.batch_header import HAS_TOMBSTONES
-from rayqueue.format.log.record_rules import check_records
 from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest, Room
@@ -52,17 +49,6 @@ _REJECTIONS = (InvalidRecord, RecordTooLarge, SchemaMismatch)
 # Results linger until `write` has added all of them. Otherwise the first results of each transaction would be sent
 # alone, as a small batch for each partition.
 MAX_LINGER_MS = 1000
-
-
-def check_rows(target: ProducerTopic, rows: pa.RecordBatch) -> None:
-    """Raises the error with which the leader would reject converted rows, and with them the whole transaction."""
-    config = _parse_settings(tuple(target.info.configs.items()))
-    check_records(config, wall_ms(), target.schemas.version_of(rows), rows)
-
-
-@lru_cache
-def _parse_settings(settings: tuple[tuple[str, str], ...]) -> TopicConfig:
-    return TopicConfig.parse_known(dict(settings))
 
 
 class OutputProducer(InternalProducer):
@@ -98,11 +84,11 @@ class OutputProducer(InternalProducer):
         """Returns a result in its stored form, or raises the error with which the target would reject it."""
         rows = self.call_core(self.core.convert_table, target, table, None, inherited)
         with suppress(*_REJECTIONS):
-            check_rows(target, rows)
+            target.check_rows(rows)
             return rows
         # The user may have changed the setting since the producer looked the topic up.
         self.refresh_topic(target.name)
-        check_rows(target, rows)
+        target.check_rows(rows)
         return rows
 
     def check_letter(self, letter: RecordContent) -> None:
@@ -123,7 +109,7 @@ class OutputProducer(InternalProducer):
                 if target.is_outdated(target.schemas.version_of(result.rows).version):
                     return False
                 target.check_sizes(result.rows)
-                check_rows(target, result.rows)
+                target.check_rows(result.rows)
             for letter in checkpoint.letters:
                 self.check_letter(letter)
         except _REJECTIONS:

@@ -69,13 +69,16 @@ def test_remaining_callbacks_run_in_order_after_one_has_stopped_the_loop(env: En
 
 @on_event_loop
 async def test_errors_are_raised_by_the_call_or_by_the_future(env: Env):
-    topic = env.topic(config={"cleanup.policy": "compact"})
-    async with pickle.loads(pickle.dumps(producer_for(env))) as producer:
+    topic = env.topic()
+    async with pickle.loads(pickle.dumps(producer_for(env, **LINGER))) as producer:
         with pytest.raises(errors.UnknownTopicOrPartition):
             await producer.produce("no-such-topic", b"v")
         with pytest.raises(errors.SchemaMismatch):
             await producer.produce_batch(topic, [{"other": 1}] * 1000)
-        for future in (await producer.produce(topic, b"v"), await producer.produce_batch(topic, [{"value": b"v"}])):
+        futures = [await producer.produce(topic, b"v"), await producer.produce_batch(topic, [{"value": b"v"}])]
+        await asyncio.to_thread(env.admin.alter_topic_config, topic, {"cleanup.policy": "compact"})
+        await producer.flush()
+        for future in futures:
             with pytest.raises(errors.InvalidRecord):
                 await future
 

@@ -117,6 +117,7 @@ def test_error_of_a_stream_states_how_many_rows_were_written(env: Env, third_bat
     assert read_ids(env, topic) == list(range(2 * ROWS))
 
 
+@pytest.mark.usefixtures("wrong_producer_clock")
 def test_failed_delivery_ends_an_endless_stream(env: Env) -> None:
     topic = env.topic(schema=SCHEMA)
     producer = env.producer()

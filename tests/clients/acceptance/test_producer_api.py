@@ -288,13 +288,15 @@ def test_callbacks_of_a_batch_get_their_metadata_in_order_even_if_some_fail(env:
 
 
 def test_callback_receives_the_leaders_error(env: Env):
-    topic, producer, calls = env.topic(config={"cleanup.policy": "compact"}), env.producer(), []
+    topic, producer, calls = env.topic(), env.producer(linger_ms=20_000), []
     future = producer.produce(topic, b"no key", timestamp=77, on_delivery=lambda *arguments: calls.append(arguments))
+    env.admin.alter_topic_config(topic, {"cleanup.policy": "compact"})
     assert producer.flush(TIMEOUT) == 0
     ((error, metadata),) = calls
     assert isinstance(error, errors.InvalidRecord)
     assert metadata == future.metadata(0) == (topic, 0, -1, 77)
-    assert producer.produce(topic, b"v", b"k").result(TIMEOUT).offset == 0
+    future = producer.produce(topic, b"v", b"k")
+    assert producer.flush(TIMEOUT) == 0 and future.result(0).offset == 0
 
 
 # Closing

@@ -15,6 +15,8 @@ from rayqueue import errors
 from rayqueue.testing import wait_until
 from tests.support.env import TIMEOUT, Env
 
+pytestmark = pytest.mark.usefixtures("wrong_producer_clock")
+
 DAY_MS = 86_400_000
 # The leader rejects a record with this timestamp, after the producer has accepted it.
 FAR_FUTURE_MS = int(time.time() * 1000) + 365 * DAY_MS

@@ -26,16 +26,20 @@ from rayqueue.errors import (
     ClientClosed,
     DeliveryTimeout,
     InvalidRecord,
+    InvalidTimestamp,
     NotEnoughReplicas,
     NotEnoughReplicasAfterAppend,
     ProducerFenced,
     RayQueueError,
     RecordTooLarge,
     RequestTimeout,
+    SchemaMismatch,
+    UnknownSchemaVersion,
     UnknownTopicOrPartition,
 )
 from rayqueue.format.codec import SMALL_BATCH_RECORDS, partition_of
 from rayqueue.format.ipc import split_message
+from rayqueue.producer import BaseProducer
 from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer, Transport
 from tests.support.seeds import seeded_random
 
@@ -568,13 +572,13 @@ def test_part_of_a_large_table_does_not_keep_the_rest(rows: int, is_decoded: boo
 @pytest.mark.parametrize(("rows", "shares_values"), [(2, False), (300, True)])
 def test_only_large_binary_columns_are_shared_with_the_caller(rows: int, shares_values: bool) -> None:
     _, producer = connected()
-    times = np.full(rows, 2**41)
+    times = np.full(rows, 2**40)
     table = pa.record_batch({"value": [b"x" * 1000] * rows, "timestamp": pa.array(times, pa.timestamp("ms", "UTC"))})
 
     kept = partitioned(producer, table)
     times[:] = 0
 
-    assert kept["timestamp"][0].value == 2**41
+    assert kept["timestamp"][0].value == 2**40
     assert (kept["value"].buffers()[2].address == table["value"].buffers()[2].address) == shares_values
 
 
@@ -819,6 +823,52 @@ def test_rejected_table_fails_none_of_the_tables_that_were_joined_with_it(bad: i
     assert bad < record_counts(cluster)[0] < len(values) / 2
     assert [number for number, future in enumerate(futures) if future.exception(0)] == [bad]
     assert cluster.partitions[0].values == [b"first", *values[:bad], *values[bad + 1 :]]
+
+
+@pytest.mark.parametrize("settings", [{}, {"acks": 1, "max_in_flight": 1}], ids=["idempotent", "one in flight"])
+def test_rejected_records_of_pipelined_batches_fail_alone_and_keep_the_order(settings: dict[str, Any]) -> None:
+    cluster, producer = connected(linger_ms=500, batch_size=2000, **settings)
+    values = [b"%d" % number for number in range(400)]
+    bad = {values[number] for number in (0, 37, 38, 120, 399)}
+    cluster.before_append = raising(InvalidRecord, lambda batch: not bad.isdisjoint(batch))
+
+    futures = {value: producer.produce(value) for value in values}
+    producer.flush()
+
+    assert {value for value, future in futures.items() if future.exception(0)} == bad
+    assert cluster.partitions[0].values == [b"first", *(value for value in values if value not in bad)]
+
+
+@pytest.mark.parametrize("cause", ["equal timestamps", "old timestamps", "no keys"])
+def test_batch_of_only_bad_records_is_not_split_down_to_each_record(cause: str) -> None:
+    cluster, producer = connected(linger_ms=500)
+    timestamps = [2**40] * 100 if cause == "equal timestamps" else range(2**40, 2**40 + 100)
+    futures = [BaseProducer.produce(producer, TOPIC, b"v", timestamp=timestamp) for timestamp in timestamps]
+    cluster.before_append = raising(InvalidRecord if cause == "no keys" else InvalidTimestamp)
+    if cause != "equal timestamps":
+        cluster.topic_config = {"cleanup.policy": "compact", "message.timestamp.before.max.ms": "1000"}
+        producer.run(producer.core.refresh_topic(TOPIC))
+    producer.flush()
+
+    assert record_counts(cluster) == [100]
+    assert all(isinstance(future.exception(0), InvalidRecord) for future in futures)
+
+
+def test_batch_without_sequence_numbers_fails_instead_of_following_a_later_one_after_a_schema_change() -> None:
+    cluster, producer = connected(acks=1, batch_size=1)
+    cluster.before_append = raising(UnknownSchemaVersion, lambda _: len(cluster.partitions[0].values) == 1)
+    futures = [producer.produce(b"rejected"), producer.produce(b"accepted")]
+    producer.process()
+    (transport,) = (transport for transport in producer.transports if len(transport.requests) == 2)
+    producer.process(transport.serve)
+    cluster.frozen.add(transport.host)
+    producer.advance(1)  # The backoff of the rejected batch ends before the next response arrives.
+    cluster.frozen.clear()
+    heal(cluster)
+    producer.flush()
+
+    assert isinstance(futures[0].exception(0), SchemaMismatch)
+    assert cluster.partitions[0].values == [b"first", b"accepted"]
 
 
 def test_rejected_retry_of_a_batch_that_may_be_in_the_log_is_not_split() -> None:

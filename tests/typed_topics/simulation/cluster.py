@@ -2,6 +2,7 @@
 
 The clients are the real producer and the real output of a stage. The leaders use the real validation, the real checks
 of sequence numbers and of outdated batches, and a model of the notices. Each request, response and notice can be late.
+The real controller decides whether a change is made and when it returns, also while a leader is cut from it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
+from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
@@ -25,15 +27,17 @@ from rayqueue.client.producer.futures import FutureContext, RecordFuture
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.topic import TopicConfig
 from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownSchemaVersion
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS, BatchHeader
+from rayqueue.format.batch_header import NO_PRODUCER, OPTIONAL_COLUMNS, BatchHeader
 from rayqueue.format.schema.fields import SchemaField
 from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.format.schema.schema_changes import FieldChange
 from rayqueue.net import framing
 from rayqueue.producer import Producer
 from rayqueue.protocol.api import HANDSHAKE, Empty, HandshakeResponse, Identity, encode
 from rayqueue.protocol.controller import (
     INIT_PRODUCER_ID,
     METADATA,
+    AlterSchemaRequest,
     InitProducerIdResponse,
     MetadataResponse,
     PartitionInfo,
@@ -49,9 +53,11 @@ from rayqueue.protocol.replica import (
     SchemaNotice,
 )
 from rayqueue.protocol.transactions import END_TRANSACTION, INIT_TRANSACTIONS, RENEW_TRANSACTION, ProducerIdAndEpoch
+from rayqueue.server.controller.controller import Applied, SessionOpened
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.stage.worker.output import OutputProducer
+from tests.controller.unit.harness import OK, Harness, create, spec
 from tests.typed_topics.simulation.model import Model
 
 TOPIC = "t"
@@ -99,8 +105,65 @@ class Partition:
     producers: ProducerStateManager = field(default_factory=ProducerStateManager)
 
 
+class Coordinator(Harness):
+    """The real controller. To it, each of the `LEADERS` is a broker with the only replica of a partition.
+
+    Attributes:
+        cut_hosts: The leaders that cannot reach the coordinator, although their clients reach them.
+    """
+
+    def __init__(self, model: Model) -> None:
+        super().__init__(schemas=ArrowSchemas())
+        self.cut_hosts: set[str] = set()
+        self._model = model
+        self._reassigning_calls: dict[int, int] = {}  # The call of each version that gives a name another meaning.
+        for broker_id in range(len(LEADERS)):
+            self.broker(broker_id, pool=1)
+        self.change(create(spec(TOPIC, len(LEADERS), 1, schema=model.definition.first_columns)))
+
+    def change_schema(self) -> bool:
+        """Requests a random change, and returns whether it was made. Its response can come later."""
+        base_version = self._model.definition.version
+        calls = []
+
+        def is_accepted(changes: tuple[FieldChange, ...]) -> bool:
+            request = AlterSchemaRequest(TOPIC, self.state.topics[TOPIC].topic_id, base_version, changes, 0)
+            calls.append(self.send(request))
+            return self.state.topics[TOPIC].schema.version > base_version
+
+        self._model.change(is_accepted)
+        is_made = self._model.definition.version > base_version
+        if is_made and self._model.reassigns_names(base_version + 1):
+            self._reassigning_calls[base_version + 1] = calls[0]
+        return is_made
+
+    def confirmed_versions(self) -> list[int]:
+        """Returns the versions with a new meaning of a name whose change has succeeded."""
+        responses = {version: self.responses.get(call) for version, call in self._reassigning_calls.items()}
+        return [version for version, response in responses.items() if response and response.results[0].error == OK]
+
+    def report_applied(self, host: str) -> None:
+        self.step(Applied(self.incarnation(LEADERS.index(host)), len(self.log)))
+
+    def cut(self, host: str, is_fenced_at_once: bool) -> None:
+        self.cut_hosts.add(host)
+        if is_fenced_at_once:
+            self.fence(LEADERS.index(host))
+        else:
+            self.disconnect(self.incarnation(LEADERS.index(host)))
+
+    def heal(self) -> None:
+        for host in sorted(self.cut_hosts):
+            self.step(SessionOpened(self.incarnation(LEADERS.index(host))))
+        self.cut_hosts.clear()
+
+
 class Cluster:
     """One broker, two hosts that lead the partitions, and the connections of all clients.
+
+    Args:
+        random: Decides every event.
+        has_failovers: Whether connections break and leaders change, which needs idempotent producers.
 
     Attributes:
         schemas: The versions that each host has applied.
@@ -108,9 +171,11 @@ class Cluster:
         counts: The number of events of each kind, which show that a run has reached them.
     """
 
-    def __init__(self, random: Random) -> None:
+    def __init__(self, random: Random, has_failovers: bool = True) -> None:
         self.now = 0.0
         self.model = Model(random)
+        self.coordinator = Coordinator(self.model)
+        self._has_failovers = has_failovers
         self.schemas = {host: SchemaHistory(self.model.definition) for host in (BROKER, *LEADERS)}
         self.partitions = [Partition(LEADERS[number % 2]) for number in range(PARTITIONS)]
         self.outcomes: dict[tuple[int, int], bool] = {}
@@ -124,14 +189,25 @@ class Cluster:
 
     @property
     def returned_version(self) -> int:
-        """The latest version whose change has returned, because all hosts have applied it."""
-        return min(schemas.latest for schemas in self.schemas.values())
+        """The oldest version whose meanings a new write may get.
+
+        All hosts have applied it, or it has given a name another meaning and `alter_topic_schema` has returned.
+        """
+        applied = min(schemas.latest for schemas in self.schemas.values())
+        broker_version = self.schemas[BROKER].latest  # The admin client also waits for the broker.
+        return max([applied, *(one for one in self.coordinator.confirmed_versions() if one <= broker_version)])
 
     def change_schema(self) -> None:
-        """Makes a random change, and returns when `alter_topic_schema` would. No client runs in the meantime."""
-        self.model.change()
+        """Makes a random change, which each host that is not cut applies. No client runs in the meantime."""
+        self._request_change()
         for host in self.schemas:
             self._apply_schema(host)
+
+    def _request_change(self) -> None:
+        if not self.coordinator.change_schema():
+            self.counts["rejected changes"] += 1
+        elif self.coordinator.cut_hosts:
+            self.counts["changes during a cut"] += 1
 
     def step(self) -> None:
         """Delivers a message, lets time pass, advances a schema change, or causes a fault."""
@@ -139,16 +215,26 @@ class Cluster:
         self.links = [link for link in self.links if link.requests or not link.connection.closed]
         deliveries = [link.serve for link in self.links if link.requests]
         deliveries += [link.deliver for link in self.links if link.responses and not link.connection.closed]
-        weights = [70 if deliveries else 0, 20, 4, *([0.5, 0.5, 0.3] if self.has_faults else [0, 0, 0])]
-        (event,) = random.choices(["message", "time", "apply", "change", "disconnect", "elect"], weights)
+        weights = {"message": 70 if deliveries else 0, "time": 20, "apply": 4, "heal": 2}
+        if self.has_faults:
+            weights |= {"change": 0.5, "cut": 0.7}
+        if self.has_faults and self._has_failovers:
+            weights |= {"disconnect": 0.5, "elect": 0.3}
+        (event,) = random.choices(list(weights), list(weights.values()))
         if event == "message":
             random.choice(deliveries)()
         elif event == "time":
-            self.now += random.choice([0.001, 0.01, 0.05])
+            elapsed_ms = random.choice([1, 10, 50])
+            self.now += elapsed_ms / 1000
+            self.coordinator.advance(10 * elapsed_ms)  # The coordinator's timeouts are long for so short a run.
         elif event == "apply":
             self._apply_schema(random.choice(list(self.schemas)))
         elif event == "change":
-            self.model.change()
+            self._request_change()
+        elif event == "cut":
+            self.coordinator.cut(random.choice(LEADERS), is_fenced_at_once=random.random() < 0.5)
+        elif event == "heal":
+            self.coordinator.heal()
         elif event == "disconnect" and self.links:
             random.choice(self.links).disconnect()
         elif event == "elect":
@@ -159,7 +245,11 @@ class Cluster:
             driver.process()
 
     def _apply_schema(self, host: str) -> None:
+        if host in self.coordinator.cut_hosts:
+            return
         self.schemas[host].update(self.model.definition)
+        if host in LEADERS:
+            self.coordinator.report_applied(host)
         for link in self.links:
             link.send_notice()
 
@@ -216,7 +306,8 @@ class Cluster:
             values = _by_field_id(row, schema.root)
             partition.rows.append(StoredRow(values.pop(1), values, schemas.latest, transaction))
         end = len(partition.rows)
-        partition.producers.append(BatchHeader(start, end - 1, end - start, 0, *identity, 0, 0, 0, 0), 0, end)
+        if batch.producer_id != NO_PRODUCER:
+            partition.producers.append(BatchHeader(start, end - 1, end - start, 0, *identity, 0, 0, 0, 0), 0, end)
         return ProduceResult(start, -1, schema_version=schemas.latest)
 
     def is_outdated(self, schemas: SchemaHistory, batch: ProduceBatch) -> bool:

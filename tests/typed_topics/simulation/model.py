@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -78,14 +79,23 @@ class Model:
         self._random = random
         self._last_id = 6
 
-    def change(self) -> None:
-        """Adds a version with a random change."""
+    def change(self, is_accepted: Callable[[tuple[FieldChange, ...]], bool]) -> None:
+        """Adds a version with a random change, if the coordinator accepts it."""
+        last_id = self._last_id
         version = copy.deepcopy(self.versions[self.definition.version])
         changes: list[FieldChange] = []
         while not changes:
             changes = self._try_change(version)
+        if not is_accepted(tuple(changes)):
+            self._last_id = last_id
+            return
         self.definition = self.definition.with_update(SchemaUpdate(tuple(changes), "", 0))
         self.versions[self.definition.version] = version
+
+    def reassigns_names(self, version: int) -> bool:
+        """Returns whether a name means another field in a version than in the one before it."""
+        old, new = self.versions[version - 1].owners, self.versions[version].owners
+        return any(new[struct][name] != owner for struct in old for name, owner in old[struct].items())
 
     def _try_change(self, version: Version) -> list[FieldChange]:
         random = self._random

@@ -13,13 +13,16 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
+from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.client.conversion import name_changes
 from rayqueue.client.producer import accumulator
+from rayqueue.client.producer.idempotence import SequenceState
 from rayqueue.errors import DeliveryTimeout, SchemaMismatch
 from rayqueue.format.log.projection import layout_converter
 from rayqueue.format.schema.former_names import FormerNames
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schema_changes import ROOT_ID
+from rayqueue.server.controller import topics
 from rayqueue.stage.calls import Result
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.spec import StageSpec
@@ -32,7 +35,7 @@ from tests.typed_topics.simulation.cluster import TOPIC, Cluster, SimulatedOutpu
 from tests.typed_topics.simulation.model import PLACE_ID
 
 ACTIONS = 120
-SEEDS_PER_MUTANT = 30
+SEEDS_PER_MUTANT = 100
 
 
 class Write(NamedTuple):
@@ -44,13 +47,17 @@ class Write(NamedTuple):
 
 
 class Simulation:
-    """One run. Each row has a unique id, and each of its values is a random number."""
+    """One run. Each row has a unique id, and each of its values is a random number.
+
+    With an odd seed, the busy producer has `acks=1`, and therefore no sequence numbers that would keep its order.
+    """
 
     def __init__(self, seed: int) -> None:
         self._random = random = seeded_random(seed)
-        self._cluster = cluster = Cluster(random)
+        self._cluster = cluster = Cluster(random, has_failovers=seed % 2 == 0)
         self._busy = SimulatedProducer(
             cluster,
+            acks=1 if seed % 2 else "all",
             linger_ms=random.choice([0, 0, 20]),
             max_in_flight=random.choice([1, 5]),
             compression_type=random.choice(["none", "none", "lz4"]),
@@ -60,6 +67,7 @@ class Simulation:
         self._checkpoint = Checkpoint()
         self._uncommitted: dict[int, Write] = {}
         self._writes: dict[int, Write] = {}
+        self._busy_ids: set[int] = set()
         self._last_id = 0
 
     def run(self) -> Counter[str]:
@@ -101,6 +109,8 @@ class Simulation:
         rows = self._new_rows(random.randint(1, 3), has_fractions=random.random() < 0.3)
         if form != "records" and random.random() < 0.2:
             rows = [{**row, "city" if form == "frame" else "offset": 7} for row in rows]
+        if producer is self._busy:
+            self._busy_ids.update(row["id"] for row in rows)
         try:
             if form == "records":
                 for row in rows:
@@ -148,6 +158,9 @@ class Simulation:
         stored = {row.id: row for row in rows}
         assert len(stored) == len(rows), "duplicate: A row is stored twice."
         assert stored.keys() <= self._writes.keys(), "aborted read: A rejected row is stored."
+        for partition in cluster.partitions:
+            ids = [row.id for row in partition.rows if row.id in self._busy_ids]
+            assert ids == sorted(ids), f"non-monotonic send: A partition has the rows {ids}."
         for number, write in self._writes.items():
             error = None if write.future is None else write.future.exception(0)
             cluster.counts["acknowledged" if error is None else type(error).__name__] += 1
@@ -157,10 +170,11 @@ class Simulation:
                 continue
             assert not isinstance(error, SchemaMismatch), f"aborted read: {write.row} has failed, but is stored."
             row = stored[number]
-            visible = cluster.model.versions[row.leader_version].names
+            last_version = max(write.first_version, row.leader_version)
+            visible = cluster.model.versions[last_version].names
             meanings = [
                 _only(cluster.model.versions[version].store(write.row), visible)
-                for version in range(write.first_version, row.leader_version + 1)
+                for version in range(write.first_version, last_version + 1)
             ]
             assert _only(row.values, visible) in meanings, f"stale conversion: {write} is stored as {row}."
 
@@ -178,7 +192,8 @@ def test_every_write_gets_the_meaning_of_a_version_that_was_current_during_it(fi
         except AssertionError as error:
             raise AssertionError(f"Seed {seed} failed.") from error
     assert counts["outdated batches"] and counts["stage rejected"] and counts["stage committed"]
-    assert counts["acknowledged"] > 3 * counts["SchemaMismatch"]
+    assert counts["rejected changes"] and counts["changes during a cut"]
+    assert counts["acknowledged"] > 2 * counts["SchemaMismatch"]
 
 
 def convert_by_id(rows: pa.RecordBatch, old: LogSchema, new: LogSchema, *_: Any) -> pa.RecordBatch:
@@ -197,6 +212,9 @@ MUTANTS = {
     "discarded values are forgotten": (accumulator, "convert_by_name", convert_without_lost_names, "stale conversion"),
     "former names are forgotten": (FormerNames, "note_translation", lambda *_: None, "stale conversion"),
     "rounded values are converted": (name_changes, "_may_have_changed_values", lambda *_: False, "stale conversion"),
+    "a change ignores fenced leaders": (ArrowSchemas, "reassigns_names", lambda *_: False, "stale conversion"),
+    "a leader may be fenced in the wait": (topics, "_leader_actors", lambda *_, **__: frozenset(), "stale conversion"),
+    "new versions overtake old ones": (SequenceState, "_may_change_order", lambda *_: False, "non-monotonic send"),
     "a stage keeps outdated results": (output.OutputProducer, "accepts", lambda *_: True, "stuck stage"),
 }
 

@@ -16,6 +16,7 @@ import pytest
 from rayqueue import Producer, errors
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.producer import core
+from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.sender import Sender
 from rayqueue.data.writer import RowWriter, task_producer_id
 from rayqueue.ingest.files import stores
@@ -163,7 +164,8 @@ IMAGE = pa.fixed_shape_tensor(pa.uint8(), [2])
 CONVERTED = {
     "swap": (PLACE, [SWAP], OSLO),
     "drop and add": ({"note": str}, [{"drop": ["note"]}, {"add": {"note": str}}], {"note": "rain"}),
-    "other type": ({"fare": int}, [{"rename": {"fare": "old"}}, {"add": {"fare": float}}], {"fare": 5.0, "old": None}),
+    "former name": ({"fare": int}, [{"rename": {"fare": "old"}}, {"add": {"fare": int}}], {"fare": 5, "old": None}),
+    "widened": ({**PLACE, "count": pa.int8()}, [{**SWAP, "widen": {"count": pa.int64()}}], {**OSLO, "count": 5}),
     "nested swap": ({"at": PLACES}, [{"rename": {"at.lat": "lon", "at.lon": "lat"}}], {"at": [OSLO, None]}),
     "unused metadata name": (PLACE, [{"add": {"timestamp": datetime}}], {**OSLO, "timestamp": None}),
     "unused inexact field": (
@@ -196,6 +198,21 @@ def test_rejected_batch_is_converted_by_name(env: Env, name: str) -> None:
     record = env.read(topic)[2]
     assert (record.key, record.headers, record.timestamp) == (b"key", [("h", b"1")], int(NOON.timestamp() * 1000))
     assert for_tables.metrics()["record-retry-total"] >= 1000  # A retry can precede the new metadata.
+
+
+def test_batch_of_a_new_version_waits_for_the_earlier_ones_without_sequence_numbers() -> None:
+    def batch_of(version: int) -> Callable[[], ProducerBatch]:
+        return lambda: ProducerBatch([], 1, b"", 0, 0, 0, schema_version=version)
+
+    state = SequenceState(idempotent=False, window=5)
+    state.acknowledge(state.next_batch(batch_of(1)))
+    for _ in range(2):
+        state.next_batch(batch_of(1)).request = object()
+
+    for earlier in state.batches[:2]:
+        assert state.next_batch(batch_of(2)) is None
+        state.acknowledge(earlier)
+    assert state.next_batch(batch_of(2)).schema_version == 2
 
 
 @pytest.mark.usefixtures("no_notices")
@@ -240,6 +257,8 @@ FAILED: dict[str, tuple[Any, ...]] = {
         "s",
     ),
     "rounded": ({"x": pa.float32()}, [], {"rename": {"x": "old"}, "add": {"x": float}}, {"x": 0.1}, "x"),
+    "integer as float": ({"x": float}, [], {"rename": {"x": "old"}, "add": {"x": pa.json_()}}, {"x": 2**60}, "x"),
+    "date as text": ({"x": str}, [], {"rename": {"x": "old"}, "add": {"x": bytes}}, {"x": NOON.date()}, "x"),
     "unfit": ({"x": str}, [], {"rename": {"x": "old"}, "add": {"x": int}}, {"x": "five"}, "x"),
 }
 TABLE_FORMS: list[Callable[[list[dict[str, Any]]], Any]] = [list, pa.Table.from_pylist, pd.DataFrame]
