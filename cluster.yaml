@@ -106,9 +106,9 @@ setup_commands:
   - sudo apt-get update -qq && sudo apt-get install -qq python3.12-venv python3.12-dev g++
   - python3.12 -m venv ~/rayqueue-venv
   - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
-    ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/rayqueue-0.7.0.tar.gz
+    ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/rayqueue-0.8.0.dev0.tar.gz
   - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
-    ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.7.0.tar.gz[all]"
+    ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.8.0.dev0.tar.gz[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
 head_setup_commands:
