@@ -44,7 +44,7 @@ from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.schema_registry.reader import RegistryReader
-from rayqueue.server.storage.log import QUARANTINE_SUFFIX
+from rayqueue.server.storage.quarantine import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tiering.shutdown import ShutdownUploader
 from rayqueue.server.tunnels import TunnelService

@@ -29,7 +29,7 @@ from rayqueue.metadata.state import ClusterState
 from rayqueue.net.addresses import nonce_path
 from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
 from rayqueue.protocol.health import ProcessReport
-from rayqueue.protocol.metrics import ProcessMetrics
+from rayqueue.protocol.metrics import KEPT_QUARANTINES, ProcessMetrics
 from rayqueue.protocol.replica import DataDirectory
 from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
 from rayqueue.server.backup.participant import BackupParticipant
@@ -187,7 +187,8 @@ class PartitionReplica(BrokerActor):
         self._serve_kafka_clients(manager, shares, cluster, hanging, transaction_coordinators)
         await self.listen(f"replica-{self.slot}", options.replica_port_offset(self.slot))
 
-        logs = await self.retry(lambda: self.run_blocking(partial(stored_logs, self._files, str(options.directory))))
+        list_logs = partial(stored_logs, self._files, str(options.directory))
+        logs, unmarked_logs = await self.retry(lambda: self.run_blocking(list_logs))
         registration = RegisterReplicaActor(
             broker_id=options.broker_id,
             slot=self.slot,
@@ -199,6 +200,7 @@ class PartitionReplica(BrokerActor):
             previous_incarnation=state.incarnation,
             logs=logs,
             external=self.external_address,
+            unmarked_logs=unmarked_logs,
         )
         await self.register(REGISTER_REPLICA_ACTOR, registration)
         self._update_shutdown_state(incarnation=self.incarnation)
@@ -274,6 +276,8 @@ class PartitionReplica(BrokerActor):
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         if self.manager is not None:
             metrics.replica = await self.manager.metrics()
+            figures = {KEPT_QUARANTINES: len(self.manager.kept_quarantines()), **self.manager.scrubber.metrics()}
+            metrics.named |= {name: {(): value} for name, value in figures.items()}
 
     async def close(self) -> None:
         if self.manager is not None and await self.manager.close():

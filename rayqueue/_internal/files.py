@@ -10,6 +10,7 @@ import contextlib
 import errno
 import fcntl
 import functools
+import mmap
 import os
 import shutil
 import weakref
@@ -35,6 +36,7 @@ MAX_RESERVE_SHARE = 0.1
 
 _UNLIMITED_BYTES = 1 << 62
 _IOV_MAX = 1024
+_DIRECT_IO_BYTES = 4096
 
 PIPE_BYTES = 1 << 20  # This is the largest size that Linux allows by default.
 # Linux allows all pipes of a user 64 MiB by default, and then gives that user's new pipes only 8 KiB.
@@ -161,6 +163,9 @@ class FileSystem(Protocol):
     def read_to_pipes(self, path: str, position: int, length: int) -> PipedBytes | None:
         """Returns exactly `length` bytes from a position, or None. `read` then returns them or reports the problem."""
 
+    def uncached(self) -> FileSystem:
+        """Returns the same files with a `read` that reads from the device, and adds nothing to the page cache."""
+
 
 class OsFiles:
     """The operating system's file system. Only the owner can access the files and directories that it creates."""
@@ -277,6 +282,38 @@ class OsFiles:
                 if position == end:
                     return piped
         return None
+
+    def uncached(self) -> FileSystem:
+        return _UncachedFiles()
+
+
+class _UncachedFiles(OsFiles):
+    """Reads with direct I/O. A file system that lacks it, such as one in memory, is read normally."""
+
+    def read(self, path: str, position: int = 0, length: int = -1) -> bytes:
+        try:
+            return self._read_directly(path, position, length)
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+            return super().read(path, position, length)
+
+    def _read_directly(self, path: str, position: int, length: int) -> bytes:
+        fd = os.open(path, os.O_RDONLY | getattr(os, "O_DIRECT", 0))
+        try:
+            if hasattr(fcntl, "F_NOCACHE"):  # This is the counterpart of O_DIRECT on macOS.
+                fcntl.fcntl(fd, fcntl.F_NOCACHE, 1)
+            size = os.fstat(fd).st_size
+            end = size if length < 0 else min(size, position + length)
+            if position >= end:
+                return b""
+            # Direct I/O needs a position, a length and an address that are multiples of the device's block size.
+            start = position - position % _DIRECT_IO_BYTES
+            with mmap.mmap(-1, end - start + (start - end) % _DIRECT_IO_BYTES) as buffer:
+                count = os.preadv(fd, [buffer], start)
+                return buffer[position - start : min(count, end - start)]
+        finally:
+            os.close(fd)
 
 
 def read_at(fd: int, position: int, length: int) -> bytes:

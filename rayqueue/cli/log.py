@@ -66,8 +66,17 @@ def log_commands() -> None:
     metavar="N",
     help="Exit after this many records or batches. Default: no limit.",
 )
+@click.option(
+    "--from-offset",
+    type=click.IntRange(min=0),
+    default=0,
+    metavar="OFFSET",
+    help="Skip the records and the batches below this offset. Default: print all of them.",
+)
 @click.option("--json", "as_json", is_flag=True, help="Print each record or batch as one line of JSON.")
-def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | None, as_json: bool) -> None:
+def dump(
+    path: Path, batches: bool, formatter: Formatter | None, count: int | None, from_offset: int, as_json: bool
+) -> None:
     """Print the records in the log files at PATH.
 
     The records of a typed topic have the columns of the schema version with which they are stored, which --json and
@@ -105,6 +114,8 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
                 continue
             header = batch.header
             valid = batch.rows is not None
+            if valid and header.last_offset < from_offset:
+                continue
             if not valid:
                 report(
                     f"{batch.path}: the batch at byte {batch.position} is corrupt ({batch.length} bytes). "
@@ -113,7 +124,7 @@ def dump(path: Path, batches: bool, formatter: Formatter | None, count: int | No
             if batches:
                 yield _format_batch(batch, as_json)
             elif batch.rows is not None and batch.rows.num_rows:  # Markers and placeholders have no rows.
-                yield from map(format_record, _batch_records(batch))
+                yield from (format_record(record) for record in _batch_records(batch) if record.offset >= from_offset)
 
     output.binary_stdout().writelines(itertools.islice(lines(), count))
     output.binary_stdout().flush()
@@ -182,7 +193,8 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
         table = table.remove_column(table.num_columns - 1)
     position = timestamp_position(table.num_columns, header.attributes & ~SPARSE_BATCH)
     timestamps = [header.max_timestamp] * count if header.attributes & LOG_APPEND_TIME else table.column(position)
-    match = _PARTITION_DIRECTORY.fullmatch(Path(batch.path).resolve().parent.name)
+    name = Path(batch.path).resolve().parent.name
+    match = _PARTITION_DIRECTORY.fullmatch(name) or _SET_ASIDE_DIRECTORY.fullmatch(name)
     topic, partition = (match["topic"], int(match["partition"])) if match else ("", -1)
     leading = [[topic] * count, [partition] * count, offsets, timestamps]
     if header.schema_version:

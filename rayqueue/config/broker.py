@@ -439,6 +439,12 @@ class BrokerConfig(Config, kind="broker"):
         byte_size(1024),
         "Maximum rate at which compaction reads and writes in each replica actor, in bytes per second.",
     )
+    log_scrubber_interval_ms: int = setting(
+        7 * 24 * 3600 * 1000,
+        milliseconds(0),
+        "Time within which each replica actor reads all its closed segments once to find damage, in milliseconds. It "
+        "reads as fast as that requires, and at least 1 MiB per second. With 0, the scrubber is turned off.",
+    )
     max_partitions: int = setting(100_000, integer(1), "Maximum number of partitions in the cluster.")
     schema_registry_max_bytes: int = setting(
         16 * 1024 * 1024,

@@ -29,7 +29,18 @@ from rayqueue.health.stages import StageState, StageStatus
 from rayqueue.health.status import PartitionStatus
 from rayqueue.net.addresses import format_address
 from rayqueue.protocol.groups import SHARE_GROUP
-from rayqueue.protocol.metrics import BUCKETS_S, Histogram, ProcessMetrics, ReplicaMetrics
+from rayqueue.protocol.metrics import (
+    BUCKETS_S,
+    KEPT_QUARANTINES,
+    SCRUBBER_BYTES,
+    SCRUBBER_FAILURES,
+    SCRUBBER_FINDINGS,
+    SCRUBBER_FINISHED_S,
+    SCRUBBER_PROGRESS,
+    Histogram,
+    ProcessMetrics,
+    ReplicaMetrics,
+)
 from rayqueue.protocol.replica import LogDescription
 from rayqueue.security.acls import Operation
 from rayqueue.server.network.rejections import MAX_TOPICS_PER_ERROR
@@ -224,6 +235,17 @@ def _replicas(sample: Sample) -> Iterator[tuple[tuple[int, str], ReplicaMetrics]
 def _replica(name: str, kind: str, help: str, attribute: str) -> Family:
     def rows(sample: Sample) -> Rows:
         return ((values, getattr(replica.counters, attribute)) for values, replica in _replicas(sample))
+
+    return Family(name, kind, ("broker", "process"), help, rows)
+
+
+def _named(name: str, kind: str, help: str, key: str) -> Family:
+    """Declares a figure in the `ProcessMetrics.named` of the replica actors."""
+
+    def rows(sample: Sample) -> Rows:
+        for process, metrics in sample.processes.items():
+            if metrics is not None:
+                yield (process.member_id, process.name), metrics.figure(key)
 
     return Family(name, kind, ("broker", "process"), help, rows)
 
@@ -423,8 +445,40 @@ RAYQUEUE_FAMILIES = (
         "rayqueue_quarantined_replicas",
         "gauge",
         ("broker",),
-        "Number of corrupt logs that the broker keeps until it has replicated the partition again.",
+        "Number of logs that the broker has set aside, either until it has replicated the partition again or for you.",
         _quarantined_replicas,
+    ),
+    _named(
+        "rayqueue_kept_quarantines",
+        "gauge",
+        "Number of quarantines that may have the only copy of acknowledged records. They stay until you remove them.",
+        KEPT_QUARANTINES,
+    ),
+    _named(
+        "rayqueue_scrubber_progress_ratio",
+        "gauge",
+        "Share of the closed segments that the scrubber has checked in its latest pass. It is missing while the "
+        "scrubber is turned off.",
+        SCRUBBER_PROGRESS,
+    ),
+    _named(
+        "rayqueue_scrubber_last_pass_timestamp_seconds",
+        "gauge",
+        "Time at which the scrubber has last completed a pass, in seconds since the epoch.",
+        SCRUBBER_FINISHED_S,
+    ),
+    _named("rayqueue_scrubber_bytes_total", "counter", "Plain bytes that the scrubber has checked.", SCRUBBER_BYTES),
+    _named(
+        "rayqueue_scrubber_findings_total",
+        "counter",
+        "Number of damaged logs that the scrubber has found.",
+        SCRUBBER_FINDINGS,
+    ),
+    _named(
+        "rayqueue_scrubber_failures_total",
+        "counter",
+        "Number of logs that the scrubber has skipped after an error that was no damage.",
+        SCRUBBER_FAILURES,
     ),
     _cluster(
         "rayqueue_schema_registry_subjects",

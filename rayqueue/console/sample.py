@@ -33,18 +33,37 @@ def add_rates(rates: Iterable[Rates]) -> Rates:
 
 
 @dataclass(frozen=True)
+class ScrubberSample:
+    """The figures of the scrubbers of a broker's replica actors.
+
+    Attributes:
+        progress: The share of its pass that the slowest one has completed, from 0 to 1. None if they are turned off.
+        finished_ms: The time by which all had completed a pass, in milliseconds since the epoch, or None.
+        findings: The number of damaged logs that they have found since their start.
+        failures: The number of logs that they have skipped after another error.
+    """
+
+    progress: float | None
+    finished_ms: int | None
+    findings: int
+    failures: int
+
+
+@dataclass(frozen=True)
 class BrokerSample:
     """The figures of a broker.
 
     Attributes:
         log_bytes: The disk space of all its replicas.
         disk_free_bytes: The space that is available in the file system of its directory.
+        scrubber: None if none of its replica actors reports a scrubber.
     """
 
     description: BrokerDescription
     log_bytes: int | None
     disk_free_bytes: int | None
     disk_total_bytes: int | None
+    scrubber: ScrubberSample | None
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,7 @@ from rayqueue.console.sample import (
     GroupSample,
     Rates,
     Sample,
+    ScrubberSample,
     ShareProblemSample,
     TieringSample,
     TopicSample,
@@ -54,7 +55,15 @@ from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
 from rayqueue.protocol.controller import MetadataRequest, TopicInfo
 from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
 from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
-from rayqueue.protocol.metrics import METRICS, ProcessMetrics, Traffic
+from rayqueue.protocol.metrics import (
+    METRICS,
+    SCRUBBER_FAILURES,
+    SCRUBBER_FINDINGS,
+    SCRUBBER_FINISHED_S,
+    SCRUBBER_PROGRESS,
+    ProcessMetrics,
+    Traffic,
+)
 from rayqueue.protocol.replica import (
     COUNT_SKIPPED,
     FIND_TIMESTAMPS,
@@ -412,6 +421,24 @@ def _broker_sample(broker: BrokerDescription, responses: Responses) -> BrokerSam
         log_bytes=add_known(replica.log_bytes if replica else None for replica in replicas),
         disk_free_bytes=disk.free_bytes if disk else None,
         disk_total_bytes=disk.total_bytes if disk else None,
+        scrubber=_scrubber_sample(responded),
+    )
+
+
+def _scrubber_sample(processes: list[ProcessMetrics]) -> ScrubberSample | None:
+    scrubbing = [metrics for metrics in processes if metrics.figure(SCRUBBER_FINDINGS) is not None]
+
+    def known(name: str) -> list[float]:
+        return [value for metrics in scrubbing if (value := metrics.figure(name)) is not None]
+
+    if not scrubbing:
+        return None
+    finished_s = known(SCRUBBER_FINISHED_S)
+    return ScrubberSample(
+        progress=min(known(SCRUBBER_PROGRESS), default=None),
+        finished_ms=int(min(finished_s) * 1000) if len(finished_s) == len(scrubbing) else None,
+        findings=int(sum(known(SCRUBBER_FINDINGS))),
+        failures=int(sum(known(SCRUBBER_FAILURES))),
     )
 
 

@@ -164,6 +164,7 @@ def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, l
     return {
         **asdict(broker.description),
         "log_bytes": broker.log_bytes,
+        "scrubber": broker.scrubber and asdict(broker.scrubber),
         "releases": sorted({process.release for process in processes if process.release}),
         "has_problem": any(process.state != "running" or process.disk_problem for process in processes),
         "topics": [

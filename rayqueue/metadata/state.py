@@ -26,6 +26,7 @@ from rayqueue.metadata.records import (
     COORDINATOR,
     FIRST_GENERATION,
     GROUPS,
+    IGNORABLE_SETTINGS_GROUP,
     AclRecord,
     ActorFencingRecord,
     ActorKey,
@@ -281,11 +282,10 @@ class ClusterState:
                 self.created_ms = record.created_ms
                 self.feature_level = record.feature_level
             case SettingsRecord():
-                self.config = record.config()
-                self.settings = record
-                if (uri := self.config.backup_uri or "") != self.backup.uri:
-                    self.backup = self.backup.moved_to(uri)
-                    self.older_instants = OlderInstantsRecord()
+                values = self.settings.ignorable_values | record.values
+                self._replay_settings(msgspec.structs.replace(record, values=values))
+            case GroupConfigRecord() if record.group_id == IGNORABLE_SETTINGS_GROUP:
+                self._replay_settings(self.settings.with_ignorable_values(record.overrides))
             case BackupRecord():
                 self.backup = record
             case OlderInstantsRecord():
@@ -409,6 +409,13 @@ class ClusterState:
         for record in records:
             self.replay(record)
 
+    def _replay_settings(self, settings: SettingsRecord) -> None:
+        self.config = settings.config()
+        self.settings = settings
+        if (uri := self.config.backup_uri or "") != self.backup.uri:
+            self.backup = self.backup.moved_to(uri)
+            self.older_instants = OlderInstantsRecord()
+
     def _replay_acl(self, record: AclRecord) -> None:
         if record.is_removed:
             self.authorizer.remove(record.acl)
@@ -499,7 +506,7 @@ class ClusterState:
         """Returns a minimal list of records whose replay gives this state."""
         records: list[Record] = []
         records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
-        records += [self.settings] if self.settings.version else []
+        records += self.settings.stored_form(SettingsRecord()) if self.settings.version else []
         records += [self.older_instants] if self.older_instants.manifests else []
         records += [self.salvage] if self.salvage.group_shards else []
         records += [self.backup] if self.backup != BackupRecord() else []

@@ -604,7 +604,8 @@ class RegisterReplicaActor(ApiMessage):
         previous_incarnation: The last incarnation that registered from this directory and slot, or "". If the
             controller has another one, the directory may be an older copy, and the restart counts as unclean.
         logs: The topic id and number of each log that the broker's directory has, or None if the sender does not list
-            them. The restart counts as unclean for every other partition.
+            them. Every other partition counts as lost, unless it is in `unmarked_logs`.
+        unmarked_logs: The same for the logs that have segments but lack their markers. They may lack other files too.
     """
 
     broker_id: int
@@ -618,6 +619,7 @@ class RegisterReplicaActor(ApiMessage):
     logs: list[tuple[bytes, int]] | None = None
     release: Release = THIS_RELEASE
     external: tuple[str, int] | None = None
+    unmarked_logs: Annotated[list[tuple[bytes, int]], Since(7, ignorable=True)] = []
 
 
 class RegisterGroupActor(ApiMessage):

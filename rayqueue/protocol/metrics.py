@@ -128,7 +128,18 @@ class ProcessMetrics(ApiMessage):
     throttled_s: dict[str, float] = {}
     named: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
 
+    def figure(self, name: str) -> float | None:
+        """Returns the metric in `named` that has no labels, or None if the process does not report it."""
+        value = self.named.get(name, {}).get(())
+        return None if isinstance(value, Histogram) else value
 
-# The names in `ProcessMetrics.named`.
+
+# The names in `ProcessMetrics.named`. A replica actor reports each of these as one figure without labels.
+KEPT_QUARANTINES = "kept_quarantines"
+SCRUBBER_PROGRESS = "scrubber_progress"  # From 0 to 1. It is missing while the scrubber is turned off.
+SCRUBBER_FINISHED_S = "scrubber_finished_s"  # In seconds since the epoch. It is missing before the first pass ends.
+SCRUBBER_BYTES = "scrubber_bytes"
+SCRUBBER_FINDINGS = "scrubber_findings"
+SCRUBBER_FAILURES = "scrubber_failures"
 
 METRICS = Api(10_500, "Metrics", Empty, ProcessMetrics, members_only=True)

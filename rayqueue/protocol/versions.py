@@ -3,13 +3,13 @@
 All RPCs share one sequence of versions, so a struct can be a part of several RPCs. Each connection uses the highest
 version that both ends support. A released struct changes in only one way, by a new last field with a default:
 
-    priority: Annotated[int, Since(6)] = 0
+    priority: Annotated[int, Since(7)] = 0
 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
 `ignorable`. A receiver rejects a field that it does not know.
 
-A struct whose values an older peer would reject has a method `for_older_peer`, which returns a copy without them.
+If a peer with the oldest version would reject some values of a struct, its method `for_older_peer` removes them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
 OLDEST_VERSION = 5
-NEWEST_VERSION = 6
+NEWEST_VERSION = 7
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -60,7 +60,7 @@ def in_version(value: Any, version: int) -> Any:
 
 
 def _fields_in_version(message: msgspec.Struct, version: int) -> list[Any]:
-    if hasattr(message, "for_older_peer"):
+    if version == OLDEST_VERSION and hasattr(message, "for_older_peer"):
         message = message.for_older_peer()
     tag = message.__struct_config__.tag
     values = [] if tag is None else [tag]

@@ -40,6 +40,7 @@ class Report:
         operations: The number of events of each type in the histories, and the number of records read.
         errors: The number of errors in the histories, by the type of the event and the type of the error.
         problems: The failures that are not anomalies, such as a cluster that did not recover or a client that crashed.
+        scrubber_findings: The number of damaged logs that the scrubbers have found.
         compactions: The number of compactions in all topics, including the internal ones.
         compressed_segments: The number of compressed segments on all nodes at the end of the run.
         recovery_s: The time from the end of the last fault until all processes were running and all replicas were in
@@ -58,6 +59,7 @@ class Report:
     ack_gaps: list[AckGap] = field(default_factory=list)
     anomalies: list[Anomaly] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+    scrubber_findings: int = 0
     compactions: int = 0
     compressed_segments: int = 0
     recovery_s: float | None = None
@@ -121,6 +123,7 @@ class Report:
             "operations": self.operations,
             "errors": self.errors,
             "longest_ack_gap_s": round(self.longest_ack_gap_s, 3),
+            "scrubber_findings": self.scrubber_findings,
             "compactions": self.compactions,
             "compressed_segments": self.compressed_segments,
             "recovery_s": self.recovery_s,
@@ -162,6 +165,7 @@ class Report:
             f"Errors           {_format_counts(self.errors)}",
             f"Longest ack gap  {self.longest_ack_gap_s:.2f} s in one partition",
             f"Compactions      {self.compactions}",
+            f"Damaged logs     {self.scrubber_findings}",
             f"Compressed       {self.compressed_segments} segments at the end",
             f"Recovery         {recovery}",
         ]

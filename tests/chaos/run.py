@@ -19,6 +19,7 @@ import pyarrow as pa
 import rayqueue
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
+from rayqueue.server.storage.quarantine import KEPT_INFIX
 from tests.chaos import features, nemesis
 from tests.chaos.context import FaultContext
 from tests.chaos.faults.files import COMPRESSED_SEGMENTS, segment_files
@@ -52,6 +53,7 @@ RECOVERY_TIMEOUT_S = 90.0
 # The clients keep working for this time after the cluster has recovered.
 QUIET_PERIOD_S = 3.0
 FINAL_READ_TIMEOUT_S = 60.0
+SCRUBBER_INTERVAL_MS = 5_000
 
 
 def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_start: Callable[[], None]) -> Report:
@@ -70,6 +72,7 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
     config: dict[str, object] = {
         "num.standby.replica.actors": settings.standbys,
         "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
+        "log.scrubber.interval.ms": SCRUBBER_INTERVAL_MS,
     }
     if settings.all_features:
         config.update(features.CLUSTER_CONFIG)
@@ -117,6 +120,7 @@ def run(settings: Settings, directory: Path, log: Callable[[str], None], on_ray_
             report.problems += registrar.check(admin)
         _inspect_cluster(context, report)
         _check_compressed_segments(context, report)
+        _check_scrubber(context, report)
     events = workload.events()
     report.add_histories(events, workload.check(events))
     report.duration_s = time.monotonic() - started
@@ -172,6 +176,20 @@ def _check_compressed_segments(context: FaultContext, report: Report) -> None:
                 report.problems.append(f"{path} is unreadable: {error}")
     if not report.compressed_segments:
         report.problems.append("No segment was compressed.")
+
+
+def _check_scrubber(context: FaultContext, report: Report) -> None:
+    """Checks that the scrubbers have run, that they found only real damage, and that no replica has kept records."""
+    has_flipped_bits = any(entry.fault == "flip-bits" for entry in report.injected)
+    for node in context.cluster.nodes:
+        findings = node.count_in_logs("The scrubber has found damage")
+        report.scrubber_findings += findings
+        if findings and not (has_flipped_bits and node is context.cluster.nodes[0]):
+            report.problems.append(f"The scrubber has reported {findings} intact logs in {node.data_dir}.")
+        report.problems += [f"{path} was kept." for path in node.data_dir.glob(f"*/partitions/*{KEPT_INFIX}*")]
+    states = [path for node in context.cluster.nodes for path in node.data_dir.glob("*/scrubber-*.json")]
+    if not states:
+        report.problems.append("No scrubber has run.")
 
 
 def _inspect_cluster(context: FaultContext, report: Report) -> None:

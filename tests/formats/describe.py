@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from rayqueue._internal.stable_names import stable_name
 from rayqueue.config.settings import Config
-from rayqueue.metadata.records import ClusterRecord
+from rayqueue.metadata.records import IGNORABLE_SETTINGS, ClusterRecord
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import versioned_fields
 
@@ -179,7 +179,7 @@ def _portable_fields(kind: type) -> dict[str, bool]:
     if issubclass(kind, Config):
         # `portable.rebuild` gives every setting its default. Release 0.6 has published most settings as required.
         for name, setting in kind.settings().items():
-            if setting.level > 4 or name.startswith("backup."):
+            if setting.level > 4 or name.startswith("backup.") or name in IGNORABLE_SETTINGS:
                 fields[setting.attribute] = True
     return fields
 

@@ -55,6 +55,7 @@ from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
 from rayqueue.metadata import records as metadata_records, state as metadata_state
+from rayqueue.metadata.records import IGNORABLE_SETTINGS
 from rayqueue.net import framing
 from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
@@ -73,8 +74,9 @@ from rayqueue.server.data_files import BrokerIdentity, KnownCoordinators
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages, storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerSnapshot
+from rayqueue.server.replication.scrubber import ScrubberState
 from rayqueue.server.share import coordinator as share_coordinator
-from rayqueue.server.storage import log as storage_log
+from rayqueue.server.storage import log as storage_log, quarantine
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
 from rayqueue.stage import api as stage_api, messages as stage_messages
@@ -163,7 +165,8 @@ def _metadata() -> Layouts:
     for label, config in (("broker", BrokerConfig), ("topic", TopicConfig), ("group", GroupConfig)):
         for name, setting in config.settings().items():
             default = f", default {setting.default!r}" if SETTINGS_WITH_FROZEN_DEFAULTS.fullmatch(name) else ""
-            yield f"{label} setting {name}", f"level {setting.level}: text{default}"
+            level = "ignorable" if name in IGNORABLE_SETTINGS else f"level {setting.level}"
+            yield f"{label} setting {name}", f"{level}: text{default}"
 
 
 def _internal_topics() -> Layouts:
@@ -195,7 +198,9 @@ def _data_directory() -> Layouts:
     yield f"{label}: index entry", f"{batch_header._ENTRY.format} {encoding(batch_header.IndexEntry)}"
     yield from _constants(label, checkpoint, "CHECKPOINT_FILE|.*_SUFFIX")
     yield from _constants(label, segment, "(DATA|INDEX)_SUFFIX")
-    yield from _constants(label, storage_log, "(QUARANTINE|DELETED)_SUFFIX")
+    yield from _constants(label, storage_log, "DELETED_SUFFIX")
+    yield from _constants(label, quarantine, "QUARANTINE_SUFFIX|KEPT_INFIX")
+    yield "file scrubber-<slot>.json", encoding(ScrubberState)
 
     label = f"batch, version {batch_header.FORMAT_VERSION}"
     yield f"{label}: header", f"{ipc._HEADER.format} {encoding(batch_header.BatchHeader)}"

@@ -31,6 +31,7 @@ from rayqueue.format.batch_header import (
     BatchHeader,
     BatchLayout,
     IndexEntry,
+    entry_at,
     parse_entries,
     parse_valid_entries,
 )
@@ -113,6 +114,18 @@ def check_crc(data: pa.Buffer, start: int, entry: IndexEntry) -> None:
         CorruptRecord: The message is incomplete or does not match the CRC.
     """
     _message(data, start, entry, check=True)
+
+
+def check_leading_batches(data: ipc.Bytes, entries: bytes) -> int:
+    """Checks the first of consecutive messages against its CRC, and returns the offset after the intact ones.
+
+    Raises:
+        CorruptRecord: The first message is incomplete or does not match its CRC.
+    """
+    intact = codec.count_intact_batches(data, entries)
+    if not intact:  # The general code defines the error, so a fault of the extension cannot make a log suspect.
+        check_crc(pa.py_buffer(data), 0, parse_valid_entries(entries[:ENTRY_SIZE])[0])
+    return entry_at(entries, max(0, intact - 1)).last_offset + 1
 
 
 def _message(data: pa.Buffer, start: int, entry: IndexEntry, check: bool) -> pa.Buffer:

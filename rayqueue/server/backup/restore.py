@@ -306,7 +306,7 @@ def restored_image(
     if (default_factor := _default_factor(old)) > len(brokers):
         reduced[NEW_TOPICS] = default_factor
     state.replay_all(IntendedFactorRecord(*item) for item in reduced.items())
-    state.replay_all([settings, restore, ClusterSizeRecord(len(brokers))])
+    state.replay_all([*settings.stored_form(state.settings), restore, ClusterSizeRecord(len(brokers))])
     state.replay_all([ProducerIdsRecord(counters.producer_id), RegistryIdsRecord(counters.schema_id)])
     state.replay_all(BrokerFencingRecord(broker.broker_id, True) for broker in brokers)
     state.replay_all(_lowered_min_isr(state))

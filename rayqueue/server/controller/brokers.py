@@ -355,10 +355,16 @@ def register_replica_actor(image: MetadataImage, request: RegisterReplicaActor) 
         ReplicaActorRecord(*key, request.incarnation, request.host, request.port, request.release, request.external)
     ]
     logs = None if request.logs is None else set(request.logs)
+    unmarked_logs = set(request.unmarked_logs)
     for _, partition in state.partitions_on(*key):
+        log = partition.topic_id, partition.partition
         # A slot that registers for the first time has no logs yet, unless a change of the pool size gave it some.
-        is_missing = bool(previous) and logs is not None and (partition.topic_id, partition.partition) not in logs
-        if record := (partitions.on_restart_without_log if is_missing else rule)(state, partition, request.broker_id):
+        lacks_marker = bool(previous) and logs is not None and log not in logs
+        if lacks_marker:
+            record = partitions.on_restart_without_log(state, partition, request.broker_id, log in unmarked_logs)
+        else:
+            record = rule(state, partition, request.broker_id)
+        if record:
             records.append(record)
     return _registered(records)
 

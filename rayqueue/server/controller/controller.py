@@ -443,7 +443,7 @@ class Controller:
 
     def _on_settings_changed(self, record: SettingsRecord, effects: list[Effect]) -> None:
         self._sessions.timeouts = self._context.session_timeouts(self.state.config)
-        values = ", ".join(f"{name}={value}" for name, value in record.values.items()) or "the defaults"
+        values = ", ".join(f"{name}={value}" for name, value in self.state.settings.values.items()) or "the defaults"
         effects.append(LogMessage(logging.INFO, f"Stored version {record.version} of the settings: {values}"))
 
     def _log_unclean_election(self, record: PartitionRecord, effects: list[Effect]) -> None:

@@ -15,7 +15,14 @@ from dataclasses import dataclass
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
 from rayqueue.errors import UnsupportedVersion
-from rayqueue.metadata.records import ClusterRecord, ConfigRecord, GroupConfigRecord, Record, SettingsRecord
+from rayqueue.metadata.records import (
+    IGNORABLE_SETTINGS_GROUP,
+    ClusterRecord,
+    ConfigRecord,
+    GroupConfigRecord,
+    Record,
+    SettingsRecord,
+)
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Empty
 from rayqueue.protocol.features import Release
@@ -93,6 +100,6 @@ def _required_levels(record: Record) -> Iterator[tuple[str, int]]:
         for name in record.values if isinstance(record, SettingsRecord) else [record.name]:
             if declared := BrokerConfig.find_any(name):
                 yield f"The setting {name}", declared.level
-    elif isinstance(record, GroupConfigRecord):
+    elif isinstance(record, GroupConfigRecord) and record.group_id != IGNORABLE_SETTINGS_GROUP:
         for name in record.overrides:
             yield f"The setting {name}", GroupConfig.lookup(name).level

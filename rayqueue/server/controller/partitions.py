@@ -280,11 +280,14 @@ def on_unclean_restart(state: ClusterState, partition: PartitionRecord, broker_i
     return elect_by_log_end(state, record, broker_id) or record
 
 
-def on_restart_without_log(state: ClusterState, partition: PartitionRecord, broker_id: int) -> PartitionRecord | None:
-    """Handles a replica whose files are missing.
+def on_restart_without_log(
+    state: ClusterState, partition: PartitionRecord, broker_id: int, has_segments: bool = False
+) -> PartitionRecord | None:
+    """Handles a replica whose marker is missing. With `has_segments`, some or all of its records remain.
 
-    If another replica is known to be complete, this one stops being a candidate. Otherwise it could replace a leader
-    that finds a corrupt batch while this replica copies the log, and that leader would delete all later records.
+    If another replica is known to be complete, a replica with segments is unclean. It may have records that the other
+    one loses in a power failure. A replica without segments stops being a candidate. Otherwise it could replace a
+    leader that finds a corrupt batch while this replica copies the log.
 
     If no other replica is known to be complete, the logs of all replicas are compared. Those that are out of sync may
     have the only copies of the older records.
@@ -292,6 +295,8 @@ def on_restart_without_log(state: ClusterState, partition: PartitionRecord, brok
     if broker_id not in partition.candidates:
         return None
     if {*partition.isr, *partition.elr} - {broker_id}:
+        if has_segments:
+            return on_unclean_restart(state, partition, broker_id)
         return _replace_removed_leader(state, _remove_candidate(partition, broker_id))
     excluded = {*partition.candidates, *partition.suspect}
     others = [replica for replica in partition.original_replicas if replica not in excluded]

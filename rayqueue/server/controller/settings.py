@@ -179,7 +179,7 @@ def settings_records(state: ClusterState, settings: SettingsRecord) -> list[Reco
     """Returns the records that store settings, or an empty list if the log already has this version or a newer one."""
     if settings.version <= state.settings.version:
         return []
-    records: list[Record] = [settings]
+    records = settings.stored_form(state.settings)
     if settings.values.get(MIN_INSYNC_REPLICAS) != state.settings.values.get(MIN_INSYNC_REPLICAS):
         defaults = settings.config().topic_defaults
         for topic in state.topics.values():

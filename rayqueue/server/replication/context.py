@@ -21,6 +21,7 @@ from rayqueue.protocol.metrics import ReplicationCounters
 from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
 from rayqueue.server.storage.disk_space import DiskSpace
+from rayqueue.server.storage.quarantine import Quarantines
 
 T = TypeVar("T")
 
@@ -107,6 +108,7 @@ class ReplicaContext:
 
     Attributes:
         disk_space: The free space of the broker's disk.
+        quarantines: The quarantines on that disk, including those of the broker's other replica actors.
         throttle: The limit for replicas that a reassignment is adding, or None.
         has_flushed_topics: The `ClusterState.has_flushed_topics` of the latest metadata.
         cached_bytes: The size of the recent batches that the partitions keep in memory.
@@ -140,6 +142,7 @@ class ReplicaContext:
         self.files = files
         self.directory = directory
         self.disk_space = DiskSpace(files, directory, lambda: self.config.log_disk_reserved_bytes)
+        self.quarantines = Quarantines(files, os.path.join(directory, "partitions"))
         self.wall_clock = wall_clock or time.time
         self.on_write_failure = on_write_failure
         self.loop = asyncio.get_running_loop()
@@ -186,6 +189,11 @@ class ReplicaContext:
     def wall_ms(self) -> int:
         """Returns the time since the epoch, in milliseconds."""
         return int(self.wall_clock() * 1000)
+
+    def loss_epoch_of_removed(self, key: tuple[bytes, int]) -> int | None:
+        """Returns the `last_loss_epoch` of a partition that has left this broker, or None if its topic was deleted."""
+        topic = self.metadata.topics_by_id.get(key[0])
+        return None if topic is None else topic.partitions[key[1]].last_loss_epoch
 
     def defer(self, phase: Callbacks, callback: Callable[[], None]) -> None:
         """Runs `callback` once at the end of this loop iteration, in the given phase."""

@@ -7,7 +7,8 @@ it may be committed too. Unlike in Kafka, a follower acknowledges explicitly, so
 fsync.
 
 A follower never truncates below its high watermark, unless the metadata records an event that explains the loss. It
-keeps its log and reports the leader as suspect instead, and the controller elects another leader.
+keeps its log and reports the leader as suspect instead, and the controller elects another leader. After such an event,
+it copies the records to a quarantine before it truncates them.
 
 The leader sends plain batches, and the plain log can be twenty times as large as the follower's disk. A follower
 outside the ISR therefore closes a segment wherever the leader has, even if the leader's reason was `segment.ms`. It
@@ -335,15 +336,15 @@ class Follower:
         if not self._may_truncate(log, offset):
             self._suspect_leader(offset, leader_high_watermark)
         elif divergence.epoch == NO_EPOCH:
-            self._rewrite_log(partial(self._reset, log, offset, divergence.producers))
+            self._rewrite_log(partial(self._reset, log, offset, divergence.producers), lacking_from=offset)
         elif not 0 <= offset < log.end_offset:
             self.fetch_failed(ProtocolError(f"The leader reported a divergence at {offset}, outside of this log."))
         elif offset >= log.start_offset:
-            self._rewrite_log(partial(self._truncate, log, offset))
+            self._rewrite_log(partial(self._truncate, log, offset), lacking_from=offset)
         else:
             # Records below the start were committed, so the leader stems from an unclean election. Its records there
             # differ from those that were deleted here, and this replica must copy all of them.
-            self._rewrite_log(partial(self._reset, log, 0))
+            self._rewrite_log(partial(self._reset, log, 0), lacking_from=offset)
 
     def _may_truncate(self, log: Log, offset: int) -> bool:
         """Returns whether no record from `offset` on is known to be committed, or the metadata explains their loss."""
@@ -370,17 +371,24 @@ class Follower:
         # then truncates to the end of its previous epoch. The next subscription compares that epoch.
         return min(end, divergence.offset) if epoch == divergence.epoch else end
 
-    def _rewrite_log(self, operation: Callable[[], Awaitable[None]]) -> None:
-        """Runs a truncation or a reset. The replica neither follows nor changes its role in the meantime."""
+    def _rewrite_log(self, operation: Callable[[], Awaitable[None]], lacking_from: int | None = None) -> None:
+        """Runs a truncation or a reset. The replica neither follows nor changes its role in the meantime.
+
+        Args:
+            operation: Changes the log.
+            lacking_from: The offset from which the leader lacks the records that the operation removes, if it does.
+        """
         self.stop_fetching()
         self._unified.busy = True
-        self._context.spawn(self._run_rewrite(operation))
+        self._context.spawn(self._run_rewrite(operation, lacking_from))
 
-    async def _run_rewrite(self, operation: Callable[[], Awaitable[None]]) -> None:
+    async def _run_rewrite(self, operation: Callable[[], Awaitable[None]], lacking_from: int | None) -> None:
         log = self._log
         failure = None
         try:
             async with self._disk.lock:
+                if lacking_from is not None:
+                    await self._health.quarantine_tail(log, lacking_from)
                 await operation()
         except RayQueueError as error:
             failure = error

@@ -17,7 +17,7 @@ from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
 from rayqueue.format.log.segment import Segment
 from rayqueue.server.replication.context import ReplicaContext
-from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.log_health import Damage, LogHealth
 from rayqueue.server.replication.log_retention import LogRetention
 from rayqueue.server.replication.partition_state import PartitionState
 from rayqueue.server.replication.unified_log import UnifiedLog
@@ -166,6 +166,6 @@ class LogCompression:
     def _handle_error(self, log: Log, segment: Segment, error: RayQueueError) -> None:
         self._error = str(error)
         if isinstance(error, CorruptRecord) and self._unified.is_usable(log) and segment in log.segments:
-            self._health.become_suspect(str(error), max(log.start_offset, error.offset or 0))
+            self._health.found_damage(Damage(log, log.generation, max(log.start_offset, error.offset or 0), str(error)))
         elif log.failed or not log.closed:
             self._health.handle_disk_error(log, "compress a segment", error)

@@ -2,8 +2,9 @@
 
 A replica that cannot show that its log is complete is suspect. It stops acknowledging and resigns. The
 controller removes it from the ISR and raises the leader epoch, which voids its earlier acknowledgements. Once another
-replica leads, the suspect replica moves its directory to quarantine and replicates from empty. It deletes the
-quarantine after it has rejoined the ISR. If no other copy exists, it deletes nothing and serves what it can.
+replica leads, the suspect replica moves its directory to quarantine and replicates from empty. After it has rejoined
+the ISR, it compares the quarantine with its new log, and then deletes or keeps it (`storage.quarantine`). If no other
+copy exists, it deletes nothing and serves what it can.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable
+from typing import NamedTuple
 
 from rayqueue._internal.backoff import doubled
 from rayqueue._internal.commands import advised
 from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
+from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError, UnsupportedVersion
 from rayqueue.format.log.checkpoint import ANY_OFFSET
 from rayqueue.metadata.records import NO_LEADER, UncleanReplica
 from rayqueue.protocol.controller import LogEnd, Resignation, ResignReason
@@ -26,12 +28,28 @@ from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.partition_state import NO_EPOCH, PartitionState
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from rayqueue.server.replication.unified_log import UnifiedLog, last_epoch, load_producers
-from rayqueue.server.storage.log import Log, delete_log, delete_quarantine, marker_path, quarantine
+from rayqueue.server.storage.log import Log, marker_path
+from rayqueue.server.storage.quarantine import Quarantine
 
 logger = logging.getLogger(__name__)
 
 MIN_QUARANTINE_BACKOFF_S = 1.0
 MAX_QUARANTINE_BACKOFF_S = 60.0
+
+
+class Damage(NamedTuple):
+    """A corrupt batch that was found in the background, with the log's `generation` at that time."""
+
+    log: Log
+    generation: int
+    offset: int
+    reason: str
+
+    @property
+    def is_in_log(self) -> bool:
+        """Whether the log is still open, and the batch has been neither truncated nor deleted."""
+        log = self.log
+        return not log.closed and log.generation == self.generation and self.offset >= log.start_offset
 
 
 class LogHealth:
@@ -77,7 +95,8 @@ class LogHealth:
         self._unclean_start = False
         self._next_resignation_s = 0.0
         self._quarantine_attempts = 0
-        self._quarantine_may_exist = True
+        self._is_resolving_quarantines = False
+        self._unreported_damage: Damage | None = None
 
     @property
     def problem(self) -> str:
@@ -91,6 +110,8 @@ class LogHealth:
             return f"{self.suspect} The replica will copy the partition again from another leader."
         if self._open_error is not None:
             return str(self._open_error)
+        if (damage := self._unreported_damage) is not None and damage.is_in_log:
+            return f"{damage.reason} The replica will copy the partition again when another one is in sync."
         if self._disk.overdue:
             return "A disk operation has been running for longer than log.io.timeout.ms. Check the broker's disk."
         return ""
@@ -116,6 +137,8 @@ class LogHealth:
             return False
         if log is not None and log.failed and not self.suspect:
             self.log_failed(StorageError(f"A write to the log in {self._partition.directory} has failed."))
+            return False
+        if self._report_damage():
             return False
         if self.suspect and self._may_quarantine():
             self._unified.busy = True
@@ -221,16 +244,17 @@ class LogHealth:
 
     async def close(self, delete: bool) -> bool:
         """Closes or deletes the log. Returns whether it is deleted, or else whether all its records are on disk."""
-        async with self._context.deletion_slots if delete else contextlib.nullcontext(), self._disk.lock:
+        context = self._context
+        async with context.deletion_slots if delete else contextlib.nullcontext(), self._disk.lock:
             log = self._unified.log
-            directory = self._partition.directory
             try:
                 if log is not None:
                     await self._disk.run(log.abort if delete or log.failed else log.close)
                 if delete:
-                    await self._disk.run(delete_log, self._context.files, directory, marker_path(directory))
+                    loss_epoch = context.loss_epoch_of_removed(self._partition.key)
+                    await self._disk.run(context.quarantines.remove_replica, self._partition.directory, loss_epoch)
                     logger.info("Deleted the log of partition %s", self._partition)
-            except StorageError as error:
+            except (StorageError, UnsupportedVersion) as error:
                 logger.error(
                     "Failed to %s the log of partition %s: %s", "delete" if delete else "close", self._partition, error
                 )
@@ -240,10 +264,10 @@ class LogHealth:
     # Full and hanging disks
 
     def cannot_write(self, as_leader: bool) -> None:
-        """Handles a full disk. The replica leaves the ISR, and frees its quarantine if two other copies are in sync."""
+        """Handles a full disk. The replica leaves the ISR, and resolves its quarantines if two others are in sync."""
         isr = self._partition.record.isr
         if self._context.broker_id not in isr and len(isr) >= 2:
-            self._delete_quarantine()
+            self._start_resolving_quarantines(needs_room=True)
         if not as_leader or self._context.loop.time() >= self._next_resignation_s:
             self._leave_isr()
 
@@ -293,6 +317,24 @@ class LogHealth:
             self._context.spawn(self._mark_corrupt(log, offset))
         self._on_suspect()
 
+    def found_damage(self, damage: Damage) -> None:
+        """Handles damage that no client has met. The replica becomes suspect as soon as that causes no outage."""
+        self._unreported_damage = damage._replace(reason=f"{damage.reason.rstrip('.')}.")
+        self._on_change()
+
+    def _report_damage(self) -> bool:
+        """Makes the replica suspect if `found_damage` is waiting for that, and returns whether it did."""
+        damage = self._unreported_damage
+        # The controller would take the partition offline until one of the other candidates has returned.
+        is_only_one_in_sync = self._partition.record.isr == [self._context.broker_id] and self.has_other_copy
+        if damage is None or is_only_one_in_sync:
+            return False
+        self._unreported_damage = None
+        if not damage.is_in_log:
+            return False
+        self.become_suspect(damage.reason, damage.offset)
+        return True
+
     async def _mark_corrupt(self, log: Log, offset: int) -> None:
         async with self._disk.lock:
             if log is self._unified.log and self._partition.closed is None:
@@ -331,37 +373,60 @@ class LogHealth:
                 try:
                     if log is not None:
                         await self._disk.run(log.abort)
-                    await self._disk.run(
-                        quarantine, context.files, self._partition.directory, marker_path(self._partition.directory)
-                    )
+                    await self._disk.run(context.quarantines.add_log, self._partition.directory)
                 except StorageError as error:
                     logger.error("Failed to quarantine partition %s: %s", self._partition, error)
                 else:
                     logger.warning("Quarantined the log of partition %s, and will replicate it again", self._partition)
                     self.suspect = ""
-                    self._quarantine_may_exist = True
                     self._controller.withdraw(self._partition.key)
+                    # A disk that keeps failing would fill up with incomplete copies. The oldest one was once complete.
+                    await self._resolve(context.quarantines.pending(self._partition.directory)[1:-1], None)
                     await self._open_log(unclean=False)
         self._unified.busy = False
         self._on_change()
 
-    def release_quarantine(self) -> None:
-        """Deletes the quarantine if this replica has rejoined the ISR."""
-        record = self._partition.record
-        if not self.suspect and self._context.broker_id in record.isr and len(record.isr) > 1:
+    async def quarantine_tail(self, log: Log, offset: int) -> None:
+        """Sets the records from `offset` on aside before a truncation, if the leader may have lost them in a fault.
+
+        An unclean election does not count, because the operator has chosen to discard what its leader lacks. The caller
+        must hold the disk's lock.
+
+        Raises:
+            StorageError: The records could not be copied, so the log must not be truncated.
+        """
+        if log.loss_epoch < self._partition.record.loss_epoch and max(offset, log.start_offset) < log.end_offset:
+            await self._disk.run(self._context.quarantines.add_tail, log, offset)
+
+    def release_quarantines(self) -> None:
+        """Deletes or keeps the pending quarantines if this replica has rejoined the ISR."""
+        if self._is_in_sync:
             self._quarantine_attempts = 0
-            self._delete_quarantine()
+            self._start_resolving_quarantines(needs_room=False)
 
-    def _delete_quarantine(self) -> None:
-        if self._quarantine_may_exist:
-            self._quarantine_may_exist = False
-            self._context.spawn(self._run_delete_quarantine())
+    @property
+    def _is_in_sync(self) -> bool:
+        return not self.suspect and self._context.broker_id in self._partition.record.isr
 
-    async def _run_delete_quarantine(self) -> None:
+    def _start_resolving_quarantines(self, needs_room: bool) -> None:
+        if self._context.quarantines.pending(self._partition.directory) and not self._is_resolving_quarantines:
+            self._is_resolving_quarantines = True
+            self._context.spawn(self._resolve_quarantines(needs_room))
+
+    async def _resolve_quarantines(self, needs_room: bool) -> None:
         async with self._disk.lock:
-            try:
-                if not self.suspect:
-                    await self._disk.run(delete_quarantine, self._context.files, self._partition.directory)
-            except StorageError as error:
-                logger.warning("Failed to delete the quarantine of partition %s: %s", self._partition, error)
-                self._quarantine_may_exist = True
+            pending = self._context.quarantines.pending(self._partition.directory)
+            log = self._unified.log
+            # The replica may have left the ISR or become suspect while it waited for the lock.
+            is_healthy = log is not None and self._unified.is_usable(log) and not (self.suspect or self._unified.busy)
+            if is_healthy and (self._is_in_sync or needs_room):
+                await self._resolve(pending, log if self._is_in_sync else None)
+        self._is_resolving_quarantines = False
+
+    async def _resolve(self, quarantines: list[Quarantine], log: Log | None) -> None:
+        """Runs `Quarantines.resolve`. After an error, the periodic check tries again."""
+        try:
+            loss_epoch = self._partition.record.last_loss_epoch
+            await self._disk.run(self._context.quarantines.resolve, quarantines, log, loss_epoch)
+        except (StorageError, UnsupportedVersion) as error:
+            logger.warning("Failed to release a quarantine of partition %s: %s", self._partition, error)

@@ -544,6 +544,7 @@ class Partition:
         self.unified_log.after_sends()
         if self.follower is not None:
             self.follower.advance()
+        self.health.release_quarantines()
         self.compression.schedule()
         if self._finished_ranges():
             self.retention.schedule()  # A follower may have caught up with them, or an attempt may have failed.
@@ -691,7 +692,7 @@ class Partition:
                 self._become_follower()
         if self.leader is not None:
             self.leader.apply_metadata()
-        self.health.release_quarantine()
+        self.health.release_quarantines()
         self.compression.schedule()
         self.wake_subscribers()
 

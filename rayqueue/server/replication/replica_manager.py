@@ -18,6 +18,7 @@ from itertools import islice
 
 import msgspec
 
+from rayqueue._internal.commands import advised
 from rayqueue._internal.files import FileSystem, storage_errors
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import INTERNAL_TOPICS
@@ -29,11 +30,13 @@ from rayqueue.errors import (
     RecordTooLarge,
     StorageError,
     UnknownTopicOrPartition,
+    UnsupportedVersion,
 )
 from rayqueue.format.batch_header import ABORT_MARKER, COMPRESSION_MASK, CONTROL_BATCH, TRANSACTIONAL, BatchLayout
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.pruning import ALL_COLUMNS, prune
-from rayqueue.format.log.segment import LogSlice
+from rayqueue.format.log.segment import DATA_SUFFIX, LogSlice
+from rayqueue.format.log.segment_file import segment_offsets
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import (
     ClusterRecord,
@@ -66,8 +69,10 @@ from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, Re
 from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, DelayedProduce, PendingBatch
 from rayqueue.server.replication.remote_log import RemoteCache
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
+from rayqueue.server.replication.scrubber import Scrubber
 from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
-from rayqueue.server.storage.log import Log, delete_log, marker_path
+from rayqueue.server.storage.log import Log, marker_path
+from rayqueue.server.storage.quarantine import Quarantine
 
 logger = logging.getLogger(__name__)
 
@@ -85,9 +90,9 @@ MAX_REPORTED_FAILURES = 100  # A report names this many topics whose compression
 
 # A file name has at most 255 bytes, and a topic name can have 249.
 MAX_TOPIC_NAME_IN_PATH = 150
-# The name of a log's directory or marker.
+# The name of a log's directory, of its marker or of one of its quarantines.
 _LOG_NAME = re.compile(
-    r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.quarantine|\.unwritten)?"
+    r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.unwritten|(\.[a-z0-9.-]+)?\.quarantine)?"
 )
 
 # The records that affect all partitions. A `ClusterRecord` raises the feature level.
@@ -103,15 +108,25 @@ def partition_directory(broker_directory: str, topic: str, topic_id: bytes, part
     return os.path.join(broker_directory, "partitions", name)
 
 
-def stored_logs(files: FileSystem, broker_directory: str) -> list[PartitionKey]:
-    """Returns the partitions whose logs have a marker. Recovery notices if any other file of such a log is missing.
+def stored_logs(files: FileSystem, broker_directory: str) -> tuple[list[PartitionKey], list[PartitionKey]]:
+    """Returns the partitions whose logs have a marker, and those that have segments but no marker.
+
+    Recovery notices if any other file of a log with a marker is missing.
 
     Raises:
-        StorageError: The markers cannot be listed.
+        StorageError: The logs cannot be listed.
     """
+    parent = os.path.join(broker_directory, "partitions")
     with storage_errors(f"Failed to list the logs in {broker_directory}"):
-        names = _list_markers(files, broker_directory)
-    return [_partition_key(match) for match in map(_LOG_NAME.fullmatch, sorted(names)) if match]
+        markers = _list_markers(files, broker_directory)
+        others = {*(files.list_directory(parent) or [])}.difference(markers)
+        unmarked = [
+            _partition_key(match)
+            for match in map(_LOG_NAME.fullmatch, sorted(others))
+            if match and match[0] == match["log"]
+            if segment_offsets(files.list_directory(os.path.join(parent, match[0])) or [], DATA_SUFFIX)
+        ]
+    return [_partition_key(match) for match in map(_LOG_NAME.fullmatch, sorted(markers)) if match], unmarked
 
 
 def _list_markers(files: FileSystem, broker_directory: str) -> list[str]:
@@ -148,6 +163,7 @@ class ReplicaManager:
         partitions: The hosted partitions, by topic id and partition number.
         unclean_start: Whether bytes that the previous process did not flush may be lost. It must be set before the
             first metadata is applied.
+        scrubber: Checks the closed segments of the partitions for damage.
         schema_listeners: The functions to call after the schema of any topic may have changed.
     """
 
@@ -163,6 +179,7 @@ class ReplicaManager:
         self.partitions: dict[PartitionKey, Partition] = {}
         self.unclean_start = True
         self.schema_listeners: dict[Callable[[], None], None] = {}
+        self.scrubber = Scrubber(context, slot, self.partitions)
         self._slot = slot
         self._controller = ControllerChannel(context, slot, call_controller)
         self._fetchers = ReplicaFetcherManager(context, connector)
@@ -176,7 +193,7 @@ class ReplicaManager:
         self._opening: dict[asyncio.Task[None], None] = {}
         self._when_opened: list[Callable[[], None]] = []
         self._closing: dict[PartitionKey, asyncio.Task[bool]] = {}
-        self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed.
+        self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed or must wait.
         self._cleaning: asyncio.Task[None] | None = None
         self._cleaning_user_topic = False
         self._cleaner_retry_s: dict[Partition, float] = {}
@@ -472,6 +489,8 @@ class ReplicaManager:
         self.context.metadata = state
         if self._stopping or not self._is_registered(state):
             return
+        if not self._started:
+            self._refresh_quarantines()
         self.context.backup = state.backup
         self._update_throttle(state.reassignment_throttle)
         self._update_durability(state.has_flushed_topics)
@@ -527,6 +546,7 @@ class ReplicaManager:
             self._started = True
             self._delete_stray_logs(state)
             self.context.spawn(self._run_periodic_tasks())
+            self._when_opened.append(self.scrubber.start)
         self._notify_if_opened()
 
     def _is_registered(self, state: ClusterState) -> bool:
@@ -631,7 +651,7 @@ class ReplicaManager:
                 self._undeleted[key] = deleted_directory
 
     def _start_deleting(self, key: PartitionKey, directory: str) -> None:
-        self._track_closing(key, self.context.spawn(self._delete_stray_log(directory)), directory)
+        self._track_closing(key, self.context.spawn(self._delete_stray_log(key, directory)), directory)
 
     def _delete_stray_logs(self, state: ClusterState) -> None:
         """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
@@ -644,30 +664,73 @@ class ReplicaManager:
             return
         for match in filter(None, map(_LOG_NAME.fullmatch, sorted(names))):
             key = _partition_key(match)
-            if key not in self._closing and self._is_stray(state, key):
+            if key in self._closing or not self._is_stray(state, key):
+                continue
+            if key[0] in state.deleted:
                 self._start_deleting(key, os.path.join(parent, match["log"]))
+            else:  # After a restart of the cluster, the controller may not have noticed yet that the leader is down.
+                self._undeleted[key] = os.path.join(parent, match["log"])
+
+    def _delete_remaining_logs(self) -> None:
+        """Starts the deletions that have failed or have waited."""
+        state = self.context.metadata
+        for key in list(self._undeleted):
+            record = self._record_in_slot(state, key)
+            # The present replicas may have lost power. The metadata shows that loss only after they have returned.
+            if record is None or state.is_online(record, record.leader):
+                self._start_deleting(key, self._undeleted.pop(key))
 
     def _is_stray(self, state: ClusterState, key: PartitionKey) -> bool:
-        broker_id = self.context.broker_id
-        topic = state.topics_by_id.get(key[0])
-        if topic is None:
+        if key[0] not in state.topics_by_id:
             return key[0] in state.deleted and self._slot == 0
-        if key[1] >= len(topic.partitions):
-            return False
-        record = topic.partitions[key[1]]
-        return broker_id not in record.replicas and record.slot % state.brokers[broker_id].pool_size == self._slot
+        record = self._record_in_slot(state, key)
+        return record is not None and self.context.broker_id not in record.replicas
 
-    async def _delete_stray_log(self, directory: str) -> bool:
+    def _record_in_slot(self, state: ClusterState, key: PartitionKey) -> PartitionRecord | None:
+        """Returns a partition if its files on this broker belong to this slot, even after it has been reassigned."""
+        topic = state.topics_by_id.get(key[0])
+        if topic is None or key[1] >= len(topic.partitions):
+            return None
+        record = topic.partitions[key[1]]
+        return record if record.slot % state.brokers[self.context.broker_id].pool_size == self._slot else None
+
+    async def _delete_stray_log(self, key: PartitionKey, directory: str) -> bool:
         context = self.context
         try:
             await context.loop.run_in_executor(
-                context.write_pool, delete_log, context.files, directory, marker_path(directory)
+                context.write_pool, context.quarantines.remove_replica, directory, context.loss_epoch_of_removed(key)
             )
-        except StorageError as error:
+        except (StorageError, UnsupportedVersion) as error:
             logger.warning("Failed to delete %s: %s", directory, error)
             return False
         logger.info("Deleted %s, whose partition was deleted or reassigned", directory)
         return True
+
+    # Quarantines
+
+    def _refresh_quarantines(self) -> None:
+        try:
+            self.context.quarantines.refresh()
+        except StorageError as error:
+            logger.warning("%s", error)
+
+    def _delete_quarantines_of_deleted_topics(self) -> None:
+        """Deletes the quarantines that were kept after a reassignment, when their topic is deleted."""
+        for quarantine in self.context.quarantines.all:
+            key = _key_of_quarantine(quarantine)
+            if key is not None and key[0] in self.context.metadata.deleted and key not in self._closing:
+                self._start_deleting(key, quarantine.log_directory)
+
+    def kept_quarantines(self) -> list[str]:
+        """Returns one description for each kept quarantine of this slot. Any thread may call this method."""
+        state = self.context.metadata
+        descriptions = []
+        for quarantine in self.context.quarantines.all:
+            key = _key_of_quarantine(quarantine) if quarantine.is_kept else None
+            topic = None if key is None else state.topics_by_id.get(key[0])
+            if key is not None and topic is not None and self._record_in_slot(state, key) is not None:
+                descriptions.append(_describe_kept(quarantine, topic.name, key[1]))
+        return descriptions
 
     # Retention and compaction
 
@@ -675,8 +738,11 @@ class ReplicaManager:
         context = self.context
         while not self._stopping:
             await asyncio.sleep(context.config.log_retention_check_interval_ms / 1000)
-            while self._undeleted and not self._stopping:
-                self._start_deleting(*self._undeleted.popitem())
+            if not self._stopping:
+                self._delete_remaining_logs()
+            if context.quarantines.all:
+                await context.loop.run_in_executor(context.read_pool, self._refresh_quarantines)
+                self._delete_quarantines_of_deleted_topics()
             for partition in await self._check_partitions():
                 partition.retention.schedule()
             self._start_cleaning()
@@ -774,9 +840,10 @@ class ReplicaManager:
     # Status and shutdown
 
     def problems(self) -> list[str]:
-        """Returns one description for each partition that has a problem. Any thread may call this method."""
+        """Describes each partition that has a problem, and each kept quarantine. Any thread may call this method."""
         partitions = list(self.partitions.values())
-        return [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
+        problems = [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
+        return problems + self.kept_quarantines()
 
     def compression_failures(self) -> dict[str, str]:
         """Returns `ProcessReport.compression_failures`. Any thread may call this method."""
@@ -831,6 +898,22 @@ async def _run_steps(steps: Iterator[None], connection: ServerConnection) -> Non
             await asyncio.sleep(0)
     finally:
         connection.resume_reading()
+
+
+def _key_of_quarantine(quarantine: Quarantine) -> PartitionKey | None:
+    name = _LOG_NAME.fullmatch(os.path.basename(quarantine.log_directory))
+    return None if name is None else _partition_key(name)
+
+
+def _describe_kept(quarantine: Quarantine, topic: str, partition: int) -> str:
+    dump = advised("log dump", quarantine.path, from_offset=quarantine.lost_offset, json=True)
+    produce = advised("topic produce", topic, input_format="json")
+    return (
+        f"{topic}-{partition}: The partition may have lost acknowledged records. The broker has kept its copy of them, "
+        f"which starts at offset {quarantine.lost_offset}. To print them, run {dump} on the broker's node. "
+        + ("" if topic in INTERNAL_TOPICS else f"To append them to the topic again, pipe the output to {produce}. ")
+        + f"Then remove the directory {quarantine.path}, which ends this report."
+    )
 
 
 def _may_be_held(partition: Partition) -> bool:

@@ -4,7 +4,8 @@ Nearly all bytes of a batch with one record repeat in the next batch, so such a 
 It keeps its logical bytes, and `SegmentFile` hides its form from every reader. The steps for a segment are these:
 
 1. The segment must be closed, committed and covered by a checkpoint. Nothing but a truncation changes it afterwards.
-2. Both files are compressed to temporary files, which are made durable, read back and compared with the plain files.
+2. Each batch is checked against its CRC. Both files are then compressed to temporary files, which are made durable,
+   read back and compared with the plain files.
 3. With the log's lock held, the log must still have the segment, and must not have been truncated. The copies then
    get their names, the directory is synced, and the plain files are removed.
 
@@ -41,6 +42,7 @@ BLOCK_BYTES = 4096
 MAX_SIZE_SHARE = 0.5
 
 _SAMPLED_FRAMES = 4
+_VERIFIED_BYTES = 1 << 20  # The size of each read for the check of the CRCs.
 
 
 class _Interrupted(Exception):
@@ -161,13 +163,16 @@ class _Compression:
                         copy.discard()
 
     def _check_segment(self) -> None:
-        """Rebuilds a corrupt index, and raises `_Incompressible` if that is clear without writing a file."""
+        """Checks all CRCs, and rebuilds a corrupt index. Raises `_Incompressible` if that is clear without a copy."""
         log = self._log
         segment = self._segment
         last_offset = segment.next_offset - 1
         log.verify(last_offset)  # This notices a data file that is missing or has lost its end.
         if not _sample_shrinks(segment) or log.with_segment(last_offset, _largest_batch) > seekable.MAX_READ_BYTES:
             raise _Incompressible
+        offset = segment.base_offset
+        while (offset := max(offset, log.start_offset)) < segment.next_offset:
+            offset = log.verify(offset, _VERIFIED_BYTES)
 
     def _count_frame(self, size: int) -> None:
         if self._log.closed:

@@ -75,7 +75,6 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
-import pyarrow as pa
 
 from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, replace_file, storage_errors
 from rayqueue.config.topic import SEGMENTS_PER_RETENTION_LIMIT, TopicConfig
@@ -97,7 +96,7 @@ from rayqueue.format.log import checkpoint as checkpoints
 from rayqueue.format.log.batches import (
     Entries,
     Offsets,
-    check_crc,
+    check_leading_batches,
     gap_batch,
     int64_values,
     is_gap,
@@ -123,18 +122,16 @@ from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recov
 
 __all__ = [
     "DELETED_SUFFIX",
-    "QUARANTINE_SUFFIX",
     "Log",
     "LogBatch",
     "LogSlice",
     "SplitPoints",
     "delete_log",
-    "delete_quarantine",
     "marker_path",
-    "quarantine",
+    "remove_directory",
+    "remove_marker",
 ]
 
-QUARANTINE_SUFFIX = ".quarantine"
 DELETED_SUFFIX = ".deleted"
 
 # A flush also writes a checkpoint after this many bytes, which bounds the work of recovery.
@@ -629,8 +626,10 @@ class Log:
             if self.closed or known == ANY_OFFSET or 0 <= offset < max(self.start_offset, known or 0):
                 return
             self.corrupt_offset = offset
-            # Only this field may change, because the rest of the state of a failed log may not match its files.
-            checkpoint = msgspec.structs.replace(self._checkpoint or Checkpoint(), corrupt_offset=offset)
+            # The rest of the state of a failed log may not match its files. Its quarantine needs the high watermark.
+            checkpoint = msgspec.structs.replace(
+                self._checkpoint or Checkpoint(), corrupt_offset=offset, high_watermark=self.high_watermark
+            )
             try:
                 self.files.make_directory(self.directory)
                 checkpoints.write_checkpoint(self.files, self.directory, checkpoint)
@@ -820,16 +819,15 @@ class Log:
         entry = pack_entry(gap.header, 0, len(data), len(gap.metadata))
         return LogSlice(entry, data, offset, header.last_offset + 1, len(data))
 
-    def verify(self, offset: int) -> None:
-        """Checks the batch that contains `offset` against its CRC.
+    def verify(self, offset: int, max_bytes: int = 0) -> int:
+        """Checks the batches that `read` returns against their CRCs, and returns the offset after the intact ones.
 
         Raises:
-            CorruptRecord: The batch is corrupt, or its file is missing or too short.
+            CorruptRecord: The batch that contains `offset` is corrupt, or its file is missing or too short.
             OffsetOutOfRange: The offset is outside the log.
         """
-        found = self.read(offset, 0, self.end_offset)
-        if found is not None:
-            check_crc(pa.py_buffer(found.data), 0, parse_valid_entries(found.entries)[0])
+        found = self.read(offset, max_bytes, self.end_offset)
+        return offset if found is None else check_leading_batches(found.data, found.entries)
 
     def next_intact_offset(self, offset: int) -> int:
         """Returns the first offset from `offset` on whose batch passes `verify`, or the end of the log."""
@@ -1465,57 +1463,27 @@ def _epochs_from(epochs: list[tuple[int, int]], start: int) -> list[tuple[int, i
 # Operations on a log that is not open. Each one can be repeated after a crash.
 
 
-def quarantine(files: FileSystem, directory: str, marker: str) -> None:
-    """Moves a corrupt log to ``<directory>.quarantine``, so that `Log.open` returns an empty, healthy log.
-
-    If a quarantine already exists, it is kept and the log is deleted. The older copy was once complete, whereas the
-    newer one has not caught up since.
-
-    Raises:
-        StorageError: The files cannot be moved.
-    """
-    with storage_errors(f"Failed to quarantine the log in {directory}"):
-        if files.list_directory(directory + QUARANTINE_SUFFIX) is not None:
-            files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.
-            _remove_directory(files, directory, directory + DELETED_SUFFIX)
-        elif files.list_directory(directory) is not None:
-            files.replace(directory, directory + QUARANTINE_SUFFIX)
-            files.sync_directory(os.path.dirname(directory))
-        # The marker goes last. Until then, the log is reported as corrupt and the caller repeats this function.
-        _remove_marker(files, marker)
-
-
-def delete_quarantine(files: FileSystem, directory: str) -> None:
-    """Deletes the quarantine of the log in `directory`, if there is one.
-
-    Raises:
-        StorageError: The files cannot be deleted.
-    """
-    with storage_errors(f"Failed to delete the quarantine of {directory}"):
-        _remove_directory(files, directory + QUARANTINE_SUFFIX, directory + DELETED_SUFFIX)
-
-
 def delete_log(files: FileSystem, directory: str, marker: str) -> None:
-    """Deletes a log with its marker and its quarantine.
+    """Deletes a log with its marker.
 
     Raises:
         StorageError: The files cannot be deleted.
     """
     with storage_errors(f"Failed to delete the log in {directory}"):
         # The marker goes first, so that a crash does not leave what looks like a lost log.
-        _remove_marker(files, marker)
-        _remove_directory(files, directory, directory + DELETED_SUFFIX)
-    delete_quarantine(files, directory)
+        remove_marker(files, marker)
+        remove_directory(files, directory, directory + DELETED_SUFFIX)
 
 
-def _remove_marker(files: FileSystem, marker: str) -> None:
+def remove_marker(files: FileSystem, marker: str) -> None:
+    """Removes the marker of a log in both of its forms."""
     files.remove(marker + checkpoints.UNWRITTEN_SUFFIX)
     if files.size(marker) is not None:
         files.remove(marker)
         files.sync_directory(os.path.dirname(marker))
 
 
-def _remove_directory(files: FileSystem, directory: str, trash: str) -> None:
+def remove_directory(files: FileSystem, directory: str, trash: str) -> None:
     """Renames a directory before it removes it, so that a crash never leaves a part of it under its own name."""
     if files.list_directory(trash) is not None:
         files.sync_directory(os.path.dirname(directory))  # An earlier call may have ended before its fsync.

@@ -726,3 +726,12 @@ def test_replica_without_a_log_does_not_replace_a_suspect_leader() -> None:
     state.replay(on_restart_without_log(state, state.partition(b"id", 0), 1))
     result = mark_suspect(state, state.partition(b"id", 0), 0)
     assert (result.leader, result.suspect, result.candidates) == (0, [0], {0})
+
+
+@pytest.mark.parametrize(("unmarked_logs", "unclean"), [([0], [1]), ([], [])])
+def test_replica_without_a_marker_is_compared_if_it_has_segments(unmarked_logs: list[int], unclean: list[int]) -> None:
+    cluster = Cluster()
+    topic_id = cluster.state.topics["t"].topic_id
+    cluster.restart_actor(1, logs=[], unmarked_logs=[(topic_id, number) for number in unmarked_logs])
+    partition = cluster.state.partition(topic_id, 0)
+    assert [replica.broker_id for replica in partition.unclean] == unclean and 1 not in partition.isr

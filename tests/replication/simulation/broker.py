@@ -28,8 +28,10 @@ from rayqueue.server.network.server import Server
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext, VerifyTransaction
 from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs
+from rayqueue.server.replication.scrubber import check_without_lock
 from rayqueue.server.replication.upload_apis import UploadApis
-from rayqueue.server.storage.log import QUARANTINE_SUFFIX, Log
+from rayqueue.server.storage.log import DELETED_SUFFIX, Log
+from rayqueue.server.storage.quarantine import Quarantine
 from tests.replication.simulation.checker import Checker
 from tests.replication.simulation.coordinator import (
     COORDINATOR,
@@ -119,6 +121,12 @@ class Broker:
         """The number of partitions that its process believes to lead."""
         return sum(partition.leader is not None for partition in self.process.partitions) if self.alive else 0
 
+    @property
+    def quarantines(self) -> list[Quarantine]:
+        parent = f"{DIRECTORY}/partitions"
+        names = sorted(self.files.list_directory(parent) or [])
+        return [quarantine for name in names if (quarantine := Quarantine.parse(f"{parent}/{name}"))]
+
     def start(self) -> None:
         """Starts a process, unless one is alive."""
         if not self.alive:
@@ -204,7 +212,7 @@ class Broker:
                 self.checker.quarantining(replica)
             elif source == directory:
                 self.checker.deleting_log(replica)
-            elif source == directory + QUARANTINE_SUFFIX:
+            elif target == directory + DELETED_SUFFIX:
                 self.checker.deleting_quarantine(replica)
 
 
@@ -229,6 +237,7 @@ class ReplicaProcess:
         self._shutdown_file_lock = asyncio.Lock()
         loop.executor_delay_us = self._executor_delay_us
         broker.files.during_sync = self._during_sync
+        broker.files.before_uncached_read = self._before_uncached_read
         loop.after_step = self._check_invariants
         self._main = loop.spawn(self._run())
 
@@ -268,7 +277,7 @@ class ReplicaProcess:
         self.loop.spawn(self._register(broker_registration(broker_id, self.incarnation)))
         registration = RegisterReplicaActor(broker_id, 0, self.incarnation, "host", broker_id, 1)
         registration.unclean, registration.previous_incarnation = state.unclean, state.incarnation
-        registration.logs = stored_logs(broker.files, DIRECTORY)
+        registration.logs, registration.unmarked_logs = stored_logs(broker.files, DIRECTORY)
         await self._register(registration)
         self._update_shutdown_state(incarnation=self.incarnation)
         self._send_heartbeat()
@@ -400,11 +409,11 @@ class ReplicaProcess:
         limit_us = broker.disk_latency_us if is_write else broker.normal_disk_latency_us
         return None if limit_us is None else int(broker.random.random() * limit_us)
 
-    def _maybe_preempt(self, probability: float) -> None:
+    def _maybe_preempt(self, probability: float, max_us: int = 20_000) -> None:
         """Lets the rest of the simulation continue in the middle of a function that runs on an executor."""
         broker = self._broker
         if broker.random.random() < probability:
-            broker.scheduler.sleep(broker.random.randint(1, 20_000))
+            broker.scheduler.sleep(broker.random.randint(1, max_us))
             if not self.loop.alive:
                 raise Killed
 
@@ -420,6 +429,14 @@ class ReplicaProcess:
                 self._maybe_preempt(0.2)
             finally:
                 self.loop.blocked_executors = blocked
+
+    def _before_uncached_read(self) -> None:
+        """Lets the log change during a read that holds no lock. The read is slow if a truncation may be near."""
+        if self.loop.executing is check_without_lock:
+            logs = [partition.log for partition in self.partitions if partition.log is not None]
+            has_uncommitted_segment = any(one.base_offset > log.high_watermark for log in logs for one in log.segments)
+            self._maybe_preempt(0.3, 1_500_000 if has_uncommitted_segment else 20_000)
+            self.loop.executing = check_without_lock
 
     def _check_invariants(self) -> None:
         for partition in self.partitions:

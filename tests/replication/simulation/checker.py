@@ -10,6 +10,7 @@ The checker keeps the *committed log* of each partition, which grows whenever a 
 * Consumers read only committed records, and skip only those that compaction may remove.
 * A log has the latest committed value of each key, so a deleted key never returns.
 * A replica quarantines its log only outside the ISR, and deletes the quarantine only if a complete copy exists.
+* The scrubber and the compression find damage only where a fault has caused it.
 
 A tiered topic has further invariants.
 
@@ -43,6 +44,7 @@ from rayqueue.format.ipc import LogBatch
 from rayqueue.format.log.batches import decode, unpack_entries
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.metadata.records import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.server.replication.log_health import Damage, LogHealth
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
@@ -193,6 +195,7 @@ class Checker:
         tiered: Whether the topic is tiered.
         counts: The number of acknowledgements, truncations and other events.
         on_committed: Called when the committed log of a partition has grown.
+        on_acknowledged: Called with the records of each batch that was acknowledged with `acks=all`.
     """
 
     def __init__(self, coordinator: Coordinator, trace: Trace, compacted: bool) -> None:
@@ -208,6 +211,7 @@ class Checker:
         self.tiered = TOPIC_ID in coordinator.state.remote_logs
         self.counts = Counter(dict.fromkeys(("acks", "reads", "truncations", "quarantines"), 0))
         self.on_committed: Callable[[], None] = lambda: None
+        self.on_acknowledged: Callable[[list[KeyValue]], None] = lambda records: None
         self._coordinator = coordinator
         self._trace = trace
         coordinator.on_commit = self._metadata_committed
@@ -348,7 +352,7 @@ class Checker:
                     if int(record.incarnation.partition(".")[2]) > replica.lost_in_start:
                         replica.lost_in_start = 0
         for partition in self._coordinator.partitions:
-            self.histories[partition.partition].had_unclean_election = partition.unclean_epoch >= 0
+            self.histories[partition.partition].had_unclean_election |= partition.unclean_epoch >= 0
             self._check_isr(partition)
 
     def quarantining(self, replica: Replica) -> None:
@@ -358,6 +362,11 @@ class Checker:
         replica.damaged, replica.start, replica.end = False, 0, 0
         if record.unclean_epoch < 0:
             assert replica.broker_id not in record.candidates, f"{replica} is quarantined, but can be elected."
+
+    def found_damage(self, replica: Replica, damage: Damage) -> None:
+        """Checks a finding of the scrubber or of the compression."""
+        self.counts["findings"] += 1
+        assert replica.damaged or not damage.is_in_log, f"{replica} is intact, but is reported: {damage.reason}"
 
     def deleting_log(self, replica: Replica) -> None:
         """Checks that a replica may delete its log after a reassignment."""
@@ -405,6 +414,7 @@ class Checker:
     def acknowledged(self, index: int, base_offset: int, records: list[KeyValue]) -> None:
         """Checks a successful response to a request with `acks=all`."""
         self.counts["acks"] += 1
+        self.on_acknowledged(records)
         history = self.histories[index]
         committed = [record.key_value for record in history.committed[base_offset : base_offset + len(records)]]
         assert committed == records or history.had_unclean_election, (
@@ -466,6 +476,16 @@ class ObservedPartition(Partition):
         self.replica.partition = self
         self.in_isr = False
         self.checker = checker
+
+
+class ObservedLogHealth(LogHealth):
+    """The real health of a log, which reports its findings to the checker."""
+
+    _partition: ObservedPartition
+
+    def found_damage(self, damage: Damage) -> None:
+        self._partition.checker.found_damage(self._partition.replica, damage)
+        super().found_damage(damage)
 
 
 class ObservedUnifiedLog(UnifiedLog):

@@ -479,7 +479,7 @@ class Faults:
 
     def reassignment(self, victim: Broker) -> Injected:
         record = self._random.choice(self._coordinator.partitions)
-        target = self._random.sample(list(self._world.brokers), REPLICATION_FACTOR)
+        target = self._random.sample(list(self._world.brokers), record.replication_factor)
         change = Reassignment(TOPIC_ID, record.partition, None if record.target and target[0] == 1 else target)
         request = ReassignPartitionsRequest([change], self._random.choice((0, 20_000)))
         return self._administer(f"reassign partition {record.partition} to {change.replicas}", request)

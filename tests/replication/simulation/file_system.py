@@ -6,6 +6,8 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from random import Random
+from types import SimpleNamespace
+from typing import Any
 
 from rayqueue._internal.files import AppendFile, Piece, Space
 from tests.replication.simulation.event_loop import Killed
@@ -96,6 +98,7 @@ class SimulatedFiles:
         frozen: Whether the process was killed during an operation. Its remaining code must not change any file.
         on_rename: Called with the source and the target before a directory is renamed.
         during_sync: Called before an fsync returns. Data that is appended during the call is not durable.
+        before_uncached_read: Called before each read of the scrubber.
     """
 
     def __init__(self, random: Random, wall_ms: Callable[[], int]) -> None:
@@ -106,6 +109,7 @@ class SimulatedFiles:
         self.frozen = False
         self.on_rename: Callable[[str, str], None] = lambda source, target: None
         self.during_sync: Callable[[], None] = lambda: None
+        self.before_uncached_read: Callable[[], None] = lambda: None
         self._random = random
         self._wall_ms = wall_ms
         self._root = Directory()
@@ -301,6 +305,13 @@ class SimulatedFiles:
 
     def read_to_pipes(self, path: str, position: int, length: int) -> None:
         return None
+
+    def uncached(self) -> Any:
+        def read(path: str, position: int = 0, length: int = -1) -> bytes:
+            self.before_uncached_read()
+            return self.read(path, position, length)
+
+        return SimpleNamespace(read=read, size=self.size)
 
     def open_read(self, path: str) -> Callable[[int, int], bytes]:
         inode = self._file(path)

@@ -21,14 +21,16 @@ from rayqueue.server.controller import partitions
 from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.isr import FollowerState, IsrTracker
 from rayqueue.server.replication.leader import Leader
-from rayqueue.server.replication.log_health import LogHealth
+from rayqueue.server.replication.log_health import Damage, LogHealth
 from rayqueue.server.replication.log_retention import Deletion, LogRetention
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcher
 from rayqueue.server.replication.replica_manager import ReplicaManager
+from rayqueue.server.replication.scrubber import Scrubber, Step, check_with_lock, check_without_lock
 from rayqueue.server.replication.unified_log import UnifiedLog
 from rayqueue.server.storage.log import Log
+from rayqueue.server.storage.quarantine import Quarantine, Quarantines
 from rayqueue.server.storage.retention import find_expired
 from tests.replication.simulation.broker import ReplicaProcess
 from tests.simulation.framework import Mutants
@@ -147,11 +149,27 @@ def quarantine_without_newer_epoch(self: LogHealth) -> bool:
     return True
 
 
+async def report_truncated_segment(self: Scrubber, log: Log, offset: int) -> Step | Damage:
+    """The scrubber confirms a finding after a deletion or a compaction, but not after a truncation."""
+    run = partial(self._context.loop.run_in_executor, self._context.compression_pool)
+    generation = log.generation
+    step = await run(check_without_lock, log, offset)
+    if step is None and log.generation != generation:
+        return Damage(log, log.generation, offset, "The segment is too short.")
+    return step or await run(check_with_lock, log, offset)
+
+
 # The controller
 
 
 def ignore_restart(state: ClusterState, partition: PartitionRecord, broker_id: int) -> None:
     pass
+
+
+def ignore_missing_files(
+    state: ClusterState, partition: PartitionRecord, broker_id: int, has_segments: bool
+) -> PartitionRecord | None:
+    return partitions.on_clean_restart(state, partition, broker_id)
 
 
 def accept_any_isr_member(state: ClusterState, partition: PartitionRecord, broker_id: int, incarnation: str) -> None:
@@ -192,12 +210,39 @@ MUTANTS: Mutants = {
     "replaced process continues": (ReplicaProcess, "_exit_replaced", continue_after_replacement),
     "damage not reported": (LogHealth, "_may_quarantine", hide_damage),
     "quarantine without a newer epoch": (LogHealth, "_may_quarantine", quarantine_without_newer_epoch),
+    "truncated segment reported as damaged": (Scrubber, "_check", report_truncated_segment),
     "restart ignored": (partitions, "on_clean_restart", ignore_restart),
     "ISR member of any incarnation": (partitions, "_check_isr_member", accept_any_isr_member),
     "eligible forever": (partitions, "_next_elr", stay_eligible_forever),
     "logs not compared": (partitions, "elect_by_log_end", elect_first_to_return),
-    "replica without a log leads": (partitions, "on_restart_without_log", partitions.on_clean_restart),
+    "replica without a log leads": (partitions, "on_restart_without_log", ignore_missing_files),
     "suspect replica stays eligible": (partitions, "mark_suspect", keep_suspect_eligible),
+}
+
+
+# Two faults
+
+_remove_replica = Quarantines.remove_replica
+
+
+def delete_every_quarantine(self: Quarantines, quarantines: list[Quarantine], log: Log | None, loss_epoch: int) -> None:
+    for quarantine in quarantines:
+        self._delete(quarantine)
+
+
+async def truncate_without_a_copy(self: LogHealth, log: Log, offset: int) -> None:
+    pass
+
+
+def delete_all_after_reassignment(self: Quarantines, directory: str, loss_epoch: int | None) -> None:
+    _remove_replica(self, directory, None)
+
+
+TWO_FAULT_MUTANTS: Mutants = {
+    "longer quarantine deleted": (Quarantines, "resolve", delete_every_quarantine),
+    "lost records truncated": (LogHealth, "quarantine_tail", truncate_without_a_copy),
+    "reassignment deletes the only copy": (Quarantines, "remove_replica", delete_all_after_reassignment),
+    "kept quarantine not reported": (ReplicaManager, "kept_quarantines", lambda self: []),
 }
 
 

@@ -68,7 +68,8 @@ class Simulation:
             typed = random.random() < 0.2
             kinds = kinds or [*TIERED_KINDS, random.choice(STORE_KINDS), *random.sample(KINDS, KINDS_PER_RUN - 2)]
         kinds = kinds or ["kill", *random.sample(KINDS, KINDS_PER_RUN)][random.random() < 0.8 :]
-        self.world = world = World(random, settings, PARTITIONS, 4 if "reassignment" in kinds else 3, trace, typed)
+        brokers = 4 if "reassignment" in kinds else 3
+        self.world = world = World(random, settings, PARTITIONS, brokers, trace, typed, scrubs=random.random() < 0.5)
         world.trace.add("settings", f"{settings}, faults {kinds}")
         faults = Faults(world)
         self.nemesis = Nemesis(

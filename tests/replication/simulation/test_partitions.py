@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.replication.simulation.mutants import MUTANTS, TIERED_MUTANTS, TYPED_MUTANTS
+from tests.replication.simulation.mutants import MUTANTS, TIERED_MUTANTS, TWO_FAULT_MUTANTS, TYPED_MUTANTS
 from tests.replication.simulation.simulation import Simulation
+from tests.replication.simulation.two_faults import TwoFaults
 from tests.simulation.framework import planted, slow_but
 from tests.simulation.pinned_seeds import FindSeed
 
@@ -27,6 +28,7 @@ FAULTS_FOR_MUTANT = {
     "replaced process continues": ["late registration"],
     "damage not reported": ["damage while stopped"],
     "quarantine without a newer epoch": ["late proposal"],
+    "truncated segment reported as damaged": ["zombie leader", "partition"],
     "restart ignored": ["kill all"],
     "ISR member of any incarnation": ["late proposal"],
     "eligible forever": ["kill", "pause"],
@@ -106,3 +108,20 @@ def test_planted_bug_in_tiering_is_caught(name: str, find_seed: FindSeed) -> Non
             lambda seed: Simulation(seed, tiered=True).run().violates_invariant(), range(MAX_SEEDS_PER_BUG)
         )
     assert not Simulation(failing, tiered=True).run().problem
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(40))
+def test_two_faults_leave_each_acknowledged_record_readable_or_reported(seed: int) -> None:
+    result = TwoFaults(seed).run()
+    assert not result.problem, result.describe()
+    assert len(result.faults) == 2 and result.counts["acks"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", TWO_FAULT_MUTANTS)
+def test_planted_bug_after_two_faults_is_caught(name: str, find_seed: FindSeed) -> None:
+    with planted(TWO_FAULT_MUTANTS, name):
+        failing = find_seed(lambda seed: TwoFaults(seed).run().violates_invariant(), range(MAX_SEEDS_PER_BUG))
+    assert not TwoFaults(failing).run().problem

@@ -30,7 +30,7 @@ from rayqueue.protocol.controller import (
     Reassignment,
     ReassignPartitionsRequest,
 )
-from rayqueue.server.storage.log import QUARANTINE_SUFFIX, marker_path, quarantine
+from rayqueue.server.storage.quarantine import Quarantines
 from tests.replication.simulation.broker import DIRECTORY, FILE_LOSSES, MEMBER_TOKEN, TOPIC, Broker, log_directory
 from tests.replication.simulation.checker import KeyValue
 from tests.replication.simulation.clients import Batch
@@ -152,7 +152,7 @@ def log_of(broker: Broker):
 
 
 def has_quarantine(broker: Broker) -> bool:
-    return broker.files.list_directory(LOG + QUARANTINE_SUFFIX) is not None
+    return bool(broker.quarantines)
 
 
 # Divergence
@@ -354,7 +354,7 @@ def test_conflicting_committed_records_are_all_kept_until_an_operator_chooses(st
     assert end_offsets(cluster) == {6}
 
 
-def test_follower_truncates_committed_records_after_an_election_by_log_end(start) -> None:
+def test_follower_keeps_the_committed_records_that_it_truncates_after_an_election_by_log_end(start) -> None:
     """Two replicas lose the same unsynced records, and the third one is no longer a candidate."""
     cluster = start()
     leader, eligible, stale = cluster.roles
@@ -364,14 +364,14 @@ def test_follower_truncates_committed_records_after_an_election_by_log_end(start
     stale.process.loop.spawn(stale.process.stop())
     cluster.wait(lambda: stale.broker_id not in cluster.record.candidates)
     cluster.stop_all(cleanly=True)
-    cluster.coordinator.on_commit = lambda records: None  # The loss is outside the guarantees.
-    cluster.checker.histories[0].had_unclean_election = True
+    cluster.checker.histories[0].had_unclean_election = True  # The loss is outside the guarantees.
     for broker in (leader, eligible):
         broker.shorten_log(0, 2)
         broker.shutdown_state = ShutdownState()
     cluster.start_in_order([leader, eligible, stale])
     cluster.converge()
     assert end_offsets(cluster) == {2}
+    assert [[one.lost_offset for one in broker.quarantines] for broker in (leader, eligible, stale)] == [[], [], [2]]
 
 
 def test_only_candidate_without_its_log_does_not_empty_a_replica_that_is_out_of_sync(start) -> None:
@@ -577,9 +577,9 @@ def test_quarantine_is_durable_after_a_retry() -> None:
         files.write_back()
         files.has_io_error = lambda path: True
         with pytest.raises(StorageError):
-            quarantine(files, LOG, marker_path(LOG))
+            Quarantines(files, f"{DIRECTORY}/partitions").add_log(LOG)
         files.has_io_error = None
-        quarantine(files, LOG, marker_path(LOG))
+        Quarantines(files, f"{DIRECTORY}/partitions").add_log(LOG)
         files.lose_power()
         assert files.list_directory(LOG) is None
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, TypeVar
@@ -17,10 +18,9 @@ from rayqueue.format.schema.schemas import serialize_schema
 from rayqueue.protocol.controller import CreateTopicsRequest, TopicSpec
 from rayqueue.server.controller.controller import FormatCluster
 from rayqueue.server.replication import replica_manager
-from rayqueue.server.storage.log import QUARANTINE_SUFFIX
 from tests.replication.simulation import typed_topic
 from tests.replication.simulation.broker import TOPIC, Broker, broker_registration, log_directory
-from tests.replication.simulation.checker import Checker, ObservedPartition, ObservedUnifiedLog
+from tests.replication.simulation.checker import Checker, ObservedLogHealth, ObservedPartition, ObservedUnifiedLog
 from tests.replication.simulation.clients import Client, Consumer, Producer
 from tests.replication.simulation.coordinator import Coordinator
 from tests.replication.simulation.event_loop import EventLoop
@@ -42,12 +42,14 @@ BROKER_CONFIG = BrokerConfig.parse(
         "replica.lag.time.max.ms": 800,
         "replica.socket.timeout.ms": 400,
         "log.io.timeout.ms": 500,
+        "log.scrubber.interval.ms": 0,
         "fetch.max.bytes": 4096,
         "producer.id.expiration.ms": UNLIMITED,
         "remote.storage.uri": MemoryStore.uri,
     }
 )
 FRAME_BYTES = 2048
+SCRUBBER_INTERVAL_MS = 500
 
 
 class World:
@@ -56,10 +58,12 @@ class World:
     Args:
         random: The source of all decisions.
         settings: The settings of the topic.
-        partitions: The number of partitions. Each has three replicas, and `min.insync.replicas` is 2.
+        partitions: The number of partitions. By default, `min.insync.replicas` is 2.
         brokers: The number of brokers.
         trace: Whether to keep a trace.
         typed: Whether the topic is typed.
+        scrubs: Whether the replicas run a fast scrubber.
+        replication_factor: The number of replicas of each partition.
 
     Attributes:
         loop: The event loop of the clients.
@@ -75,6 +79,8 @@ class World:
         brokers: int,
         trace: bool = False,
         typed: bool = False,
+        scrubs: bool = False,
+        replication_factor: int = REPLICATION_FACTOR,
     ) -> None:
         self.random = random
         self.scheduler = Scheduler(random)
@@ -82,10 +88,11 @@ class World:
         self.network = TcpNetwork(self.scheduler, random)
         self.loop = EventLoop(self.scheduler, random)
         self.config = TopicConfig.parse(settings)
-        self.coordinator = Coordinator(self.network, self.trace, BROKER_CONFIG)
+        config = replace(BROKER_CONFIG, log_scrubber_interval_ms=SCRUBBER_INTERVAL_MS if scrubs else 0)
+        self.coordinator = Coordinator(self.network, self.trace, config)
         settings = {"min.insync.replicas": 2, "message.timestamp.after.max.ms": UNLIMITED, **settings}
         schema = serialize_schema(typed_topic.FIRST_COLUMNS) if typed else b""
-        spec = TopicSpec(TOPIC, partitions, REPLICATION_FACTOR, {k: str(v) for k, v in settings.items()}, schema, "")
+        spec = TopicSpec(TOPIC, partitions, replication_factor, {k: str(v) for k, v in settings.items()}, schema, "")
         broker_ids = range(1, brokers + 1)
         registrations = [broker_registration(broker_id, f"{broker_id}.0") for broker_id in broker_ids]
         self.coordinator.bootstrap([FormatCluster("simulated"), *registrations, CreateTopicsRequest([spec])])
@@ -112,6 +119,7 @@ class World:
             patch.object(logger, "propagate", False),
             patch.object(replica_manager, "Partition", partial(ObservedPartition, self.checker)),
             patch("rayqueue.server.replication.partition.UnifiedLog", ObservedUnifiedLog),
+            patch("rayqueue.server.replication.partition.LogHealth", ObservedLogHealth),
             # The tiny segments of a simulation are compressed too, in several frames.
             patch("rayqueue.server.storage.compression.BLOCK_BYTES", 0),
             patch("rayqueue.format.log.seekable.FRAME_BYTES", FRAME_BYTES),
@@ -175,7 +183,7 @@ class World:
         for record in self.coordinator.partitions:
             for broker_id in record.replicas:
                 replica = self.checker.replicas[broker_id, record.partition]
-                if not replica.damaged:  # Nothing reads the old records of a follower, so damage can stay unnoticed.
+                if not replica.damaged:  # Nothing reads the active segment of a follower.
                     self.checker.check_content(replica, replica.partition.log)
                     segments = replica.partition.log.segments
                     self.checker.counts["compressed segments"] += sum(one.is_compressed for one in segments)
@@ -193,8 +201,11 @@ class World:
             for broker in self.brokers.values():
                 replica, directory = broker.replicas[record.partition], log_directory(record.partition)
                 partition = replica.partition
-                if broker.files.list_directory(directory + QUARANTINE_SUFFIX) is not None:
-                    return f"{replica} has a quarantine."
+                for quarantine in broker.quarantines:
+                    # Only an event that can lose records is a reason to keep a quarantine.
+                    is_explained = quarantine.is_kept and record.last_loss_epoch >= 0
+                    if quarantine.log_directory == directory and not is_explained:
+                        return f"{replica} has the quarantine {quarantine.path}."
                 if broker.broker_id not in record.replicas:
                     if broker.files.list_directory(directory) is not None:
                         return f"{replica} was reassigned, but still has files."

@@ -23,7 +23,7 @@ from rayqueue.format.log.segment import Segment
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.replication.log_validator import parse_log_batches
 from rayqueue.server.storage import log as log_module
-from rayqueue.server.storage.log import delete_log, delete_quarantine, marker_path, quarantine
+from rayqueue.server.storage.log import delete_log, marker_path
 from rayqueue.server.storage.retention import find_expired
 from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.storage.unit.harness import (
@@ -689,30 +689,11 @@ def test_reset_forgets_everything_except_the_tombstone_horizon(directory: Path, 
     assert parse_valid_entries(log.append([batch(start)], 0))[0].base_offset == start
 
 
-# Quarantine and deletion
+# Deletion
 
 
-def test_quarantine_keeps_the_oldest_copy_and_gives_an_empty_log(broker: Path, directory: Path) -> None:
-    files, marker, copies = FastFiles(), marker_path(str(directory)), []
-    for count in (5, 2):
-        log = open_log(directory)
-        assert (log.end_offset, log.corrupt_offset) == (0, None)
-        fill(log, count)
-        log.mark_corrupt(1)
-        log.close()
-        copies.append(contents(directory))
-        quarantine(files, str(directory), marker)
-        quarantine(files, str(directory), marker)
-    assert contents(Path(f"{directory}.quarantine")) == copies[0]
-    delete_quarantine(files, str(directory))
-    assert not contents(broker)
-
-
-def test_delete_log_removes_the_marker_and_the_quarantine(broker: Path, directory: Path) -> None:
-    files, marker = FastFiles(), marker_path(str(directory))
-    fill(open_log(directory), 1)
-    quarantine(files, str(directory), marker)
+def test_delete_log_removes_the_marker(broker: Path, directory: Path) -> None:
     fill(open_log(directory), 1)
     for _ in range(2):
-        delete_log(files, str(directory), marker)
+        delete_log(FastFiles(), str(directory), marker_path(str(directory)))
         assert not contents(broker) and not list(directory.parent.iterdir())

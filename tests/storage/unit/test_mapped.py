@@ -17,7 +17,7 @@ from rayqueue.format.log.mapped import MappedLog
 from rayqueue.format.log.segment import LogSlice
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.server.storage.cleaner import LogCleaner
-from rayqueue.server.storage.log import marker_path, quarantine
+from rayqueue.server.storage.quarantine import Quarantines
 from tests.storage.unit.harness import NO_LIMIT, FastFiles, batch_of, fill, flip_bit, open_log, record, segment_files
 
 
@@ -82,7 +82,7 @@ def test_reader_does_not_return_records_of_a_quarantined_log(directory: Path) ->
     fill(log, 10)
     reader.read(0, 1, 1)
     log.abort()
-    quarantine(FastFiles(), str(directory), marker_path(str(directory)))
+    Quarantines(FastFiles(), str(directory.parent)).add_log(str(directory))
     fill(open_log(directory), 2, size=21)
     assert values(reader.read(1, 1, 2)) == [record(1, 21)[1]]
 

@@ -121,9 +121,24 @@ function broker(data) {
       { title: "These counts include internal topics." },
       `Leads ${format.number(data.leads)} of ${format.count(data.replicas, "replica")} · ${format.bytes(data.log_bytes)}`,
     ),
+    data.scrubber && scrubber(data.scrubber),
     data.topics.map(topic),
     data.more_topics > 0 && h("small", `and ${format.count(data.more_topics, "other topic")}`),
   );
+}
+
+function scrubber({ progress, finished_ms, findings, failures }) {
+  const isBetweenPasses = progress === 1 && finished_ms !== null;
+  let state = `has checked ${Math.floor(progress * 100)}%`;
+  if (progress === null) state = "is off";
+  else if (isBetweenPasses) state = `finished ${format.timestamp(finished_ms)}`;
+  const parts = [
+    `Scrubber ${state}`,
+    findings > 0 && format.count(findings, "damaged log"),
+    failures > 0 && format.count(failures, "skipped log"),
+  ];
+  const title = "The scrubber checks the closed segments for damage. Its counts restart with the replica actors.";
+  return h("small", { title }, parts.filter(Boolean).join(" · "));
 }
 
 function events(list) {
