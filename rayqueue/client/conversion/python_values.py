@@ -37,6 +37,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.conversion.decoding import PickledBytes
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor, is_tensor_type, nested_as_numpy
@@ -131,9 +132,9 @@ def _nested_values(value: Any, column: ColumnType) -> Iterator[tuple[str, Column
     is_sequence = isinstance(value, (list, tuple)) or (isinstance(value, np.ndarray) and value.ndim > 0)
     if is_list(column.storage) and is_sequence:
         yield "", column.children[0], list(value)
-    elif pa.types.is_struct(column.storage) and isinstance(value, Mapping):
+    elif pa.types.is_struct(column.storage) and isinstance(fields := unpack_dataclass(value), Mapping):
         for child in column.children:
-            yield child.field.name, child, [value.get(child.field.name)]
+            yield child.field.name, child, [fields.get(child.field.name)]
     elif pa.types.is_map(column.storage) and isinstance(value, Mapping):
         key, item = column.children[0].children
         yield "", key, list(value.keys())
@@ -600,7 +601,7 @@ def unknown_field(name: str) -> UnfitValue:
 
 
 def _to_struct(kind: pa.StructType, converters: dict[str, _Converter], value: Any) -> Any:
-    pairs = _pairs(value)
+    pairs = _pairs(unpack_dataclass(value))
     fields = dict(pairs)
     if len(fields) < len(pairs):
         raise ValueError("a field occurs twice")

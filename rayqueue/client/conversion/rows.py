@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, MappingView, Sequence
 from copy import deepcopy
-from dataclasses import is_dataclass
 from datetime import date, time, timedelta
 from numbers import Number
 from typing import Any
@@ -15,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.conversion.casts import check_values
 from rayqueue.client.conversion.fast_checks import fast_check
 from rayqueue.client.conversion.python_values import Encoded, build_array, converter_for, exact_array
@@ -89,10 +89,9 @@ class RowValidator:
             SchemaMismatch: The row is not a dict, or a column is unknown, is missing or has another type.
         """
         if type(row) is not dict and not isinstance(row, Mapping):
-            advice = " Pass dataclasses.asdict(value)." if is_dataclass(row) else ""
             raise SchemaMismatch(
-                f"Topic {self._topic!r} is typed, so the value must be a dict with the columns "
-                f"{', '.join(self._types)}, not {type(row).__name__}.{advice}"
+                f"Topic {self._topic!r} is typed, so the value must be a dict or a dataclass with the columns "
+                f"{', '.join(self._types)}, not {type(row).__name__}."
             )
         if self._former_names is not None:
             with explaining_conflicts(self._topic):
@@ -128,7 +127,7 @@ class RowValidator:
         """Returns the value of a record and its approximate size in bytes.
 
         Args:
-            row: A dict, or None for a tombstone.
+            row: A dict, an instance of a dataclass, or None for a tombstone.
             key: For a topic with a key column, the key that the caller gave, or None.
 
         Raises:
@@ -138,6 +137,7 @@ class RowValidator:
         if row is None:
             copy, size = self.validate({} if key is None else {name: self._key_value(key)}, is_partial=True)
             return TypedValue(self.schema, copy, True), size
+        row = unpack_dataclass(row)
         encoded = None if self.writer is None else self.writer.encode(row)
         if encoded is not None and (key is None or _is_same_key(key, row.get(name))):
             return encoded, encoded.size
@@ -159,7 +159,7 @@ class RowValidator:
         """
         if estimate > _MAX_ESTIMATE_FACTOR * limit:
             return estimate  # The nulls of a row can take much more memory in a column.
-        copy = value.row if isinstance(value, TypedValue) else self.validate(row)[0]
+        copy = value.row if isinstance(value, TypedValue) else self.validate(unpack_dataclass(row))[0]
         return math.ceil(row_sizes(to_columns(self.schema, [copy]))[0])
 
     def _key_value(self, key: Any) -> Any:

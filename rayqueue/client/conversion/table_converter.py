@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
 from rayqueue.client.conversion.decoding import to_declared
 from rayqueue.client.conversion.exports import comes_from, export_table
@@ -331,11 +332,12 @@ class TableConverter:
                 "key_column='value' cannot be used with a key_serializer. Put the keys in a column named 'key'."
             )
         names: dict[str, None] = {}
+        rows = [row if type(row) is dict else unpack_dataclass(row) for row in rows]
         for row in rows:
             if not isinstance(row, Mapping):
                 raise _wrong_columns(
-                    f"The list for produce_batch() must contain dicts, not {type(row).__name__}. Use produce() for a "
-                    "single record."
+                    f"The list for produce_batch() must contain dicts or dataclasses, not {type(row).__name__}. Use "
+                    "produce() for a single record."
                 )
             names.update(dict.fromkeys(row))
         # A table without columns has no rows, and an untyped topic requires the column `value`.

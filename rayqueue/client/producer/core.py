@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
 from rayqueue.client.conversion.rows import TypedValue
 from rayqueue.client.conversion.serialization import (
@@ -670,10 +671,11 @@ def _can_be_read_again(data: Any, was_serialized: bool) -> bool:
     remaining = [data]
     seen = set()
     while remaining:
-        value = remaining.pop()
+        original = remaining.pop()
+        value = original if was_serialized else unpack_dataclass(original)
         if isinstance(value, (Mapping, list, tuple)) and not isinstance(value, pa.Scalar):
-            if id(value) not in seen:
-                seen.add(id(value))
+            if id(original) not in seen:
+                seen.add(id(original))
                 remaining += value.values() if isinstance(value, Mapping) else value
         elif was_serialized:
             if not isinstance(value, _PLAIN_TYPES):

@@ -392,10 +392,24 @@ def test_schema_can_be_a_dataclass_or_a_dict(env, schema):
     assert env.admin.describe_topic(topic).schema == RIDE
     env.admin.create_topic(topic, schema=RIDE, key_column="city", exist_ok=True)
     ride = Ride("Oslo", datetime(2026, 1, 31, tzinfo=UTC), None, Decimal("9.50"), [Stop("port", 1.5)], {"paid": True})
-    env.producer().produce(topic, dataclasses.asdict(ride)).result(TIMEOUT)
-    assert env.read(topic)[0].value["stops"] == [{"name": "port", "km": 1.5}]
+    producer = env.producer()
+    producer.produce(topic, dataclasses.asdict(ride)).result(TIMEOUT)
+    producer.produce(topic, ride).result(TIMEOUT)
+    producer.produce_batch(topic, [ride, dataclasses.asdict(ride)]).result(TIMEOUT)
+    first, *others = [message.value for message in env.read(topic)]
+    assert first["stops"] == [{"name": "port", "km": 1.5}]
+    assert others == [first] * 3
+    invalid = dataclasses.replace(ride, stops=[Stop("port", "far")])
+    for produce, value in ((producer.produce, invalid), (producer.produce_batch, [invalid])):
+        with pytest.raises(SchemaMismatch) as raised:
+            produce(topic, value)
+        assert raised.value.field == "stops.km"
     assert env.admin.alter_topic_schema(topic, schema=schema, dry_run=True).schema == RIDE
     assert env.admin.alter_topic_schema(topic, add={"tip": float}).schema.field("tip").type == pa.float64()
+
+    env.admin.alter_topic_schema(topic, rename={"stops.name": "place"})
+    env.producer().produce(topic, ride).result(TIMEOUT)
+    assert env.read(topic)[-1].value["stops"] == [{"place": "port", "km": 1.5}]
 
     env.producer().produce(untyped, b'{"city": "Oslo"}').result(TIMEOUT)
     table = env.consumer(untyped, value_format="json", value_schema=schema).consume_arrow(timeout=TIMEOUT)
