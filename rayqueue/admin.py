@@ -182,9 +182,12 @@ class AdminClient:
                 headers as bytes. A DataFrame, a Table or a RecordBatch gives its schema, and its rows are not written.
             key_column: The column of `schema` that serves as the record key.
             exist_ok: Whether to succeed if this topic already exists. It may have more partitions or a later schema.
+                It keeps a different replication factor, retention or other setting, and the client logs a warning.
 
         Raises:
-            TopicAlreadyExists: The topic exists. With `exist_ok`, it exists with a different definition.
+            TopicAlreadyExists: The topic exists. With `exist_ok`, it has fewer partitions, or its data has another
+                meaning: it differs in the schema, the key column, `partitioner`, `partition.by`, `cleanup.policy` or
+                `message.timestamp.type`.
             InvalidTopic: The name is invalid.
             InvalidPartitions: The number of partitions is out of range.
             InvalidReplicationFactor: The replication factor is below 1 or above the number of brokers.

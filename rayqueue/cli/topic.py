@@ -145,7 +145,11 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     metavar="COLUMN",
     help="Column of a typed topic to use as the record key. Default: keys are separate from the columns.",
 )
-@click.option("--exist-ok", is_flag=True, help="Succeed if the topic already exists with the same definition.")
+@click.option(
+    "--exist-ok",
+    is_flag=True,
+    help="Succeed if the topic exists with this schema, key, routing and cleanup policy. It keeps its other settings.",
+)
 @json_option
 @connection_options
 def create(

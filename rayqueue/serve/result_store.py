@@ -340,13 +340,18 @@ def _create_topic(
         "max.message.bytes": MAX_QUEUE_ITEM_BYTES,
     }
     try:
-        admin.create_topic(name, config=retention | fixed, schema=schema, exist_ok=True)
-    except TopicAlreadyExists:  # The topic has other settings.
-        if ttl is not None:
+        admin.create_topic(name, config=retention | fixed, schema=schema)
+    except TopicAlreadyExists:
+        # A user who passes the current ttl needs no permission to alter the topic.
+        if ttl is not None and _differs(admin.describe_topic(name).configs, retention):
             admin.alter_topic_config(name, retention)
     except TopicAuthorizationFailed:  # A user of existing topics needs no permission to create them.
         if name not in admin.list_topics():
             raise
+
+
+def _differs(current: Mapping[str, str], wanted: Mapping[str, int]) -> bool:
+    return any(current.get(name) != str(value) for name, value in wanted.items())
 
 
 class _RangeReader:

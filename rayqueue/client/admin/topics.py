@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import difflib
+import logging
 import uuid
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -66,6 +67,13 @@ from rayqueue.protocol.replica import (
 )
 from rayqueue.types import OFFSET_END, TopicPartition
 
+log = logging.getLogger(__name__)
+
+# The settings that determine what a topic's records mean and where they go. An operator may tune all others.
+MEANING_SETTINGS = frozenset(
+    {"cleanup.policy", "partitioner", "partition.by", "message.timestamp.type", "queue.enable"}
+)
+
 
 async def create_topic(core: AdminCore, topic: NewTopic, exist_ok: bool) -> None:
     try:
@@ -73,10 +81,14 @@ async def create_topic(core: AdminCore, topic: NewTopic, exist_ok: bool) -> None
     except TopicAlreadyExists:
         if not exist_ok:
             raise
-        if difference := _difference(await core.topic(topic.name), topic_spec(topic)):
+        existing, spec = await core.topic(topic.name), topic_spec(topic)
+        if difference := _difference_in_meaning(existing, spec):
             raise TopicAlreadyExists(
                 f"Topic {topic.name!r} already exists with a different definition: {difference}."
             ) from None
+        # An operator may have changed these, which must not keep the service from starting.
+        if differences := _differences_in_operation(existing, spec):
+            log.warning("Topic %r already exists, and keeps its settings: %s.", topic.name, "; ".join(differences))
 
 
 async def create_topics(core: AdminCore, topics: Sequence[NewTopic]) -> None:
@@ -211,14 +223,11 @@ def check_column(column: str, schema: pa.Schema | None, name: str, error_class: 
         raise error_class(f"{name}={column!r} is not a column of the schema. {hint}")
 
 
-def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
-    """Describes the first difference between an existing topic and a requested one, or returns an empty string."""
+def _difference_in_meaning(topic: TopicInfo, spec: TopicSpec) -> str:
+    """Describes the first difference that gives the data of an existing topic another meaning, or returns ""."""
     # A service that creates its topic at every start must keep working after it has gained partitions or columns.
     if len(topic.partitions) < spec.partitions:
         return f"{len(topic.partitions)} partitions, not {spec.partitions}"
-    replicas = len(topic.partitions[0].replicas)
-    if spec.replication_factor not in (-1, replicas):
-        return f"replication factor {replicas}, not {spec.replication_factor}"
     requested = deserialize_schema(spec.schema) if spec.schema else None
     key_columns = [] if requested is None else key_columns_of_matching_versions(topic.schema, requested)
     if not key_columns and (topic.typed or requested is not None):
@@ -226,10 +235,24 @@ def _difference(topic: TopicInfo, spec: TopicSpec) -> str:
         return f"{_format_schema(existing)}, not {_format_schema(requested)}"
     if spec.key_column not in (topic.key_column, *key_columns):
         return f"key column {topic.key_column or 'none'}, not {spec.key_column or 'none'}"
-    for name, value in spec.configs.items():
-        if _current_setting(topic, name, value) != topic.configs.get(name):
-            return f"{name}={topic.configs.get(name)}, not {value}"
-    return ""
+    return next((text for name, text in _different_settings(topic, spec).items() if name in MEANING_SETTINGS), "")
+
+
+def _differences_in_operation(topic: TopicInfo, spec: TopicSpec) -> list[str]:
+    """Describes the other differences, such as those in the retention, a limit or the replication factor."""
+    differences = list(_different_settings(topic, spec).values())
+    replicas = len(topic.partitions[0].replicas)
+    if spec.replication_factor not in (-1, replicas):
+        differences.append(f"replication factor {replicas}, not {spec.replication_factor}")
+    return differences
+
+
+def _different_settings(topic: TopicInfo, spec: TopicSpec) -> dict[str, str]:
+    return {
+        name: f"{name}={topic.configs.get(name)}, not {value}"
+        for name, value in spec.configs.items()
+        if _current_setting(topic, name, value) != topic.configs.get(name)
+    }
 
 
 def _current_setting(topic: TopicInfo, name: str, value: str) -> str:

@@ -76,9 +76,18 @@ def test_exist_ok_accepts_only_the_same_topic_or_a_grown_one(admin, topic):
     admin.create_topic(topic, partitions=3, exist_ok=True)
     with pytest.raises(errors.TopicAlreadyExists):
         admin.create_topic(topic, partitions=3)
-    for difference in ({"partitions": 4}, {"schema": SCHEMA}, {"config": {"retention.ms": 5}}):
+    meanings = ({"cleanup.policy": "compact"}, {"partitioner": "round_robin"})
+    for difference in ({"partitions": 4}, {"schema": SCHEMA}, *({"config": config} for config in meanings)):
         with pytest.raises(errors.TopicAlreadyExists):
             admin.create_topic(topic, exist_ok=True, **{"partitions": 3, **difference})
+
+
+def test_exist_ok_keeps_and_logs_the_settings_of_an_operator(admin, topic, caplog):
+    admin.alter_topic_config(topic, {"retention.ms": "1h"})
+    admin.create_topic(topic, 3, replication_factor=7, config={"retention.ms": "7d"}, exist_ok=True)
+    assert admin.describe_topic(topic).configs["retention.ms"] == "3600000"
+    assert "retention.ms=3600000" in caplog.text
+    assert "replication factor" in caplog.text
 
 
 @pytest.mark.slow
