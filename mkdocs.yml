@@ -62,6 +62,7 @@ nav:
   - Home: index.md
   - Installation: installation.md
   - Quickstart: quickstart.md
+  - Notebooks and laptops: guides/notebooks.md
   - Concepts: concepts.md
   - Guides:
       - Run a pipeline:

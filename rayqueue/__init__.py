@@ -17,6 +17,7 @@ The public names are imported on first use, so `import rayqueue` imports neither
 
 from __future__ import annotations
 
+import datetime
 import importlib
 import os
 from typing import TYPE_CHECKING, Any
@@ -32,8 +33,7 @@ if TYPE_CHECKING:
     from rayqueue.client.consumer.message import Message as Message
     from rayqueue.cluster import connect as connect, shutdown as shutdown, start as start, status as status
     from rayqueue.consumer import Consumer as Consumer, OffsetAndTimestamp as OffsetAndTimestamp
-    from rayqueue.data.datasink import write_topic as write_topic
-    from rayqueue.data.datasource import read_topic as read_topic
+    from rayqueue.data.datasets import read_topic as read_topic, write_topic as write_topic
     from rayqueue.data.stream import stream_topic as stream_topic
     from rayqueue.data.topic_range import TopicRange as TopicRange, topic_range as topic_range
     from rayqueue.data.train import train_iterator as train_iterator
@@ -62,8 +62,7 @@ _NAMES_BY_MODULE = {
     "client.consumer.message": ["Message"],
     "cluster": ["connect", "shutdown", "start", "status"],
     "consumer": ["Consumer", "OffsetAndTimestamp"],
-    "data.datasink": ["write_topic"],
-    "data.datasource": ["read_topic"],
+    "data.datasets": ["read_topic", "write_topic"],
     "data.stream": ["stream_topic"],
     "data.topic_range": ["TopicRange", "topic_range"],
     "data.train": ["train_iterator"],
@@ -102,6 +101,22 @@ def _find_actors(path: list[str]) -> None:
         path.append(root)
 
 
+def _import(module: str) -> Any:
+    """Imports a module with the real classes of `datetime`.
+
+    A tool such as freezegun replaces those classes, and then reads every attribute of this package. The tables that
+    a module builds during its import would keep the replacements after the test.
+    """
+    present = {name: getattr(datetime, name) for name in ("date", "datetime")}
+    try:
+        for name, kind in present.items():
+            bases = getattr(kind, "__mro__", ())
+            setattr(datetime, name, next((base for base in bases if base.__module__ == "datetime"), kind))
+        return importlib.import_module(module)
+    finally:
+        vars(datetime).update(present)
+
+
 _find_actors(__path__)
 stable_names.make_importable()
 
@@ -111,11 +126,11 @@ if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
         if name in _PACKAGES:
-            return importlib.import_module(f"rayqueue.{name}")
+            return _import(f"rayqueue.{name}")
         if name not in _MODULES:
             raise AttributeError(f"module 'rayqueue' has no attribute {name!r}")
         try:
-            value = globals()[name] = getattr(importlib.import_module(_MODULES[name]), name)
+            value = globals()[name] = getattr(_import(_MODULES[name]), name)
         except ImportError:
             from rayqueue._internal.dependencies import placeholder_for
 

@@ -17,17 +17,18 @@ from typing import Any
 import rayqueue
 import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
 from rayqueue._internal.commands import DEFAULT_CLUSTER
+from rayqueue._internal.forks import has_inherited_ray_connection, is_ray_initialized
 from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling, upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.deployment.survey import WaitLog
 from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.client.network import discovery
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
+from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, default_data_dir
 from rayqueue.config.environment import BOOTSTRAP_VARIABLE
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import byte_size
-from rayqueue.errors import ConfigError, NotEnoughReplicas, RequestTimeout
+from rayqueue.errors import ClusterNotRunning, ConfigError, NotEnoughReplicas, RayQueueError, RequestTimeout
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.ray_api import named_actors, private, ray_session
@@ -60,6 +61,7 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 UPLOAD_TIMEOUT_S = 60.0
+REPR_TIMEOUT_S = 15.0
 
 MOVE_POLL_INTERVAL_S = 0.25
 # The reassignments of one request must fit into one entry of the metadata log.
@@ -67,7 +69,7 @@ MAX_REASSIGNMENTS_PER_REQUEST = 5_000
 
 
 class Cluster:
-    """A handle to a running cluster. A `with` block shuts the cluster down when it ends.
+    """A handle to a running cluster. A `with` block shuts the cluster down when it ends, unless it has an `owner_pid`.
 
     Attributes:
         name: The name to pass to `connect` or as a client's `cluster` setting.
@@ -79,9 +81,15 @@ class Cluster:
             for each address in `bootstrap_servers`, and they are separated by commas.
         token: The access token for clients outside Ray, or `None` if the cluster does not require one.
         data_dir: The data directory on the coordinator's node.
+        owner_pid: If the cluster runs in the Ray instance of another program on this machine, the id of that process.
+            The cluster ends with it. Otherwise `None`.
     """
 
-    def __init__(self, overview: ClusterOverview) -> None:
+    owner_pid: int | None = None
+    _console_url: str | None = None  # The last one that the console had.
+
+    def __init__(self, overview: ClusterOverview, owner_pid: int | None = None) -> None:
+        self.owner_pid = owner_pid
         self._update(overview)
 
     def _update(self, overview: ClusterOverview) -> None:
@@ -92,10 +100,19 @@ class Cluster:
         self.schema_registry_url = overview.schema_registry_url
         self.token = overview.options.token
         self.data_dir = overview.options.data_dir
+        self._console_url = overview.console_url
         discovery.remember(self.name, self.cluster_id, overview.bootstrap_servers, self.token, overview.options.config)
 
     def __repr__(self) -> str:
-        return f"Cluster({self.name!r}, bootstrap_servers={self.bootstrap_servers!r})"
+        """Shows the addresses. Right after a start, it waits for the console, which takes a few seconds."""
+        if self.owner_pid is None and is_ray_initialized() and not has_inherited_ray_connection():
+            try:
+                self._console_url = lifecycle.wait_for_console(self.name, REPR_TIMEOUT_S)
+            except RayQueueError as error:  # `console_url` raises the reason.
+                log.debug("Failed to find the console: %s", error)
+                self._console_url = None
+        console = f", console_url={self._console_url!r}" if self._console_url else ""
+        return f"Cluster({self.name!r}, bootstrap_servers={self.bootstrap_servers!r}{console})"
 
     def __enter__(self) -> Cluster:
         return self
@@ -103,7 +120,8 @@ class Cluster:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.shutdown()
+        if self.owner_pid is None:
+            self.shutdown()
 
     @property
     def console_url(self) -> str | None:
@@ -334,6 +352,10 @@ def start(
     waits for Ray instead. It never creates a new cluster while a node has a sign of an existing one. Under
     `uv run`, it disconnects afterwards from a Ray cluster that needs a copy of your project to run your code.
 
+    It never joins a Ray instance that another script or notebook has started, unless `RAY_ADDRESS` names it, because
+    Ray would kill this process when that program ends. If that instance runs this cluster, the function logs a warning
+    and returns a handle with an `owner_pid`. It then changes nothing, and the clients of this process use that cluster.
+
     The cluster shuts down cleanly when Ray drains all of its nodes, as after SIGTERM. If Ray keeps running, the cluster
     starts again when those nodes return. If this program has started Ray, its exit and `ray.shutdown()` are clean ends
     too.
@@ -407,31 +429,65 @@ def start(
         log.warning("%s %s", loss, private.ADVICE)
     if min_nodes is not None:
         local_ray.wait_for_ray(WaitLog().report)
-    started_ray = local_ray.attach_or_start(stay)
-    private.call_before_own_ray_stops(_shut_down_all_clusters)  # A cluster can keep running after a failed start.
-    try:
-        directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
-        request = lifecycle.StartRequest(
-            name,
-            brokers,
-            directory,
-            settings,
-            token,
-            level,
-            preferred_port,
-            min_nodes,
-            restore=restore,
-            restore_at_ms=None if restore_at is None else epoch_ms(restore_at),
-            backup_uri=settings.changes.get(BACKUP_URI) or "",
-        )
-        overview = lifecycle.start_cluster(request)
-    except BaseException:
-        if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
-            local_ray.stop_if_started()
-        raise
+    path = None if data_dir is None else os.fspath(data_dir)
+    local_path = os.path.abspath(os.path.expanduser(path or default_data_dir(name, os.environ)))
+    with local_ray.one_start_at_a_time(name, local_path):
+        is_directory_chosen = bool(path or os.environ.get("RAYQUEUE_DATA_DIR"))
+        if cluster := _find_in_other_program(name, local_path if is_directory_chosen else None):
+            _warn_about_owner(cluster)
+            return cluster
+        started_ray = local_ray.attach_or_start(stay)
+        private.call_before_own_ray_stops(_shut_down_all_clusters)  # A cluster can keep running after a failed start.
+        try:
+            request = lifecycle.StartRequest(
+                name,
+                brokers,
+                None if path is None else lifecycle.resolve_data_dir(path),
+                settings,
+                token,
+                level,
+                preferred_port,
+                min_nodes,
+                restore=restore,
+                restore_at_ms=None if restore_at is None else epoch_ms(restore_at),
+                backup_uri=settings.changes.get(BACKUP_URI) or "",
+            )
+            overview = lifecycle.start_cluster(request)
+        except BaseException:
+            if started_ray and not lifecycle.cluster_names():  # Another cluster may be using this Ray by now.
+                local_ray.stop_if_started()
+            raise
     _warn_about_few_nodes(overview, brokers or DEFAULT_REPLICAS_MAX)
     _warn_about_other_cluster(overview)
     return Cluster(overview)
+
+
+def _find_in_other_program(name: str, data_dir: str | None = None) -> Cluster | None:
+    """Returns the cluster if it runs in the Ray instance of another program, and in `data_dir` if that is given."""
+    programs = ray_session.other_programs()
+    # A program that has connected to a shared Ray cluster, or whose own one has the name, means that cluster.
+    if programs and is_ray_initialized() and (not local_ray.is_private() or name in lifecycle.cluster_names()):
+        return None
+    for address, pid in programs.items():
+        try:
+            overview: ClusterOverview = discovery.ask_in_subprocess(name, address, "main_for_overview")
+        except RayQueueError as error:
+            log.debug("Found no cluster %r in the Ray instance of process %d: %s", name, pid, error)
+            continue
+        if data_dir is None or os.path.realpath(data_dir) == os.path.realpath(overview.options.data_dir):
+            ray_session.prefer_instance(address)
+            discovery.expect_in_other_ray(name, address)
+            return Cluster(overview, pid)
+    return None
+
+
+def _warn_about_owner(cluster: Cluster) -> None:
+    log.warning(
+        f"Cluster {cluster.name!r} is already running in the Ray instance of process {cluster.owner_pid}, and stops "
+        "when that process ends. This program uses it as a client, and has changed none of its settings. Call "
+        "rayqueue.start() again after that process has ended. For a cluster that outlives its programs, run "
+        "'rayqueue start' in a shell before them."
+    )
 
 
 def _warn_about_other_cluster(overview: ClusterOverview) -> None:
@@ -468,14 +524,20 @@ def _warn_about_few_nodes(overview: ClusterOverview, brokers: int) -> None:
 def connect(name: str = DEFAULT_CLUSTER) -> Cluster:
     """Returns a handle to a running cluster. It works in any process of the Ray cluster.
 
-    After this call or `start`, clients in a forked child of this process find the cluster without using Ray.
+    After this call or `start`, clients in a forked child of this process find the cluster without using Ray. Like
+    `start`, it does not join the Ray instance of another program, but returns a handle to the cluster there.
 
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
     named_actors.check_cluster_name(name)
-    ray_session.attach(shows_output=True)
-    return Cluster(lifecycle.overview(name))
+    try:
+        ray_session.attach(is_lasting=True)
+        return Cluster(lifecycle.overview(name))
+    except ClusterNotRunning:
+        if cluster := _find_in_other_program(name):
+            return cluster
+        raise
 
 
 def status(name: str = DEFAULT_CLUSTER) -> ClusterStatus:

@@ -442,6 +442,7 @@ def _plan_coordinators(
             requested_data_dir=data_dir,
             settings=settings,
             loopback=loopback,
+            has_private_ray=not on_network,
             **nodes.node_options(node, config, loopback),
         )
         for coordinator_id, node in sorted(placement.items())

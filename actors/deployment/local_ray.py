@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import hashlib
 import importlib.util
 import json
 import logging
@@ -11,6 +13,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +21,7 @@ from pathlib import Path
 
 import ray
 
+from rayqueue._internal.files import FILE_MODE, storage_errors
 from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.actors.runtime.process import ProcessId, wait_for_exits
 from rayqueue.errors import ClusterNotRunning, ConfigError, RayQueueError
@@ -26,8 +30,6 @@ from rayqueue.ray_api.ray_session import Needs
 
 log = logging.getLogger("rayqueue.cluster")
 
-# rayqueue keeps nothing in the object store.
-OBJECT_STORE_BYTES = 256 << 20
 SYSTEM_CONFIG = {
     # Ray's default of nice 15 would give the brokers a lower CPU priority than their clients.
     "worker_niceness": 0,
@@ -60,7 +62,7 @@ def wait_for_ray(report: Callable[[str], None]) -> None:
         return
     while True:
         try:
-            ray_session.attach(shows_output=True, needs=Needs.RAYQUEUE)
+            ray_session.attach(is_lasting=True, needs=Needs.RAYQUEUE)
             return
         except ray_session.RayAuthenticationFailed:
             raise
@@ -70,8 +72,35 @@ def wait_for_ray(report: Callable[[str], None]) -> None:
         time.sleep(ATTACH_RETRY_S)
 
 
+@contextlib.contextmanager
+def one_start_at_a_time(name: str, data_dir: str) -> Iterator[None]:
+    """Makes programs without Ray start a cluster one after the other, so that the later ones find it running.
+
+    Each of them would otherwise start its own Ray instance, and all but one would fail on the data directory.
+    """
+    if ray.is_initialized() or os.environ.get("RAY_ADDRESS"):
+        yield
+        return
+    key = hashlib.sha256(os.fsencode(f"{name} {os.path.expanduser(data_dir)}")).hexdigest()[:16]
+    path = Path(tempfile.gettempdir(), f"rayqueue-start-{os.getuid()}-{key}.lock")
+    with storage_errors(f"Failed to open {path}"):
+        lock = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)
+    try:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            log.info("Waiting for another process that is starting cluster %r...", name)
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        fcntl.flock(lock, fcntl.LOCK_UN)  # A child that was forked in the meantime shares the lock.
+        os.close(lock)
+
+
 def attach_or_start(stay: bool) -> bool:
     """Connects to a running Ray cluster, or starts a local instance. Returns whether it started one.
+
+    The new instance has the resources and the object store of a plain `ray.init()`, because the program uses it too.
 
     Args:
         stay: Whether a new instance keeps running after this process exits.
@@ -95,7 +124,6 @@ def attach_or_start(stay: bool) -> bool:
                 address="local",
                 include_dashboard=False,
                 logging_level=logging.ERROR,
-                object_store_memory=OBJECT_STORE_BYTES,
                 _system_config=SYSTEM_CONFIG,
             )
         _owns_instance = True
@@ -168,8 +196,7 @@ def _start_head() -> None:
     command = [sys.executable, "-c", _RAY_COMMAND, "start", "--head", "--block", f"--port={port}"]
     if importlib.util.find_spec("grpc") is not None:  # Only then does Ray run the server of Ray Client.
         command.append(f"--ray-client-server-port={client_port}")
-    command += ["--include-dashboard=false", "--disable-usage-stats"]
-    command += [f"--object-store-memory={OBJECT_STORE_BYTES}", f"--system-config={json.dumps(SYSTEM_CONFIG)}"]
+    command += ["--include-dashboard=false", "--disable-usage-stats", f"--system-config={json.dumps(SYSTEM_CONFIG)}"]
     child = subprocess.Popen(
         command,
         stdin=subprocess.DEVNULL,

@@ -54,6 +54,9 @@ SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
 
 _LOCK_ADVICE = "Use local disks, or mount NFS without nolock and local_lock, or Lustre with flock."
 
+# In a private Ray instance, the brokers get replica actors for at most this many CPUs by default.
+PRIVATE_CPUS = 2
+
 
 @dataclass(frozen=True)
 class NodeReport(RayNode):
@@ -192,9 +195,13 @@ def node_options(node: NodeReport, config: BrokerConfig, loopback: bool) -> dict
     }
 
 
-def pool_size(config: BrokerConfig, node: NodeReport, brokers_on_node: int, previous: int = 0) -> int:
+def pool_size(
+    config: BrokerConfig, node: NodeReport, has_private_ray: bool, brokers_on_node: int, previous: int = 0
+) -> int:
     """Returns the number of replica actors of a broker. See `default_pool_size`."""
-    return config.num_replica_actors or default_pool_size(node.usable_cpus, node.cpus, brokers_on_node, previous)
+    # The cores of a laptop are there for the user's programs, and each actor takes memory even while it is idle.
+    usable_cpus = min(node.usable_cpus, PRIVATE_CPUS) if has_private_ray else node.usable_cpus
+    return config.num_replica_actors or default_pool_size(usable_cpus, node.cpus, brokers_on_node, previous)
 
 
 def broker_options(
@@ -213,7 +220,7 @@ def broker_options(
         broker_id=broker_id,
         zone=node.zone,
         coordinators=(),
-        pool_size=pool_size(config, node, brokers_on_node, previous_pool_size),
+        pool_size=pool_size(config, node, coordinator.has_private_ray, brokers_on_node, previous_pool_size),
         standbys=config.num_standby_replica_actors,
         **node_options(node, config, coordinator.loopback),
     )

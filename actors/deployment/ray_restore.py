@@ -95,7 +95,7 @@ class RayRestore:
         placed = self._survey.place_brokers(count, is_loopback(config, request.on_network))
         brokers = []
         for broker_id, node in enumerate(placed):
-            pool_size = nodes.pool_size(config, node, placed.count(node))
+            pool_size = nodes.pool_size(config, node, not request.on_network, placed.count(node))
             brokers.append(NewBroker(broker_id, node.data_dir, node.node_id, pool_size, node.zone))
         return brokers
 

@@ -169,7 +169,7 @@ def start(
             stay=True,
             preferred_port=KAFKA_PORT,
         )
-    if not block:
+    if not block or running.owner_pid is not None:  # Ctrl-C must not end the cluster of another program.
         _print_started(running, as_json)
         return
     try:

@@ -256,7 +256,7 @@ def _deploy(deployment: _Deployment, function: str, origin: str, topic: str, **a
     if deployment.once:
         ray_session.attach_if_running(ray_session.Needs.RAYQUEUE)
     else:  # A Ray instance that this command started would end with it.
-        ray_session.attach(needs=ray_session.Needs.RAYQUEUE)
+        ray_session.attach(is_lasting=True, needs=ray_session.Needs.RAYQUEUE)
     name = deployment.name or default_name(topic)
     # A source without a name ends with this process, however that ends.
     arguments |= {"group_id": name} if deployment.once else {"name": name}

@@ -117,8 +117,8 @@ class BrokerConfig(Config, kind="broker"):
         optional(integer(1, 256)),
         "Number of `PartitionReplica` actors for each broker. If it is not set, there is one for each CPU that "
         "the node may use, up to 16, and the brokers of a node share them. The limits are the CPU affinity, the "
-        "cgroup's quota, and Ray's CPU resource unless it is 0. An existing broker keeps its actors if its machine has "
-        "a core for each.",
+        "cgroup's quota, and Ray's CPU resource unless it is 0. If rayqueue or `ray.init()` has started Ray on this "
+        "machine, at most two CPUs count. An existing broker keeps its actors if its machine has a core for each.",
         scope=Scope.RESTART,
     )
     num_standby_replica_actors: int = setting(

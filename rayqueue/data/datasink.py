@@ -1,4 +1,4 @@
-"""`write_topic`, and the Ray Data datasink that implements it."""
+"""The Ray Data datasink that implements `write_topic`."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
+from rayqueue.data.datasets import write_topic as write_topic  # The pickles of release 0.7 have this name.
 from rayqueue.data.ray_options import check_retries, check_write, take_task_options
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import (
@@ -49,66 +50,6 @@ log = logging.getLogger("rayqueue.data")
 
 # The line of a traceback that follows the frames, and has the type and the message of an exception.
 _EXCEPTION_LINE = re.compile(r"^[A-Za-z_][\w.]*(: .*)?$", re.MULTILINE)
-
-
-def write_topic(
-    dataset: Dataset,
-    topic: str,
-    key_column: str | None = None,
-    *,
-    atomic: bool = False,
-    keep_partitions: bool | None = None,
-    producer_config: Mapping[str, Any] | None = None,
-    ray_remote_args: dict[str, Any] | None = None,
-    concurrency: int | None = None,
-    **settings: Any,
-) -> TopicWrite:
-    """Writes the rows of a Ray dataset to a topic.
-
-    Each row is written exactly once, even if Ray retries a task. Unless the write is atomic, this requires that a
-    retried task produces the same rows in the same order. Rows with a key go to the key's partition, in the order of
-    their task. Rows without a key are spread over all partitions.
-
-    An atomic write is one transaction. Readers with `read_committed` see all of its rows or none, and only the rows
-    from the successful run of each task. They can read the rows when the call returns, unless an older transaction is
-    still open in the same partition. Until then, the write also holds back the later records of other producers. An
-    exception or Ctrl-C aborts the write. If the driver dies, the cluster aborts it after `transaction.timeout.ms`.
-
-    The call logs a warning if rows have timestamps that are older than the topic's `retention.ms`.
-
-    Through Ray Client (`ray://`), a task on the head node executes the dataset.
-
-    Args:
-        dataset: The dataset. Its columns must be those that `Producer.produce_batch` expects.
-        topic: The name of the topic.
-        key_column: For an untyped topic, the column to use as the key instead of `key`.
-        atomic: Whether all rows become visible or none.
-        keep_partitions: Whether each row goes to the partition in its `partition` column, in the order of the dataset.
-            One task at a time then writes. The default is true for a dataset that Ray knows to have the columns of
-            `ray.data.read_kafka`, unless you pass `key_column`. After `map` or `map_batches`, Ray does not know that.
-        producer_config: Settings for the tasks' producers, such as `{"compression.type": "zstd"}`. For an atomic write,
-            the default of `transaction.timeout.ms` is 30 seconds. It does not limit the duration of the write.
-        ray_remote_args: Options for the write tasks, such as `label_selector`. Ray plans to accept only those that are
-            parameters of `ray.data.Dataset.write_datasink`.
-        concurrency: The maximum number of concurrent write tasks.
-        **settings: Connection settings, such as `cluster`, `bootstrap_servers` and `token`.
-
-    Returns:
-        The id of the write, and the number and the offsets of the records.
-
-    Raises:
-        ConfigError: An option of Ray Data could lose rows, such as `max_errored_blocks`, a list in `retry_exceptions`,
-            or a `checkpoint_config` for an atomic write. Or the installed Ray lacks an option in `ray_remote_args`.
-        UnknownTopicOrPartition: The topic does not exist.
-        SchemaMismatch: A column or a value does not fit the topic. If a task has detected that, the exception is also a
-            `WriteFailed`.
-        WriteFailed: The job failed. An atomic write has no visible rows. Otherwise, pass the exception's `write_id` to
-            `written_by` to find the records that were written.
-        CommitOutcomeUnknown: An atomic write may or may not have been committed.
-    """
-    plan = TransactionPlan.for_thread(topic) if atomic else None
-    options = {"ray_remote_args": ray_remote_args, "concurrency": concurrency}
-    return write_dataset(dataset, topic, key_column, plan, producer_config, options, settings, keep_partitions)
 
 
 def write_dataset(

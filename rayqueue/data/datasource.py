@@ -1,4 +1,4 @@
-"""`read_topic`, and the Ray Data datasource that implements it.
+"""The Ray Data datasource that implements `read_topic`.
 
 The driver plans a read in three steps. It asks the leaders for the sizes and batch boundaries of the range. It assigns
 the intervals to nodes that have a replica. It then splits each node's intervals into tasks of about equal size. Splits
@@ -43,6 +43,7 @@ from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
+from rayqueue.data.datasets import read_topic as read_topic  # The pickles of release 0.7 have this name.
 from rayqueue.data.ray_options import check_checkpoint_column, check_errors_are_not_skipped, take_task_options
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (
@@ -93,70 +94,20 @@ _STUB_COLUMN = "__bsp_stub"
 _journals: weakref.WeakValueDictionary[tuple[str, str], Any] = weakref.WeakValueDictionary()
 
 
-def read_topic(
+def read_dataset(
     topic: str | TopicRange,
-    start_offset: Positions = "earliest",
-    end_offset: Positions = "latest",
-    columns: Sequence[str] | None = None,
-    *,
-    value_format: ValueFormat | None = None,
-    group_id: str | None = None,
-    on_missing: OnMissing = "error",
-    isolation_level: IsolationLevel = "read_committed",
-    override_num_blocks: int | None = None,
-    concurrency: int | None = None,
-    **options: Any,
+    start_offset: Positions,
+    end_offset: Positions,
+    columns: Sequence[str] | None,
+    value_format: ValueFormat | None,
+    group_id: str | None,
+    on_missing: OnMissing,
+    isolation_level: IsolationLevel,
+    override_num_blocks: int | None,
+    concurrency: int | None,
+    options: dict[str, Any],
 ) -> ray.data.Dataset:
-    """Creates a Ray dataset from a range of a topic.
-
-    The range is resolved to offsets during this call. The dataset therefore has the same rows every time it executes,
-    and does not include records that arrive later. It also keeps its columns if the topic's schema changes.
-    `count()`, `schema()` and `size_bytes()` do not start any tasks.
-    Read tasks prefer nodes that have a replica, where they memory-map the segment files. They read the history of a
-    tiered topic directly from the object store, or through the brokers if they have no access to the store.
-
-    On a compacted topic or with `on_missing="earliest"`, an execution returns the records that remain at that time.
-    `count()` still returns the number at the time of this call.
-
-    Ray Data cannot execute datasets through Ray Client (`ray://`). There you can transform the dataset and pass it to
-    `write_topic` or to a remote task. Executing it locally raises `ConfigError`.
-
-    Args:
-        topic: The name of a topic, or a `TopicRange`.
-        start_offset: The first record to read. See `topic_range` for the accepted values.
-        end_offset: The first record not to read. See `topic_range` for the accepted values.
-        columns: The columns to return, in this order. Other columns are not decoded. The default for a typed topic is
-            `topic`, `partition`, `offset`, `timestamp` and the topic's columns. You can also select `timestamp_type`,
-            `key`, `headers`, `tombstone`, `rescued_value` and `rescued_error`. A metadata column gets a leading
-            underscore if the topic has a column with its name. The default for an untyped topic is the columns of
-            `ray.data.read_kafka`.
-        value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
-            JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
-            `key_format`, `value_schema`, `on_bad_value` and `schema_registry_url` go with it.
-        group_id: The consumer group that the position `"committed"` refers to.
-        on_missing: What to do if retention has deleted part of the range. `"error"` raises `OffsetOutOfRange`, and
-            `"earliest"` skips the deleted records and logs a warning.
-        isolation_level: With `"read_committed"`, a partition ends before its first open transaction, and aborted
-            records are skipped. `"read_uncommitted"` includes the records of open and aborted transactions.
-            With `"read_committed"`, the call waits for the open transactions that a `TopicRange` overlaps.
-        override_num_blocks: The number of read tasks. By default each task reads at least 32 MB.
-        concurrency: The maximum number of concurrent read tasks.
-        **options: Options of `ray.data.read_datasource`, such as `num_cpus` and `label_selector`, and consumer
-            settings, such as `cluster`, `token` and `allow_pickle`. Your own placement options replace the preference
-            for replica nodes.
-
-    Raises:
-        UnknownTopicOrPartition: The topic or a partition does not exist, or the `TopicRange` belongs to a deleted
-            topic.
-        SchemaMismatch: The topic does not have one of the requested columns.
-        OffsetOutOfRange: Part of the range was deleted or has not been written yet.
-        ConfigError: A position or a setting is invalid. The dataset's execution raises it if an option of Ray Data
-            could lose records, such as `max_errored_blocks`.
-        UndecodableValue: Raised by the dataset's execution if a value cannot be decoded in the `value_format`.
-        SchemaRegistryUnavailable: The schema registry does not respond. The execution can also raise this error.
-        RangeChanged: Raised by the dataset's execution if records were removed between two attempts of a read task.
-        CorruptRemoteObject: An object of a tiered topic is missing or corrupt. The execution can also raise this error.
-    """
+    """Implements `read_topic`."""
     on_missing = parse_on_missing(on_missing)
     check_no_address(topic)
     ray_session.attach_for_dataset()

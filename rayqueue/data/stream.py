@@ -37,6 +37,7 @@ from rayqueue.config.names import check_no_address
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
 from rayqueue.consumer import InternalConsumer
 from rayqueue.data.connection import check_restored_start, connect
+from rayqueue.data.datasets import read_topic
 from rayqueue.data.ray_options import check_retries
 from rayqueue.data.reader import check_selection
 from rayqueue.data.topic_range import (
@@ -174,7 +175,6 @@ def stream_topic(
         OffsetOutOfRange: Raised by the loop if unread records were deleted.
     """
     RAY.named("rayqueue.stream_topic").require()
-    from rayqueue.data.datasource import read_topic  # Ray is slow to import.
 
     parsed_trigger = Trigger.parse(trigger)
     positive_int(max_records, "max_records")

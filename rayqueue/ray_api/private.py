@@ -414,12 +414,43 @@ def call_before_own_ray_stops(function: Callable[[], None]) -> None:
     None,
     "A connection to a Ray instance that has been killed fails only after several minutes.",
     "ray._private.services:canonicalize_bootstrap_address",
+    "ray._private.services:find_gcs_addresses",
 )
 def default_address() -> str | None:
     """Returns the address to which `ray.init("auto")` connects. Raises `ConnectionError` if there is none."""
-    from ray._private.services import canonicalize_bootstrap_address
+    from ray._private.services import canonicalize_bootstrap_address, find_gcs_addresses
 
+    if hasattr(find_gcs_addresses, "cache_clear"):  # Ray remembers the instances of this machine after they have ended.
+        find_gcs_addresses.cache_clear()
     return canonicalize_bootstrap_address("auto")
+
+
+@_if_missing(
+    {},
+    "A program can join the Ray instance of another program, and then ends with that program.",
+    "ray._private.services:psutil",
+    "ray._private.utils:read_ray_address",
+)
+def instances_of_programs() -> dict[str, int]:
+    """Returns the Ray instances that `ray.init` has started on this machine, without connecting to them.
+
+    Returns:
+        The id of the process that has started each instance, by the address of the instance.
+    """
+    from ray._private.services import psutil  # type: ignore[attr-defined]
+    from ray._private.utils import read_ray_address
+
+    instances = {}
+    for process in psutil.process_iter(["name", "cmdline"]):
+        words = (process.info["cmdline"] or []) if process.info["name"] == "raylet" else []
+        options = dict(word.partition("=")[::2] for word in words)
+        address, session = options.get("--gcs-address"), Path(options.get("--session_dir", ""))
+        # `ray start` publishes the address. The name of a session ends with the id of the process that has started it.
+        if address and os.access(session, os.R_OK) and address != read_ray_address(str(session.parent)):
+            starter = session.name.rpartition("_")[2]
+            if any(session.glob(f"logs/python-core-driver-*_{starter}.log")):
+                instances[address] = int(starter)
+    return instances
 
 
 @_if_missing(

@@ -2,6 +2,9 @@
 
 The order of preference is the existing connection, `RAY_ADDRESS`, and a Ray instance on this machine.
 
+An instance that `ray.init()` has started ends with its program, and Ray then kills all of its other drivers. A
+*lasting* connection, which stays open after the call, therefore uses such an instance only if `RAY_ADDRESS` names it.
+
 Under `uv run`, a plain `ray.init` uploads the current directory, and starts every worker with `uv run` in that copy.
 The connections of this module use that *uv hook* only if the nodes may lack what the caller `Needs`.
 """
@@ -40,6 +43,8 @@ OWN_INSTANCE_FILE = "rayqueue-instance"
 
 # Ray rejects concurrent calls of `ray.init`.
 connect_lock = threading.RLock()
+# The address that was passed to `prefer_instance`.
+_host_address = ""
 
 
 class RayAuthenticationFailed(ClusterNotRunning):
@@ -57,39 +62,39 @@ class Needs(enum.Enum):
     PROJECT = enum.auto()
 
 
-def attach(shows_output: bool = False, needs: Needs = Needs.NOTHING) -> bool:
+def attach(is_lasting: bool = False, needs: Needs = Needs.NOTHING) -> bool:
     """Connects to a running Ray cluster. Returns False if this process was already connected.
 
     Args:
-        shows_output: Whether this process prints the output of its tasks and actors, as after a plain `ray.init()`.
-            Pass True if the user's program keeps the connection after the call.
+        is_lasting: Whether the user's program keeps the connection after the call. It then prints the output of its
+            tasks and actors, as after a plain `ray.init()`.
         needs: What uv must bring to the nodes if they lack it.
 
     Raises:
-        ClusterNotRunning: Ray is not running.
+        ClusterNotRunning: Ray is not running, or a lasting connection would end with another program.
         ConfigError: The cluster has another version of Python or Ray, or Ray cannot upload the uv project.
     """
     with connect_lock:
         if ray.is_initialized():
             return False
-        _attach(shows_output, uses_uv_hook=False)
-        _add_uv_hook_if_needed(needs, shows_output)
+        _attach(is_lasting, uses_uv_hook=False)
+        _add_uv_hook_if_needed(needs, is_lasting)
         return True
 
 
-def _add_uv_hook_if_needed(needs: Needs, shows_output: bool) -> None:
+def _add_uv_hook_if_needed(needs: Needs, is_lasting: bool) -> None:
     try:
         if _needs_uv_hook(needs):
-            _reconnect_with_uv_hook(shows_output)
+            _reconnect_with_uv_hook(is_lasting)
     except BaseException:
         ray.shutdown()  # Otherwise the caller's next attempt would use the connection without the hook.
         raise
 
 
-def _reconnect_with_uv_hook(shows_output: bool) -> None:
+def _reconnect_with_uv_hook(is_lasting: bool) -> None:
     ray.shutdown()
     try:
-        _attach(shows_output, uses_uv_hook=True)
+        _attach(is_lasting, uses_uv_hook=True)
     except (RuntimeError, ValueError, ray.exceptions.RuntimeEnvSetupError, ClusterNotRunning) as error:
         # Ray Client reports an environment in which its server cannot start as a failed connection.
         cause = error.__cause__ if isinstance(error, ClusterNotRunning) else error
@@ -114,7 +119,7 @@ def attach_if_running(needs: Needs) -> bool:
         ClusterNotRunning: `RAY_ADDRESS` is set, and Ray is not running there.
     """
     try:
-        attach(shows_output=True, needs=needs)
+        attach(is_lasting=True, needs=needs)
     except ClusterNotRunning as error:
         # The user has named a Ray cluster. A local instance would hide that it is down.
         if os.environ.get("RAY_ADDRESS", "local") != "local":
@@ -137,7 +142,7 @@ def attach_for_dataset() -> None:
     with connect_lock:
         if not ray.is_initialized():
             _init(uses_uv_hook=False)
-            _add_uv_hook_if_needed(Needs.PROJECT, shows_output=True)
+            _add_uv_hook_if_needed(Needs.PROJECT, is_lasting=True)
 
 
 @contextlib.contextmanager
@@ -222,6 +227,8 @@ def _init(uses_uv_hook: bool, **options: Any) -> None:
     with contextlib.ExitStack() as restore:
         if not uses_uv_hook:
             private.disable_uv_hook(restore)
+        if "logging_level" in options:  # It should hide only the messages of the connection, and no later warning.
+            restore.callback(logging.getLogger("ray").setLevel, logging.getLogger("ray").level)
         ray.init(**options)
 
 
@@ -236,12 +243,12 @@ def mark_own_instance() -> None:
         (directory / OWN_INSTANCE_FILE).touch()
 
 
-def _attach(shows_output: bool, uses_uv_hook: bool) -> None:
+def _attach(is_lasting: bool, uses_uv_hook: bool) -> None:
     address = os.environ.get("RAY_ADDRESS", "")
     try:
         if address == "local":
             raise ConnectionError("RAY_ADDRESS=local requests a new Ray instance.")
-        connect(address or "auto", shows_output, uses_uv_hook)
+        connect(address or _local_address(is_lasting), is_lasting, uses_uv_hook)
     except RuntimeError as error:
         if not str(error).startswith("Version mismatch"):  # Ray has no class for this error.
             raise
@@ -262,6 +269,34 @@ def _attach(shows_output: bool, uses_uv_hook: bool) -> None:
             "rayqueue.start(), with the same data directory as before if you have existing data. To connect without "
             "Ray, pass the bootstrap servers."
         ) from error
+
+
+def _local_address(is_lasting: bool) -> str:
+    """Returns the address for a connection to a Ray instance on this machine."""
+    programs = private.instances_of_programs()
+    if not is_lasting:
+        return _host_address if _host_address in programs else "auto"
+    if programs and (address := private.default_address()) in programs:
+        raise ClusterNotRunning(
+            f"The Ray instance on this machine belongs to process {programs[address]}. If this program joined it, Ray "
+            "would kill it when that process ends. Run 'rayqueue start' for an instance that outlives its programs, or "
+            f"set RAY_ADDRESS={address} to join this one anyway."
+        )
+    return "auto"
+
+
+def other_programs() -> dict[str, int]:
+    """Returns the `instances_of_programs` without the connected one. There are none if `RAY_ADDRESS` is set."""
+    if os.environ.get("RAY_ADDRESS"):
+        return {}
+    own_address = private.connected_address()
+    return {address: pid for address, pid in private.instances_of_programs().items() if address != own_address}
+
+
+def prefer_instance(address: str) -> None:
+    """Makes the connections that are not lasting use the instance of another program, for as long as that runs."""
+    global _host_address
+    _host_address = address
 
 
 @delays_forks  # A child would inherit half a connection.

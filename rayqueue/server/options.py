@@ -108,6 +108,7 @@ class CoordinatorOptions(ActorOptions):
         settings: The stored form of the settings at the start, which the controller adds to the log if they are new.
         loopback: Whether the cluster is only reachable from its own machine.
         peers: The addresses of the other coordinators, by id.
+        has_private_ray: Whether the Ray instance belongs to one machine, which no other one is expected to join.
     """
 
     coordinator_id: int = 0
@@ -115,6 +116,7 @@ class CoordinatorOptions(ActorOptions):
     settings: SettingsRecord
     loopback: bool = True
     peers: dict[int, Address] = field(default_factory=dict)
+    has_private_ray: bool = False
 
     @property
     def directory(self) -> Path:

@@ -297,7 +297,7 @@ def get_stage(name: str) -> Stage:
         StageNotFound: The Ray cluster has no such stage.
         ClusterNotRunning: Ray is not running.
     """
-    ray_session.attach(shows_output=True)
+    ray_session.attach(is_lasting=True)
     stage = None
     for supervisor in find_supervisors(lambda other: bool(name) and other.name == name):
         with suppress(StageNotFound):

@@ -16,13 +16,14 @@ That takes seconds, so a client first tries the location that its process or an 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import subprocess
 import sys
 import tempfile
 import threading
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.forks import delays_forks, has_inherited_ray_connection, is_ray_initialized
@@ -38,9 +39,9 @@ from rayqueue.security.scram import ScramMechanism
 LOOKUP_TIMEOUT_S = 120.0
 _LOOKUP_PROGRAM = """
 import sys
-sys.path[:] = sys.argv[3:]
+sys.path[:] = sys.argv[4:]
 from rayqueue.ray_api import lookup
-lookup.main(sys.argv[1], int(sys.argv[2]))
+getattr(lookup, sys.argv[1])(sys.argv[2], int(sys.argv[3]))
 """
 
 
@@ -55,6 +56,9 @@ class _Location(NamedTuple):
 _locations: dict[str, _Location] = {}
 # The value of RAY_ADDRESS at the time of each of those lookups.
 _ray_addresses: dict[str, str | None] = {}
+# The clusters that this process has found in a Ray instance to which it was not connected, each with the address
+# of that instance or "".
+_in_other_ray: dict[str, str] = {}
 # Clients that start at the same time share the result of one lookup.
 _lookup_lock = threading.Lock()
 
@@ -139,28 +143,46 @@ def _ask_ray(name: str) -> _Location:
 
 def _locate(name: str) -> _Location:
     RAY.named("A client without bootstrap_servers").require()
-    if not is_ray_initialized():
-        return _locate_in_subprocess(name, {})
+    if is_ray_initialized():
+        try:
+            return _locate_in_connected_ray(name)
+        except ClusterNotRunning:
+            # A stage or a dataset may have started Ray after this process had begun to use another program's cluster.
+            if name not in _in_other_ray:
+                raise
+    if address := _in_other_ray.get(name):
+        with contextlib.suppress(ClusterNotRunning):  # Its program may have started the cluster again in a new one.
+            return _Location(*ask_in_subprocess(name, address))
+    location = _Location(*ask_in_subprocess(name))
+    expect_in_other_ray(name, "")
+    return location
+
+
+def _locate_in_connected_ray(name: str) -> _Location:
     from rayqueue.ray_api import lookup, private
 
     if not has_inherited_ray_connection():
         return _Location(*lookup.locate(name))
     if address := private.connected_address():
-        return _locate_in_subprocess(name, {"RAY_ADDRESS": address})
+        return _Location(*ask_in_subprocess(name, address))
     raise ClusterNotRunning(
         f"Cannot find the cluster {name!r}, because Ray Client does not work in a forked process. Call "
         f"rayqueue.connect({name!r}) before the fork, or pass bootstrap_servers."
     )
 
 
-def _locate_in_subprocess(name: str, variables: dict[str, str]) -> _Location:
-    """Runs `ray_api.lookup`. The exit status is not used, because a server such as gunicorn may collect it first."""
+def ask_in_subprocess(name: str, ray_address: str = "", function: str = "main") -> Any:
+    """Runs a main function of `ray_api.lookup`, and returns its result. `ray_address` selects the Ray instance.
+
+    The exit status is not used, because a server such as gunicorn may collect it first.
+    """
+    variables = {"RAY_ADDRESS": ray_address} if ray_address else {}
     failure = f"The subprocess that asks Ray for the cluster {name!r} has failed"
     advice = f"Check that ray.init() works with {_interpreter()}, or pass bootstrap_servers."
     # A forked child inherits the descriptors, so a pipe might never end.
     with tempfile.TemporaryFile() as result, tempfile.TemporaryFile() as output:
         try:
-            process = _start_lookup(name, variables, result.fileno(), output.fileno())
+            process = _start_lookup(function, name, variables, result.fileno(), output.fileno())
         except OSError as error:
             raise RayQueueError(f"{failure} to start: {error}. {advice}") from error
         try:
@@ -178,13 +200,15 @@ def _locate_in_subprocess(name: str, variables: dict[str, str]) -> _Location:
             raise RayQueueError(f"{failure}. {advice} Its output ended with:\n{text[-1000:]}") from None
     if isinstance(outcome, RayQueueError):
         raise outcome
-    return _Location(*outcome)
+    return outcome
 
 
 @delays_forks  # `Popen` waits for the end of a pipe, which a forked child would keep open.
-def _start_lookup(name: str, variables: dict[str, str], result: int, output: int) -> subprocess.Popen[bytes]:
+def _start_lookup(
+    function: str, name: str, variables: dict[str, str], result: int, output: int
+) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [_interpreter(), "-c", _LOOKUP_PROGRAM, name, str(result), *map(str, sys.path)],
+        [_interpreter(), "-c", _LOOKUP_PROGRAM, function, name, str(result), *map(str, sys.path)],
         stdin=subprocess.DEVNULL,
         stdout=output,
         stderr=output,
@@ -219,6 +243,11 @@ def remember(
     return location
 
 
+def expect_in_other_ray(name: str, ray_address: str) -> None:
+    """Makes the clients ask another Ray instance of this machine if the connected one lacks a cluster."""
+    _in_other_ray[name] = ray_address
+
+
 def latest_servers(name: str, cluster_id: str) -> str:
     """Returns the bootstrap servers that this process saw last, or "". It does not call Ray and does not block."""
     location = _locations.get(name)
@@ -228,6 +257,7 @@ def latest_servers(name: str, cluster_id: str) -> str:
 def forget(name: str) -> None:
     """Removes a cluster that is shutting down from the cache."""
     _locations.pop(name, None)
+    _in_other_ray.pop(name, None)
 
 
 def _after_fork_in_child() -> None:

@@ -70,6 +70,7 @@ def test_clients_with_an_address_import_neither_the_server_nor_the_actors(shared
     ("statement", "unwanted"),
     [
         ("import rayqueue", {"ray", "pyarrow", "pandas", "numpy"}),
+        ("import rayqueue; [getattr(rayqueue, name) for name in dir(rayqueue)]", {"pandas", "ray.data"}),
         ("import rayqueue.cli.main", {"ray", "pyarrow", "pandas", "rich"}),
         ("from rayqueue import AdminClient, Consumer, Producer, testing", {"ray"}),
         ("from rayqueue import Queue", {"ray.serve"}),

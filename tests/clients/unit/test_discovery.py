@@ -48,5 +48,5 @@ def test_earlier_lookup_is_reused_only_while_its_cluster_responds(env, monkeypat
 def test_failure_of_the_subprocess_is_raised_with_its_output(monkeypatch):
     monkeypatch.setattr(discovery, "_LOOKUP_PROGRAM", "raise RuntimeError('Version mismatch')")
     with pytest.raises(errors.RayQueueError, match="Version mismatch") as raised:
-        discovery._locate_in_subprocess("found", {})
+        discovery.ask_in_subprocess("found")
     assert not raised.value.retriable

@@ -1,0 +1,163 @@
+"""rayqueue next to the user's other programs: real Jupyter kernels, and a pytest run that freezes the time.
+
+These tests start their own Ray instances. They run on the worker of the tests that use `ray_address`, because a Ray
+that one of those has started with `ray start` would be joined instead.
+"""
+
+from __future__ import annotations
+
+import ast
+import os
+import subprocess
+import sys
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from jupyter_client.manager import start_new_kernel
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+CELL_TIMEOUT_S = 150
+# Ray kills a driver this long after its instance has ended.
+RECONNECT_TIMEOUT_S = 1
+SMALL = {"num.standby.replica.actors": 0, "offsets.topic.num.partitions": 1}
+
+READ = """
+consumer = rayqueue.Consumer("trips", group_id="notebook", auto_offset_reset="earliest", cluster=NAME)
+for message in consumer:
+    seen.add(message.value)
+    if len(seen) == written:
+        print("waiting", flush=True)
+"""
+WRITE = """
+with rayqueue.Producer(cluster=NAME) as producer:
+    for partition in range(3):
+        written += 1
+        producer.produce("trips", b"%d" % written, partition=partition)
+"""
+
+
+class Notebook:
+    """A Jupyter kernel."""
+
+    def __init__(self, directory: Path, name: str) -> None:
+        environment = {**os.environ, "RAY_gcs_rpc_server_reconnect_timeout_s": str(RECONNECT_TIMEOUT_S)}
+        environment |= {name: str(directory / name) for name in ("JUPYTER_RUNTIME_DIR", "IPYTHONDIR")}
+        self.manager, self._client = start_new_kernel(CELL_TIMEOUT_S, env=environment, cwd=directory)
+        self._setup = f"import os, rayqueue; NAME, DATA = {name!r}, {str(directory / 'data')!r}"
+        self.run(self._setup)
+
+    def run(self, cell: str, interrupt_at: str = "") -> str:
+        """Runs a cell and returns its output. It interrupts the cell when that prints `interrupt_at`."""
+        output = []
+
+        def collect(message: dict[str, Any]) -> None:
+            content = message["content"]
+            output.append(content.get("text") or content.get("data", {}).get("text/plain", ""))
+            if interrupt_at and interrupt_at in output[-1]:
+                self.manager.interrupt_kernel()
+
+        reply = self._client.execute_interactive(cell, timeout=CELL_TIMEOUT_S, output_hook=collect)["content"]
+        expected = "KeyboardInterrupt" if interrupt_at else None
+        assert reply.get("ename") == expected, "\n".join([*output, *reply.get("traceback", [])])
+        return "".join(output)
+
+    def value(self, expression: str) -> Any:
+        request = {"code": "", "user_expressions": {"value": expression}, "timeout": CELL_TIMEOUT_S}
+        result = self._client.execute_interactive(**request)["content"]["user_expressions"]["value"]
+        assert result["status"] == "ok", result
+        return ast.literal_eval(result["data"]["text/plain"])
+
+    def restart(self, kill: bool) -> None:
+        self.manager.restart_kernel(now=kill)
+        self._client.wait_for_ready(CELL_TIMEOUT_S)
+        self.run(self._setup)
+
+    def close(self) -> None:
+        self._client.stop_channels()
+        self.manager.shutdown_kernel()
+
+
+@pytest.fixture
+def open_notebook(tmp_path: Path) -> Iterator[Callable[[], Notebook]]:
+    name = f"notebook-{uuid.uuid4().hex[:8]}"
+    notebooks: list[Notebook] = []
+
+    def open_one() -> Notebook:
+        notebooks.append(Notebook(tmp_path, name))
+        return notebooks[-1]
+
+    yield open_one
+    for notebook in notebooks:
+        notebook.close()
+
+
+def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Callable[[], Notebook]) -> None:
+    first, second = open_notebook(), open_notebook()
+    start = f"cluster = rayqueue.start(NAME, data_dir=DATA, config={SMALL})"
+    shown = first.run(f"{start}\ncluster")
+    assert first.value("cluster.console_url") in shown
+    first.run("import ray")
+    assert first.value("ray.cluster_resources()['object_store_memory']") > 256 << 20
+
+    # A cell with a consumer runs again after an interrupt. The traceback keeps the earlier consumer alive.
+    first.run("rayqueue.AdminClient(cluster=NAME).create_topic('trips', partitions=3)\nseen, written = set(), 0")
+    for _ in range(2):
+        first.run(WRITE)
+        first.run(READ, interrupt_at="waiting")
+        first.run(start)
+    assert first.value("len(seen)") == 6
+
+    owner = first.value("os.getpid()")
+    assert str(owner) in second.run(start)
+    second.run("import ray\nwith cluster: pass")
+    assert second.value("cluster.owner_pid, rayqueue.connect(NAME).owner_pid") == (owner, owner)
+    count = "len(list(rayqueue.Consumer('trips', stop_at='latest', cluster=NAME)))"
+    assert second.value(f"{count}, len(cluster.status().brokers), ray.is_initialized()") == (6, 1, False)
+
+    # A stage needs Ray, so the second notebook starts an instance of its own. Its clients still find the cluster.
+    second.run("rayqueue.AdminClient(cluster=NAME).create_topic('copies')")
+    second.run("stage = rayqueue.map_topic(lambda table: table, 'trips', 'copies', cluster=NAME)\nstage.stop()")
+    addresses = {notebook.value("ray.get_runtime_context().gcs_address") for notebook in (first, second)}
+    assert len(addresses) == 2 and second.value(count) == 6
+
+    survivor = second.value("os.getpid()")
+    first.restart(kill=True)
+    second.run(start)  # This takes much longer than Ray waits before it kills the drivers of an ended instance.
+    assert second.value(f"os.getpid(), cluster.owner_pid, {count}") == (survivor, None, 6)
+    assert str(survivor) in first.run(start)
+
+
+FROZEN_TEST = """
+import datetime, sys
+import freezegun
+import rayqueue
+
+def test_time_is_frozen():
+    with freezegun.freeze_time("2020-01-02"):
+        assert datetime.date.today() == datetime.date(2020, 1, 2)
+    assert "pandas" not in sys.modules and "ray.data" not in sys.modules
+
+def test_rayqueue_works_afterwards(tmp_path):
+    time = datetime.datetime(2021, 3, 4, tzinfo=datetime.UTC)
+    with rayqueue.testing.InProcessCluster(tmp_path) as cluster:
+        at = {"bootstrap_servers": cluster.bootstrap_servers}
+        rayqueue.AdminClient(**at).create_topic("times", schema={"time": datetime.datetime})
+        with rayqueue.Producer(**at) as producer:
+            producer.produce("times", {"time": time})
+        with rayqueue.Consumer("times", stop_at="latest", **at) as consumer:
+            (value,) = [message.value["time"] for message in consumer]
+    assert value == time and type(value) is datetime.datetime
+    with freezegun.freeze_time("2020-01-02"):
+        assert datetime.date.today() == datetime.date(2020, 1, 2)
+"""
+
+
+def test_pytest_run_can_freeze_the_time(tmp_path: Path) -> None:
+    (tmp_path / "test_frozen.py").write_text(FROZEN_TEST)
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_frozen.py"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
