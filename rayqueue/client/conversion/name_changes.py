@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import with_declared_types
@@ -47,7 +48,11 @@ def convert_by_name(
         if name in lost_names:
             raise outdated_names(topic, name)
     for name, old_field, new_field in old.conversion(reassigned_names, new):
-        if name in lost_names or (old_field is not None and _may_have_changed_values(rows, old_field, new_field)):
+        if name in lost_names:
+            raise outdated_names(topic, name)
+        if old_field is None or not _is_retyped(old_field, new_field):
+            continue
+        if _column_of(rows, old_field).null_count < rows.num_rows:
             raise outdated_names(topic, name)
     attributes = old.attributes_of(rows)
     if layout_converter(old, attributes, new, attributes).added_bytes(rows) > max_added_bytes:
@@ -61,6 +66,15 @@ def convert_by_name(
     return TableConverter(new, topic).convert(table, now_ms=0)  # Every row has its timestamp.
 
 
+def first_row_without_retyped_values(rows: pa.RecordBatch, old: LogSchema, new: LogSchema) -> int | None:
+    """Returns the first row that has only nulls under the names whose types have changed, or None."""
+    has_value = np.zeros(rows.num_rows, bool)
+    for _, old_field, new_field in old.conversion(reassigned_names, new):
+        if old_field is not None and _is_retyped(old_field, new_field):
+            has_value |= _column_of(rows, old_field).is_valid().to_numpy(zero_copy_only=False)
+    return None if has_value.all() else int(has_value.argmin())
+
+
 def outdated_names(topic: str, name: str | None = None) -> SchemaMismatch:
     """Returns the error for rows that cannot be converted again. `name` is the name that prevents it, if one does."""
     subject = "a name" if name is None else f"the name {name!r}"
@@ -71,8 +85,8 @@ def outdated_names(topic: str, name: str | None = None) -> SchemaMismatch:
     )
 
 
-def _may_have_changed_values(rows: pa.RecordBatch, old: SchemaField, new: SchemaField) -> bool:
-    """Returns whether the rows may have other values in the field `old` than a write to `new` would have stored.
+def _is_retyped(old: SchemaField, new: SchemaField) -> bool:
+    """Returns whether the field `old` may have other values than a write to `new` would have stored.
 
     Only equal types are certain to store the same value. For example, float64 stores the integer 5 as 5.0, which would
     become the text "5.0" instead of "5" in a JSON column.
@@ -80,7 +94,10 @@ def _may_have_changed_values(rows: pa.RecordBatch, old: SchemaField, new: Schema
     if old.dropped or new.dropped:
         return False
     old_type, new_type = (field.to_field().with_name("").with_nullable(True) for field in (old, new))
-    if old_type.equals(new_type, check_metadata=True):
-        return False
-    column_name, *_ = old.names()
-    return bool(rows.column(column_name).null_count < rows.num_rows)
+    return not old_type.equals(new_type, check_metadata=True)
+
+
+def _column_of(rows: pa.RecordBatch, field: SchemaField) -> pa.Array:
+    """Returns the column that is the field or contains it."""
+    column_name, *_ = field.names()
+    return rows.column(column_name)

@@ -56,7 +56,7 @@ import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.commands import advised
-from rayqueue.client.conversion.name_changes import convert_by_name, outdated_names
+from rayqueue.client.conversion.name_changes import convert_by_name, first_row_without_retyped_values, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
 from rayqueue.client.conversion.table_converter import TableConverter
@@ -383,6 +383,18 @@ class ProducerTopic:
         self.check_routing(old.version)
         lost_names = self._translated_names[old.version] | self._ignored_names
         return convert_by_name(rows, old, self.schema, self.name, lost_names, self.max_request_size)
+
+    def can_convert_some_record(self, batch: ProducerBatch) -> bool:
+        """Returns whether `convert_by_name` accepts a record of an outdated batch that it rejects as a whole."""
+        rows = _decode(self, _encode(self, batch.slices))
+        row = first_row_without_retyped_values(rows, self.schemas.version_of(rows), self.schema)
+        if row is None:
+            return False
+        try:
+            self.convert_by_name(rows.slice(row, 1))
+        except RayQueueError:
+            return False
+        return True
 
     def check_routing(self, version: int) -> None:
         """Raises `SchemaMismatch` if a row may have another key or partition now than in an earlier version."""

@@ -235,4 +235,5 @@ class SequenceState:
         for number, part in enumerate(parts, batch.number):
             part.number = number
             part.is_split = True
+            part.has_wrong_version = batch.has_wrong_version
         self._next_number += len(parts) - 1

@@ -785,11 +785,16 @@ def _may_have_valid_part(
     """Returns whether the leader may accept a part of a rejected batch that has an outcome of its own."""
     if exceeds_lowered_limit:
         return batch.record_count > 1
-    if not isinstance(error, InvalidRecord):
-        # An error of the schema usually applies to every record of a slice, which would then fail one at a time.
-        return len(batch.slices) > 1
     calls = sum(len(piece.rows) if type(piece.batch) is CollectedBatch else 1 for piece in batch.slices)
-    return calls > 1 and not topic.rejects_every_record(batch, error)
+    if calls == 1:
+        return False
+    if isinstance(error, InvalidRecord):
+        return not topic.rejects_every_record(batch, error)
+    if len(batch.slices) > 1:
+        return True
+    # Any other error of the schema applies to every record of a slice, which would then fail one at a time.
+    is_failed_conversion = isinstance(error, SchemaMismatch) and topic.is_outdated(batch.schema_version)
+    return is_failed_conversion and topic.can_convert_some_record(batch)
 
 
 def _sends_notices(connection: NodeConnection) -> bool:

@@ -215,6 +215,18 @@ def test_batch_of_a_new_version_waits_for_the_earlier_ones_without_sequence_numb
     assert state.next_batch(batch_of(2)).schema_version == 2
 
 
+def test_parts_of_an_outdated_batch_cannot_follow_a_later_batch() -> None:
+    outdated, later, *parts = (ProducerBatch([], 1, b"", 0, 0, 0) for _ in range(4))
+    state = SequenceState(idempotent=False, window=5)
+    state.next_batch(lambda: outdated).request = object()
+    state.next_batch(lambda: later).request = object()
+    outdated.has_wrong_version = True
+
+    state.split(outdated, parts)
+
+    assert state.overtaken_by(later) == parts
+
+
 @pytest.mark.usefixtures("no_notices")
 def test_transaction_continues_with_its_converted_batches(env: Env) -> None:
     topic = env.topic(2, schema={"id": int, **PLACE}, key_column="id")
@@ -281,6 +293,19 @@ def test_batch_fails_if_it_no_longer_has_the_written_value(env: Env, name: str) 
         assert isinstance(error, errors.SchemaMismatch) and error.field == field
     producers[0].produce(topic, {"id": 2}).result(TIMEOUT)
     assert values(env, topic, "id") == [{"id": 2}]
+
+
+@pytest.mark.usefixtures("no_notices")
+@pytest.mark.parametrize("acks", [1, "all"])
+def test_record_that_cannot_be_converted_again_fails_alone(env: Env, acks: Any) -> None:
+    topic = env.topic(schema={"id": int, "x": float})
+    producer = env.producer(acks=acks, linger_ms=20_000)
+    futures = [producer.produce(topic, {"id": n, "x": 0.5 if n in (2, 3, 7) else None}) for n in range(10)]
+    alter(env, topic, {"rename": {"x": "old"}, "add": {"x": str}})
+    assert producer.flush(TIMEOUT) == 0
+
+    assert [n for n, future in enumerate(futures) if future.exception(TIMEOUT)] == [2, 3, 7]
+    assert [row["id"] for row in values(env, topic, "id")] == [0, 1, 4, 5, 6, 8, 9]
 
 
 @pytest.mark.usefixtures("no_notices")
