@@ -664,7 +664,7 @@ class AdminClient:
         Args:
             partitions: The partitions. The default is all partitions.
             unclean: Whether to elect an out-of-sync replica for partitions that have no leader. Acknowledged records
-                that this replica lacks are permanently lost. You must name the partitions.
+                that this replica lacks are lost from the partition. You must name the partitions.
 
         Returns:
             The number of partitions whose leader changed.

@@ -336,7 +336,8 @@ class Follower:
         if not self._may_truncate(log, offset):
             self._suspect_leader(offset, leader_high_watermark)
         elif divergence.epoch == NO_EPOCH:
-            self._rewrite_log(partial(self._reset, log, offset, divergence.producers), lacking_from=offset)
+            # The leader has deleted these offsets. After a loss, it may have given them to other records first.
+            self._rewrite_log(partial(self._reset, log, offset, divergence.producers), lacking_from=log.start_offset)
         elif not 0 <= offset < log.end_offset:
             self.fetch_failed(ProtocolError(f"The leader reported a divergence at {offset}, outside of this log."))
         elif offset >= log.start_offset:
@@ -376,7 +377,7 @@ class Follower:
 
         Args:
             operation: Changes the log.
-            lacking_from: The offset from which the leader lacks the records that the operation removes, if it does.
+            lacking_from: The offset from which the leader may lack the removed records. None if it has them all.
         """
         self.stop_fetching()
         self._unified.busy = True

@@ -387,15 +387,15 @@ class LogHealth:
         self._on_change()
 
     async def quarantine_tail(self, log: Log, offset: int) -> None:
-        """Sets the records from `offset` on aside before a truncation, if the leader may have lost them in a fault.
+        """Sets the records from `offset` on aside before a truncation, if the leader may have lost them.
 
-        An unclean election does not count, because the operator has chosen to discard what its leader lacks. The caller
-        must hold the disk's lock.
+        The caller must hold the disk's lock.
 
         Raises:
             StorageError: The records could not be copied, so the log must not be truncated.
         """
-        if log.loss_epoch < self._partition.record.loss_epoch and max(offset, log.start_offset) < log.end_offset:
+        has_missed_loss = log.loss_epoch < self._partition.record.last_loss_epoch
+        if has_missed_loss and max(offset, log.start_offset) < log.end_offset:
             await self._disk.run(self._context.quarantines.add_tail, log, offset)
 
     def release_quarantines(self) -> None:

@@ -270,7 +270,9 @@ def find_lost_offset(files: FileSystem, directory: str, log: Log | None, loss_ep
 
 def _contains(log: Log, header: BatchHeader) -> bool:
     """Returns whether the log has a batch, or had it before its records were deleted."""
-    offset = max(header.last_offset, log.start_offset - 1)  # The log still knows the epoch of its last deleted record.
+    # A deleted batch was in the log if its leader has also written the first record whose epoch the log knows.
+    first_known = min((first for _, first in log.leader_epochs), default=0)
+    offset = max(header.last_offset, first_known)
     epoch = max((epoch for epoch, first in log.leader_epochs if first <= offset), default=None)
     return epoch == header.leader_epoch and header.last_offset < log.end_offset
 

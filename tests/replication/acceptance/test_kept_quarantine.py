@@ -136,3 +136,40 @@ def test_log_without_its_marker_is_compared_after_a_power_failure(start_cluster)
     env.cluster.start_replica(leader)
     env.wait_for_isr(topic, [0, 1])
     assert env.read_numbers(topic) == ALL and not quarantines(env)
+
+
+def test_healthy_replica_keeps_what_an_unclean_election_has_lost(start_cluster) -> None:
+    env = start_cluster(brokers=2, config=CONFIG)
+    topic = env.topic(config={"min.insync.replicas": 1})
+    env.fill_batches(topic, SURVIVING)
+    leader, (stale,) = env.leader(topic), env.followers(topic)
+    env.cluster.stop_replica(stale)
+    env.wait_for_isr(topic, [leader])
+    env.fill_batches(topic, RECORDS - SURVIVING, start=SURVIVING)
+    env.cluster.stop_replica(leader)
+    env.cluster.start_replica(stale)
+    wait_until(lambda: env.admin.elect_leaders([(topic, 0)], unclean=True) == 1)
+
+    env.cluster.start_replica(leader)
+    env.wait_for_isr(topic, [0, 1])
+    (report,) = wait_until(lambda: reports(env))
+    assert len(Cli(env.servers)(*advised(report)["dump"]).stdout.splitlines()) == RECORDS - SURVIVING
+
+
+def test_replica_behind_the_start_of_the_leader_keeps_what_the_leader_has_lost(start_cluster) -> None:
+    """The offsets were assigned again, so a client that deletes them has never seen the lost records."""
+    env = start_cluster(brokers=2, config=CONFIG)
+    topic = env.topic(config={"min.insync.replicas": 1})
+    env.fill_batches(topic, RECORDS)
+    leader, (follower,) = env.leader(topic), env.followers(topic)
+    env.cluster.stop_replica(follower)
+    env.wait_for_isr(topic, [leader])
+    env.cluster.power_off(leader, lost_records=RECORDS - SURVIVING)
+    env.cluster.start_replica(leader)
+    env.fill_batches(topic, RECORDS, start=100)
+    env.admin.delete_records({(topic, 0): RECORDS + 1})
+
+    env.cluster.start_replica(follower)
+    env.wait_for_isr(topic, [0, 1])
+    (report,) = wait_until(lambda: reports(env))
+    assert len(Cli(env.servers)(*advised(report)["dump"]).stdout.splitlines()) == RECORDS

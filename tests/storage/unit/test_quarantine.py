@@ -114,6 +114,17 @@ def test_deleted_records_count_as_lost_only_after_a_loss(quarantines, directory:
     assert lost_offsets(quarantines, directory, log, loss_epoch) == kept
 
 
+@pytest.mark.parametrize(("first_epoch", "kept"), [(3, []), (5, [0])])
+def test_log_that_starts_after_the_quarantine_is_compared_by_its_first_epoch(
+    quarantines: Quarantines, directory: Path, first_epoch: int, kept: list[int]
+) -> None:
+    set_aside(quarantines, directory, [(3, 20)], committed=20)
+    log = write_log(directory, [])
+    log.reset(30)
+    fill(log, 5, epoch=first_epoch)
+    assert lost_offsets(quarantines, directory, log, 5) == kept
+
+
 def test_records_that_a_salvage_has_replaced_by_a_gap_are_kept(quarantines: Quarantines, directory: Path) -> None:
     set_aside(quarantines, directory, [(3, 20)], committed=20)
     log = write_log(directory, [(3, 7)])
