@@ -119,13 +119,13 @@ def stored_logs(files: FileSystem, broker_directory: str) -> tuple[list[Partitio
     parent = os.path.join(broker_directory, "partitions")
     with storage_errors(f"Failed to list the logs in {broker_directory}"):
         markers = _list_markers(files, broker_directory)
-        others = {*(files.list_directory(parent) or [])}.difference(markers)
-        unmarked = [
-            _partition_key(match)
-            for match in map(_LOG_NAME.fullmatch, sorted(others))
-            if match and match[0] == match["log"]
-            if segment_offsets(files.list_directory(os.path.join(parent, match[0])) or [], DATA_SUFFIX)
-        ]
+        unmarked = []
+        for name in sorted(set(files.list_directory(parent) or []).difference(markers)):
+            match = _LOG_NAME.fullmatch(name)
+            if match is None or match["log"] != name:  # A quarantine or a deleted log has a suffix.
+                continue
+            if segment_offsets(files.list_directory(os.path.join(parent, name)) or [], DATA_SUFFIX):
+                unmarked.append(_partition_key(match))
     return [_partition_key(match) for match in map(_LOG_NAME.fullmatch, sorted(markers)) if match], unmarked
 
 
@@ -726,9 +726,11 @@ class ReplicaManager:
         state = self.context.metadata
         descriptions = []
         for quarantine in self.context.quarantines.all:
-            key = _key_of_quarantine(quarantine) if quarantine.is_kept else None
-            topic = None if key is None else state.topics_by_id.get(key[0])
-            if key is not None and topic is not None and self._record_in_slot(state, key) is not None:
+            key = _key_of_quarantine(quarantine)
+            if key is None or not quarantine.is_kept:
+                continue
+            topic = state.topics_by_id.get(key[0])
+            if topic is not None and self._record_in_slot(state, key) is not None:
                 descriptions.append(_describe_kept(quarantine, topic.name, key[1]))
         return descriptions
 

@@ -153,13 +153,11 @@ def _group_segments(segments: Sequence[Segment], segment_bytes: int, span_ms: fl
     for segment in segments:
         size += segment.size
         newest_ms = segment.timestamps.largest if segment.timestamps.largest >= 0 else segment.appended_ms
-        if (
-            groups
-            and size <= segment_bytes
-            and newest_ms - groups[-1][0].timestamps.first <= span_ms
-            and segment.next_offset - groups[-1][0].base_offset <= MAX_BATCH_OFFSETS
-            and segment.layout.schema_version == groups[-1][0].layout.schema_version
-        ):
+        first = groups[-1][0] if groups else segment
+        fits = size <= segment_bytes and segment.next_offset - first.base_offset <= MAX_BATCH_OFFSETS
+        expires_with_group = newest_ms - first.timestamps.first <= span_ms
+        has_same_schema = segment.layout.schema_version == first.layout.schema_version
+        if groups and fits and expires_with_group and has_same_schema:
             groups[-1].append(segment)
         else:
             groups.append([segment])

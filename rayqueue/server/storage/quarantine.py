@@ -22,7 +22,6 @@ import itertools
 import logging
 import os
 import re
-import sys
 import threading
 from collections.abc import Iterator
 from operator import attrgetter
@@ -250,22 +249,36 @@ def find_lost_offset(files: FileSystem, directory: str, log: Log | None, loss_ep
         if log is None:
             return start if has_missed_loss else None
         # A salvage keeps the epochs and the offsets of the records that it gives up, and puts gap batches there.
-        sparse = (one.base_offset for one in log.segments if one.sparse and one.next_offset > start)
-        if has_missed_loss and (first_sparse := next(sparse, sys.maxsize)) <= last.last_offset:
-            return max(start, first_sparse)
-        # Two logs with one common batch agree on all earlier ones (KIP-101).
-        first_missing = None
-        for header in itertools.chain([last], batches):
-            is_deleted = header.last_offset < log.start_offset and not has_missed_loss
-            if is_deleted or _contains(log, header):
-                break
-            first_missing = header
+        if has_missed_loss and (sparse_offset := _first_sparse_offset(log, start, last.last_offset)) is not None:
+            return sparse_offset
+        first_missing = _first_missing_batch(log, itertools.chain([last], batches), has_missed_loss)
     if first_missing is None:
         return None
     offset = max(start, first_missing.base_offset)
     is_committed = offset < checkpoint.high_watermark
     may_be_lost = has_missed_loss and not _was_replaced(log, offset, range(last.leader_epoch + 1, loss_epoch))
     return offset if is_committed or may_be_lost else None
+
+
+def _first_sparse_offset(log: Log, first: int, last: int) -> int | None:
+    """Returns the lowest offset from `first` to `last` whose segment may have gaps, or None."""
+    for segment in log.segments:
+        overlaps = segment.next_offset > first and segment.base_offset <= last
+        if segment.sparse and overlaps:
+            return max(first, segment.base_offset)
+    return None
+
+
+def _first_missing_batch(log: Log, backwards: Iterator[BatchHeader], has_missed_loss: bool) -> BatchHeader | None:
+    """Returns the oldest batch that the log lacks. Logs with a common batch agree on all earlier ones (KIP-101)."""
+    first_missing = None
+    for header in backwards:
+        # After a loss, the log may have deleted other records with the same offsets.
+        is_deleted = header.last_offset < log.start_offset and not has_missed_loss
+        if is_deleted or _contains(log, header):
+            break
+        first_missing = header
+    return first_missing
 
 
 def _contains(log: Log, header: BatchHeader) -> bool:
