@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from rayqueue.cluster import PartitionStatus
 from rayqueue.testing import wait_until
 from tests.support.cli_support import Cli, advised
 from tests.support.env import Env
@@ -22,7 +22,7 @@ def reports(env: Env) -> list[str]:
     return [text for text in env.admin.describe_health().problems if "quarantine" in text]
 
 
-def status(env: Env, topic: str) -> PartitionStatus:
+def status(env: Env, topic: str) -> Any:
     """Unlike `describe_topic`, this does not wait for a partition without a leader."""
     return next(one for one in env.admin.describe_health().topics if one.name == topic).partitions[0]
 
