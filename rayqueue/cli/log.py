@@ -7,6 +7,7 @@ import fcntl
 import itertools
 import os
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -28,7 +29,7 @@ if TYPE_CHECKING:  # These modules import Arrow, which would slow down every oth
     from rayqueue.cli.formatting import Formatter
     from rayqueue.format.batch_header import BatchHeader
     from rayqueue.record_text.printed_records import Record
-    from rayqueue.server.storage.inspection import DumpedBatch, SalvagePlan, SegmentReport
+    from rayqueue.server.storage.inspection import DumpedBatch, Problem, SalvagePlan, SegmentReport
 
 T = TypeVar("T")
 
@@ -73,17 +74,24 @@ def log_commands() -> None:
     metavar="OFFSET",
     help="Skip the records and the batches below this offset. Default: print all of them.",
 )
+@click.option("--skip-aborted", is_flag=True, help="Skip the transactions whose abort markers are in the log.")
 @click.option("--json", "as_json", is_flag=True, help="Print each record or batch as one line of JSON.")
 def dump(
-    path: Path, batches: bool, formatter: Formatter | None, count: int | None, from_offset: int, as_json: bool
+    path: Path,
+    batches: bool,
+    formatter: Formatter | None,
+    count: int | None,
+    from_offset: int,
+    skip_aborted: bool,
+    as_json: bool,
 ) -> None:
     """Print the records in the log files at PATH.
 
     The records of a typed topic have the columns of the schema version with which they are stored, which --json and
     --batches show. If the topic has a key column, a key is printed only if the value does not contain it.
 
-    The output includes the records of open and aborted transactions. --batches shows which batches are transactional,
-    and the commit and abort markers of their producers.
+    By default, the output includes the records of open and aborted transactions. --batches shows which batches are
+    transactional, and the commit and abort markers of their producers.
 
     Corrupt data is skipped and reported on standard error. The exit status is then 1.
 
@@ -107,16 +115,19 @@ def dump(
         corrupt = True
         output.info(message)
 
+    def read(log: str) -> Iterator[DumpedBatch | Problem]:
+        aborted = _aborted_batches(inspection.dump(log)) if skip_aborted else set()
+        for batch in _from_offset(inspection.dump(log), from_offset):
+            if (batch.path, batch.position) not in aborted:
+                yield batch
+
     def lines() -> Iterator[bytes]:
-        for batch in _read_logs(_find_logs(path), inspection.dump):
+        for batch in _read_logs(_find_logs(path), read):
             if isinstance(batch, inspection.Problem):
                 report(f"{batch.path}: skipped unreadable data at byte {batch.position}: {batch.message}")
                 continue
             header = batch.header
-            valid = batch.rows is not None
-            if valid and header.last_offset < from_offset:
-                continue
-            if not valid:
+            if batch.rows is None:
                 report(
                     f"{batch.path}: the batch at byte {batch.position} is corrupt ({batch.length} bytes). "
                     f"Its header has offsets {header.base_offset} to {header.last_offset}."
@@ -131,6 +142,42 @@ def dump(
     if corrupt:
         output.info("Some data is corrupt. Run 'rayqueue log verify' for details.")
         raise click.exceptions.Exit(1)
+
+
+def _from_offset(batches: Iterable[DumpedBatch | Problem], offset: int) -> Iterator[DumpedBatch | Problem]:
+    """Yield the batches of a log that end at an offset or later, and the damage that may hide such batches."""
+    from rayqueue.server.storage.inspection import Problem
+
+    # The offsets in a corrupt header prove nothing, so the next intact batch decides.
+    damage: list[DumpedBatch | Problem] = []
+    for batch in batches:
+        if isinstance(batch, Problem) or batch.rows is None:
+            damage.append(batch)
+            continue
+        if not 0 < batch.header.base_offset <= offset:
+            yield from damage
+        damage.clear()
+        if batch.header.last_offset >= offset:
+            yield batch
+    yield from damage
+
+
+def _aborted_batches(batches: Iterable[DumpedBatch | Problem]) -> set[tuple[str, int]]:
+    """Return the file and the position of each batch in a log whose transaction ends with an abort marker."""
+    from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
+    from rayqueue.server.storage.inspection import Problem
+
+    aborted: set[tuple[str, int]] = set()
+    open_transactions: dict[int, list[tuple[str, int]]] = defaultdict(list)
+    for batch in batches:
+        if isinstance(batch, Problem) or batch.rows is None:
+            open_transactions.clear()  # The damage may hide their commit markers.
+        elif batch.header.attributes & TRANSACTIONAL:
+            open_transactions[batch.header.producer_id].append((batch.path, batch.position))
+            if batch.header.attributes & CONTROL_BATCH:
+                ended = open_transactions.pop(batch.header.producer_id)
+                aborted.update(ended if batch.header.attributes & ABORT_MARKER else ())
+    return aborted
 
 
 def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:

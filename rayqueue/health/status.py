@@ -805,8 +805,10 @@ class ClusterStatus:
 
 def abbreviate(partition_lines: list[str]) -> list[str]:
     """Keeps the first few lines, and replaces the others with their number."""
+    if len(partition_lines) <= MAX_LISTED + 1:
+        return partition_lines
     omitted = len(partition_lines) - MAX_LISTED
-    return partition_lines[:MAX_LISTED] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
+    return [*partition_lines[:MAX_LISTED], f"The same applies to {omitted} more partitions."]
 
 
 def _process_state(process: ProcessStatus) -> str:

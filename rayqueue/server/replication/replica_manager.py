@@ -908,12 +908,16 @@ def _key_of_quarantine(quarantine: Quarantine) -> PartitionKey | None:
 
 
 def _describe_kept(quarantine: Quarantine, topic: str, partition: int) -> str:
-    dump = advised("log dump", quarantine.path, from_offset=quarantine.lost_offset, json=True)
+    dump = advised("log dump", quarantine.path, from_offset=quarantine.lost_offset, skip_aborted=True, json=True)
     produce = advised("topic produce", topic, input_format="json")
+    append = (
+        "The partition can still have some of them, or newer values for their keys, and other brokers can have kept "
+        f"the same ones. Select those that you need, and pass them to {produce}. "
+    )
     return (
         f"{topic}-{partition}: The partition may have lost acknowledged records. The broker has kept its copy of them, "
         f"which starts at offset {quarantine.lost_offset}. To print them, run {dump} on the broker's node. "
-        + ("" if topic in INTERNAL_TOPICS else f"To append them to the topic again, pipe the output to {produce}. ")
+        + ("" if topic in INTERNAL_TOPICS else append)
         + f"Then remove the directory {quarantine.path}, which ends this report."
     )
 

@@ -62,7 +62,7 @@ def test_operator_saves_the_records_as_the_status_advises(start_cluster) -> None
 
     cli = Cli(env.servers)
     commands = advised(report)
-    dumped = cli(*commands["dump"], status=1)  # The command also reports the corrupt batch.
+    dumped = cli(*commands["dump"])  # The corrupt batch is below the offset, so it is not reported.
     cli(*commands["produce"], input=dumped.stdout)
     assert env.read_numbers(topic) == ALL
     (quarantine,) = quarantines(env)

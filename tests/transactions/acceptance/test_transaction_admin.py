@@ -168,6 +168,8 @@ def test_log_commands_show_markers(env, topic):
     markers = {batch["base_offset"]: batch["marker"] for batch in batches if batch["marker"]}
     assert markers == {2: "commit", 5: "abort", 7: "commit", 9: "abort"}
     assert cli.lines("log", "dump", path, "-f", r"%v\n") == ["a", "b", "x", "y", "c", "z"]
+    assert cli.lines("log", "dump", path, "-f", r"%v\n", "--skip-aborted") == ["a", "b", "c"]
+    assert cli.lines("log", "dump", path, "-f", r"%v\n", "--from-offset", 4) == ["y", "c", "z"]
     assert cli.json("log", "verify", path)["records"] == 6
 
 
