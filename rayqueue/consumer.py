@@ -150,8 +150,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
 
     The consumer returns the records of each partition in offset order. Without a `group.id`, it reads all partitions of
     its topics. With a `group.id`, it shares the partitions with the other members of the group and resumes from the
-    group's committed offsets (KIP-848). A background thread sends the heartbeats, so a slow consumer is not removed
-    from its group.
+    group's committed offsets (KIP-848). A background thread sends the heartbeats, so a slow consumer keeps the
+    partitions that no other member is waiting for.
 
     Only one thread at a time may read records. `commit`, `store_offsets`, `wakeup` and `close` are safe in any thread,
     in callbacks and in signal handlers. Use the consumer in a `with` block or call `close`.
@@ -236,8 +236,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
             topics: A topic name, a regular expression that starts with `^`, or a list of these.
             on_assign: Called when partitions are added. It may call `seek` or `commit` to choose the start offsets.
             on_revoke: Called before partitions are removed. An offset that it commits for them is final.
-            on_lost: Called when partitions were removed without notice, because the session expired or the topic was
-                deleted. It cannot commit offsets for them. The default is `on_revoke`.
+            on_lost: Called when partitions were removed without notice, because the session expired, the consumer did
+                not poll in time, or the topic was deleted. It cannot commit for them. The default is `on_revoke`.
 
         Raises:
             UnknownTopicOrPartition: A named topic does not exist, and the consumer has `stop_at` or no group. A regular
@@ -250,6 +250,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         if not self._core.is_member:
             self.unsubscribe()
         self._callbacks = callbacks
+        self._core.has_callbacks = any(callbacks.values())
         self._driver.run(self._core.subscribe(subscription, missing_topics))
 
     def unsubscribe(self) -> None:
@@ -506,6 +507,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
             self._reading_thread = thread
             if membership is not None:
                 membership.polling = membership.polled = True
+                membership.thread = thread
+                membership.newer_members = ()
             wait = not (collector.ready or bounded)
             interrupted = False
             nested = self._callback_thread == thread

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import math
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
@@ -89,11 +90,11 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     ) -> None:
         names, given = split_arguments(topics, settings)
         self._stop_at = parse_stop_at(stop_at, allow_offsets=False)
-        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at)
         self._config = ConsumerConfig.parse({"mapped_reads": False} | ConsumerConfig.normalize(given))
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
         self._recipient = None if self._config.group_id is None else Recipient()
+        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at, recipient=self._recipient)
         self._running_callbacks: list[asyncio.Future[None]] = []  # Each future completes when its callback has ended.
         self._closed: asyncio.Future[None] | None = None
         self._driver = driver = AsyncioDriver(self._config)
@@ -129,6 +130,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if not self._core.is_member:
             await self.unsubscribe()
         self._callbacks = callbacks
+        self._core.has_callbacks = any(callbacks.values())
         await self._driver.run(self._core.subscribe(subscription, missing_topics))
 
     async def unsubscribe(self) -> None:
@@ -242,6 +244,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
             self._reading_task = task
             if membership is not None:
                 membership.polling = membership.polled = True
+                membership.thread = threading.get_ident()
+                membership.newer_members = ()
             if core.deferred_subscription and not await driver.run(core.start_deferred_subscription(timeout)):
                 return None
             while not core.closing:

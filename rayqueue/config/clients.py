@@ -677,14 +677,16 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
     max_poll_interval_ms: int = setting(
         300_000,
         milliseconds(1, INT32_MAX),
-        "Time between polls after which `max.poll.interval.action` applies, in milliseconds. `rayqueue status` reports "
-        "a member that has not polled, or whose transactions have all failed, for this long.",
+        "Time between polls after which a member leaves its group if another member is waiting for one of its "
+        "partitions, in milliseconds. Otherwise `max.poll.interval.action` applies. `rayqueue status` reports a member "
+        "that has not polled, or whose transactions have all failed, for this long.",
     )
     max_poll_interval_action: str = setting(
         "warn",
         one_of("warn", "leave"),
-        "What happens when `max.poll.interval.ms` is exceeded. `warn` logs a warning and keeps the partitions. "
-        "`leave` leaves the group until the next poll, as Kafka does.",
+        "What happens when `max.poll.interval.ms` is exceeded. `warn` logs a warning, and keeps the partitions until "
+        "another member is waiting for one of them. `leave` always leaves the group until the next poll, as Kafka "
+        "does.",
     )
     partition_assignment: str = setting(
         "uniform",

@@ -590,7 +590,7 @@ class RangeConsumer(InternalConsumer):
     """Returns consecutive ranges of one topic, and commits each range after it has been processed.
 
     The consumer follows the high watermarks of its partitions, but fetches no records. While the application processes
-    a range, the consumer keeps its partitions, however long that takes.
+    a range, the consumer keeps its partitions. It leaves the group only if it blocks another member for too long.
 
     Args:
         topic: The name of the topic.

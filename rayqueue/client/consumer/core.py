@@ -3,9 +3,10 @@
 `rayqueue.Consumer` and `rayqueue.aio.Consumer` add only the waiting and the user's callbacks. The coroutines in this
 module run on the scheduler. The docstring of each other method states where it may run.
 
-The assignment changes only while the application is inside a call such as `poll`, so that it never loses a partition
-whose records it is still processing. The caller takes each change from `next_rebalance`, runs the user's callback, and
-then calls `finish_rebalance`. None of these steps waits for the network, so `poll` keeps to its timeout:
+The assignment changes while the application is inside a call such as `poll`, so that it never loses a partition whose
+records it is still processing. Only `hand_over` removes partitions between two polls. The caller takes every other
+change from `next_rebalance`, runs the user's callback, and then calls `finish_rebalance`. None of these steps waits for
+the network, so `poll` keeps to its timeout:
 
     assigned  the partitions are added, the callback runs, and their committed offsets are fetched
     revoked   the partitions stop, the callback runs, the offsets are committed, and the group is informed
@@ -18,7 +19,7 @@ import logging
 import math
 import sys
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
@@ -43,6 +44,7 @@ from rayqueue.client.arguments import (
 from rayqueue.client.consumer.commits import CommitManager
 from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.consumer.fetcher import Fetcher
+from rayqueue.client.consumer.hand_over import PartitionProgress
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.consumer.message import Message, topic_id_of
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
@@ -128,6 +130,7 @@ class ConsumerCore:
     Attributes:
         needs_attention: Whether a poll must call `next_rebalance` before it takes records.
         closing: Whether `close` was called. No poll returns records after that.
+        has_callbacks: Whether the subscription has a rebalance callback. The caller sets it.
         undelivered: The first offsets of a result that did not reach the application, until they have been restored.
         deferred_subscription: A subscription from the constructor of an asyncio consumer, which cannot wait for it.
     """
@@ -169,18 +172,21 @@ class ConsumerCore:
         self.membership: GroupMembership | None = None
         self._commits: CommitManager | None = None
         if config.group_id is not None:
+            reader = None if options.is_supervised else self  # A stage's supervisor ends a worker that is stuck.
             self.membership = GroupMembership(
-                metadata, config, self._request_attention, self._describe_lag, options.is_supervised
+                metadata, config, self._request_attention, self._describe_lag, options.is_supervised, reader
             )
             self._commits = CommitManager(metadata, self.membership)
 
         self.needs_attention = True
         self.closing = False
+        self.has_callbacks = False
         self.undelivered: dict[TopicPartitionState, int] = {}
         self.deferred_subscription: Subscription | None = None
         self.block_has_failed = False  # Whether the consumer's `with` block has ended with an exception.
         self._subscribing: Future[None] | None = None
         self._notify = notify
+        self._recipient = options.recipient
         self._columns = options.columns
         # This is not `auto.offset.reset`, because a position beyond the end must not go back to the beginning.
         starts_at_beginning = options.is_bounded and not config.has_reset_policy
@@ -566,6 +572,33 @@ class ConsumerCore:
         # In the meantime, the member may have lost a partition and acquired it again.
         in_use = {state.group_partition for state in self.subscriptions.assignment.values()}
         membership.release({state.group_partition for state in states} - in_use)
+
+    # The methods of `PartitionReader`, which the membership calls between two polls
+
+    def is_task_running(self) -> bool:
+        """Returns whether the asyncio task that polls the consumer is still running. Any thread may call it."""
+        return self._recipient is not None and not self._recipient.has_reader_ended()
+
+    def progress_of(self, partitions: Mapping[GroupPartition, str]) -> dict[GroupPartition, PartitionProgress]:
+        """Returns the progress in those partitions that the consumer still reads."""
+        progress = {}
+        for state in [] if self.closing else self._states_of(partitions):
+            # This comes first, because it withdraws the messages that a loop could take without a poll.
+            processed = self.subscriptions.processed_offset(state)
+            has_returned = state.first_read is not None
+            progress[state.group_partition] = PartitionProgress(state.position, processed, state.committed, has_returned)
+        return progress
+
+    def hand_over(self, partitions: Collection[GroupPartition]) -> None:
+        """Gives up revoked partitions without a poll."""
+        self._release([state for state in self.subscriptions.assignment.values() if state.group_partition in partitions])
+
+    async def commit_processed(self) -> None:
+        """Makes an automatic commit without the latest result, and waits for all pending commits."""
+        if not self.closing:
+            states = [state for state in self.subscriptions.assignment.values() if not state.revoking]
+            self._auto_commit(states, final=False)
+        await self._flush_commits()
 
     # Polling
 
@@ -1096,14 +1129,11 @@ class ConsumerCore:
         refreshed_at = self.scheduler.now()
         while True:
             await self.scheduler.sleep(self.config.auto_commit_interval_ms / 1000)
-            states = [state for state in self.subscriptions.assignment.values() if not state.revoking]
             if self.scheduler.now() - refreshed_at >= COMMIT_REFRESH_S:
                 refreshed_at = self.scheduler.now()
-                for state in states:
+                for state in self.subscriptions.assignment.values():
                     state.committed = None
-            if not self.closing:
-                self._auto_commit(states, final=False)
-            await self._flush_commits()
+            await self.commit_processed()
 
     def _auto_commit(self, states: list[TopicPartitionState], final: bool) -> None:
         """Commits the offsets that have changed, if `enable.auto.commit` is set.

@@ -6,13 +6,13 @@ only on the scheduler.
 The member goes through these states:
 
     from          to            cause
-    unsubscribed  joining       `subscribe`, or the first poll after max.poll.interval.ms was exceeded
+    unsubscribed  joining       `subscribe`, or the first poll after the member has left because it did not poll
     joining       stable        the coordinator responds
     stable        joining       the member is fenced or its session expires, and its partitions are lost
     joining       fatal         a permanent error
     stable        fatal         a permanent error
     fatal         unsubscribed  `leave`
-    joining       leaving       `leave`, or max.poll.interval.ms is exceeded
+    joining       leaving       `leave`, or the member does not poll
     stable        leaving       the same
     leaving       unsubscribed  the coordinator responds, or the time for leaving runs out
 
@@ -27,6 +27,15 @@ A heartbeat carries the epoch of the latest assignment, so the coordinator treat
 that assignment. `acquire` therefore checks and takes a partition in one step. If the consumer checked first and took
 the partition later, the coordinator could revoke it in between, see that it is not owned, and assign it to a second
 member.
+
+A member that does not poll keeps the partitions that no other member is waiting for. For the others, the first of these
+rules that applies decides:
+
+1. The member has a *successor*, which is a member that was created after its last poll and that the same thread polls.
+   This happens when a notebook cell runs again. The member leaves once the successor has waited for a few seconds. It
+   must poll to rejoin, so it leaves at most once for each new consumer, and consumers that take turns become stable.
+2. There is no callback, and `can_hand_over` accepts a revoked partition. The member releases that partition.
+3. The last poll was more than `max.poll.interval.ms` ago. The member leaves.
 """
 
 from __future__ import annotations
@@ -37,12 +46,14 @@ import logging
 import math
 import os
 import socket
+import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from typing import Any
 
 from rayqueue._internal.validation import validate
+from rayqueue.client.consumer.hand_over import PartitionReader, can_hand_over
 from rayqueue.client.consumer.progress import MemberProgress
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorConnection, coordinator_endpoint
@@ -96,6 +107,7 @@ Partitions = dict[GroupPartition, str]  # The topic name of each partition.
 
 LEAVE_TIMEOUT_S = 3.0
 MONITOR_INTERVAL_S = 1.0
+SUCCESSOR_WAIT_S = 3.0
 # A member logs the reason if it has had no coordinator, or has waited for partitions, for this long.
 WARNING_DELAY_S = 5.0
 EXPLANATION_INTERVAL_S = 10.0
@@ -104,7 +116,7 @@ MIN_WAIT_S = 0.001
 MAX_LISTED_ITEMS = 5
 
 # The members that this process has created, by its pid and their ids. A forked child inherits those of its parent.
-_local_members: weakref.WeakValueDictionary[tuple[int, str], object] = weakref.WeakValueDictionary()
+_local_members: weakref.WeakValueDictionary[tuple[int, str], GroupMembership] = weakref.WeakValueDictionary()
 
 FATAL_ERRORS = (
     ClusterRolledBack,
@@ -149,6 +161,7 @@ class GroupMembership:
             `is_settled` may have changed. It must only set a flag and wake the consumer.
         describe_lag: Returns a phrase about the consumer's lag, for the warning about `max.poll.interval.ms`.
         is_supervised: See `ConsumerOptions`.
+        reader: The consumer. Without it, the member never gives up a partition because another member is waiting.
 
     Attributes:
         member_id: The id that this consumer has generated for itself (KIP-1082).
@@ -161,6 +174,8 @@ class GroupMembership:
         error: The permanent error with which the group has rejected the member. `leave` clears it.
         polled: The consumer sets this to True in every call that reads records. Any thread may set it.
         polling: The consumer keeps this True while such a call waits for records. Any thread may set it.
+        thread: The consumer sets this to the calling thread in every such call. It starts as the creating thread.
+        newer_members: The members of the group that this process has created since the last such call, which clears it.
         rebalances: The number of times that the coordinator has changed the assignment.
         progress: Decides whether the heartbeats report a problem, and how long the session is.
     """
@@ -172,12 +187,12 @@ class GroupMembership:
         on_change: Callable[[], object],
         describe_lag: Callable[[], str] = str,
         is_supervised: bool = False,
+        reader: PartitionReader | None = None,
     ) -> None:
         assert config.group_id is not None
         self._is_supervised = is_supervised
         self.group_id = config.group_id
         self.member_id = new_member_id()
-        _local_members[os.getpid(), self.member_id] = self
         self.coordinator = CoordinatorConnection(metadata, config.group_id)
         self.state = MemberState.UNSUBSCRIBED
         self.epoch = JOIN_EPOCH
@@ -188,6 +203,8 @@ class GroupMembership:
         self.error: RayQueueError | None = None
         self.polled = False
         self.polling = False
+        self.thread: Hashable = threading.get_ident()
+        self.newer_members: tuple[weakref.ref[GroupMembership], ...] = ()
         self.rebalances = 0
         self.progress = MemberProgress(config)
 
@@ -198,6 +215,7 @@ class GroupMembership:
         self._config = config
         self._on_change = on_change
         self._describe_lag = describe_lag
+        self._reader = reader
         self._subscriptions: dict[str, SubscribedExpression] = {}
         self._assignment: Partitions = {}
 
@@ -215,12 +233,20 @@ class GroupMembership:
         self._timer: Timer | None = None  # Ends the session while stable, and ends the attempt to leave while leaving.
         self._may_be_registered = False  # Whether leaving requires a request to the coordinator.
         self._left: Future[None] = Future()
-        self._poll_interval_exceeded = False  # Whether the member stays out of the group until the next poll.
+        self._awaits_poll = False  # Whether the member stays out of the group until the next poll.
+        self._is_active = False  # Whether the consumer has polled in the latest interval of the monitor.
+        self._successor_wait_s = 0.0  # The time for which a successor has polled while it was waiting for this member.
+        self._giving_way: ScheduledTask[None] | None = None
 
         self._monitors: list[ScheduledTask[None]] = []
         self._settled_check: ScheduledTask[None] | None = None
         self._settled_epoch = -1
         self._wait_reason = ""
+
+        for reference in _local_members.valuerefs():  # Unlike an iteration, this is safe while other threads add some.
+            if (older := reference()) is not None and older.group_id == self.group_id:
+                older.newer_members += (weakref.ref(self),)
+        _local_members[os.getpid(), self.member_id] = self
 
     # The subscription
 
@@ -279,7 +305,7 @@ class GroupMembership:
         Release the partitions first, because any that are still owned are lost. A static member keeps its assignment
         until its session expires. If this operation is cancelled, the member continues to leave in the background.
         """
-        self.subscribed = self._poll_interval_exceeded = False
+        self.subscribed = self._awaits_poll = False
         self.topics = frozenset()
         self._subscriptions = {}
         self._wait_reason = ""
@@ -307,10 +333,10 @@ class GroupMembership:
         return JOIN_EPOCH if self.lost else epoch
 
     def take_lost(self) -> Partitions:
-        """Returns and clears the lost partitions. Rejoins the group if `max.poll.interval.ms` was exceeded."""
+        """Returns and clears the lost partitions. Rejoins the group if the member has left it until the next poll."""
         lost, self.lost = self.lost, {}
-        if self._poll_interval_exceeded:
-            self._poll_interval_exceeded = False
+        if self._awaits_poll:
+            self._awaits_poll = False
             self._join_if_wanted()
         return lost
 
@@ -375,16 +401,23 @@ class GroupMembership:
         else:
             member = _find_member(group, self.member_id)
             is_current = member and member.member_epoch == epoch and set(member.topics) == topics == self.topics
-            if member and is_current and group.state != "Assigning" and not _awaited_partitions(member):
+            if member and is_current and group.state != "Assigning" and not self._expects_partitions(member, group):
                 self._settled_epoch = epoch
         if self._settled_epoch != epoch and self.epoch == epoch:
             await self._scheduler.sleep(SETTLED_CHECK_INTERVAL_S)
         self._on_change()
 
+    def _expects_partitions(self, member: MemberDescription, group: DescribeGroupResponse) -> bool:
+        """Returns whether this member has yet to receive its target, or is the standby of a member that it replaces."""
+        if member.target:
+            return bool(_awaited_partitions(member))
+        owners = (_local_members.get((os.getpid(), other.member_id)) for other in group.members if other.assigned)
+        return any(owner is not None and self in owner._successors() for owner in owners)
+
     # State transitions
 
     def _join_if_wanted(self) -> None:
-        if self.state is MemberState.UNSUBSCRIBED and self.subscribed and not self._poll_interval_exceeded:
+        if self.state is MemberState.UNSUBSCRIBED and self.subscribed and not self._awaits_poll:
             self.state = MemberState.JOINING
             self._heartbeat_task = self._scheduler.spawn(self._stay_connected(0.0))
 
@@ -586,6 +619,77 @@ class GroupMembership:
                 self._heartbeat_now()
             self._on_change()
 
+    # A member that does not poll
+
+    def _unblock_group(self, reader: PartitionReader, elapsed: float) -> None:
+        """Applies the three rules of the module docstring. `elapsed` is the time since the previous call."""
+        successors = self._successors()
+        waiting = [successor for successor in successors if self._blocks(successor)]
+        if not waiting:
+            self._successor_wait_s = 0.0
+        elif any(successor._is_active for successor in waiting):
+            # While the thread polls neither member, it may still be processing the records of this one.
+            self._successor_wait_s += elapsed
+        if self._is_active or (self._giving_way is not None and not self._giving_way.done):
+            return
+        revoked = reader.progress_of(self.to_release())
+        # A successor needs all partitions. It would stop waiting if it received only the revoked ones.
+        may_hand_over = not (successors or reader.has_callbacks)
+        finished = {key for key, progress in revoked.items() if may_hand_over and can_hand_over(progress, self._config)}
+        if finished:
+            reader.hand_over(finished)
+        is_blocking = self.progress.is_overdue and len(finished) < len(revoked)
+        if is_blocking or self._is_replaced():
+            self._giving_way = self._scheduler.spawn(self._give_way(reader))
+
+    def _successors(self) -> list[GroupMembership]:
+        """Returns the newer members that have replaced this one in its thread. Any thread may call this method."""
+        if self._reader is None or self.polling or self._reader.is_task_running():
+            return []
+        newer = (reference() for reference in self.newer_members)
+        in_thread = (member for member in newer if member is not None and member.thread == self.thread)
+        return [member for member in in_thread if self._shares_topics_with(member)]
+
+    def _shares_topics_with(self, other: GroupMembership) -> bool:
+        is_member = other.state in (MemberState.JOINING, MemberState.STABLE) and not other._scheduler.stopped
+        return is_member and other._network.cluster_id == self._network.cluster_id and bool(other.topics & self.topics)
+
+    def _blocks(self, successor: GroupMembership) -> bool:
+        """Returns whether a successor lacks partitions because of this member."""
+        is_standby = successor.state is MemberState.STABLE and not successor._assignment
+        # A cell that was interrupted before its partitions arrived never acquires them, so none would be revoked.
+        return (is_standby and bool(self.owned)) or bool(self.to_release() or self.to_acquire())
+
+    def _is_replaced(self) -> bool:
+        return self._successor_wait_s >= SUCCESSOR_WAIT_S and bool(self._successors())
+
+    async def _give_way(self, reader: PartitionReader) -> None:
+        """Commits the processed records and leaves the group, unless the consumer polls in the meantime."""
+        if not self._is_replaced() and not await self._is_awaited():
+            return
+        await reader.commit_processed()
+        if self.polled or self.polling or self.state is not MemberState.STABLE:
+            return
+        if self._is_replaced():
+            reason = "its thread now polls a newer consumer, as when a notebook cell runs again"
+        elif self.progress.is_overdue:
+            reason = "it has exceeded max.poll.interval.ms, and another member is waiting for its partitions"
+        else:
+            return
+        log.warning("Member %s leaves group %r until its next poll, because %s.", self.member_id, self.group_id, reason)
+        self._leave_until_next_poll()
+
+    async def _is_awaited(self) -> bool:
+        """Returns whether another member needs a revoked partition. None does if its topic was deleted, for example."""
+        try:
+            group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
+        except RayQueueError as error:  # The heartbeats receive the same error and handle it.
+            log.debug("Failed to describe group %r: %s", self.group_id, error)
+            return False
+        member = _find_member(group, self.member_id)
+        revoking = set(assigned_partitions(member.revoking)) if member else set()
+        return any(revoking & _awaited_partitions(other) for other in group.members)
+
     # Monitoring
 
     async def _monitor(self) -> None:
@@ -604,7 +708,8 @@ class GroupMembership:
             if self.progress.session_timeout_ms != self._session_timeout_ms:
                 self._must_send_subscription = True
                 self._heartbeat_now()
-            if self.polled or self.polling:
+            self._is_active = self.polled or self.polling
+            if self._is_active:
                 self.progress.is_overdue = False
                 self.polled = self.polling  # A call that is still waiting counts in the next check too.
                 polled_at = now
@@ -612,6 +717,8 @@ class GroupMembership:
                 self.progress.is_overdue = True
                 self._on_poll_interval_exceeded(now - polled_at)
                 polled_at = math.inf
+            if self._reader is not None:
+                self._unblock_group(self._reader, interval)
             if self._connection_error() is None:
                 connected_at = now
             elif now - connected_at >= WARNING_DELAY_S:
@@ -627,12 +734,15 @@ class GroupMembership:
             "A member of group %r has not polled for %.0f s (max.poll.interval.ms). %s%s.",
             self.group_id,
             elapsed,
-            "It leaves the group until the next poll" if leaves else "It keeps its partitions",
+            "It leaves the group until the next poll" if leaves else "It keeps its partitions for now",
             f" ({lag})" if lag else "",
         )
         if leaves:
-            self._poll_interval_exceeded = True
-            self._start_leaving()
+            self._leave_until_next_poll()
+
+    def _leave_until_next_poll(self) -> None:
+        self._awaits_poll = True
+        self._start_leaving()
 
     async def _explain_waiting(self) -> None:
         """Logs the reason when the member owns nothing for a while, or keeps waiting for `is_settled`."""
@@ -700,8 +810,7 @@ def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
         total = sum(len(topic.partitions) for other in group.members for topic in other.target)
         if not total:
             return "no subscribed topic exists"
-        advice = _advise_on_local_owner(other for other in group.members if other.target)
-        return f"{len(group.members)} members share {total} partitions, so it is a standby{advice}"
+        return f"{len(group.members)} members share {total} partitions, so it is a standby"
     awaited = _awaited_partitions(member)
     owners = [
         f"{topic}-{number} from member {other.member_id} ({other.client_id} on {other.host})"
@@ -710,19 +819,4 @@ def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
         if (topic, number) in awaited
     ]
     more = f" and {len(owners) - MAX_LISTED_ITEMS} more" if len(owners) > MAX_LISTED_ITEMS else ""
-    advice = _advise_on_local_owner(
-        other for other in group.members if awaited.intersection(assigned_partitions(other.revoking))
-    )
-    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}{advice}" if owners else ""
-
-
-def _advise_on_local_owner(owners: Iterable[MemberDescription]) -> str:
-    """Returns the text that follows the reason for a wait if one of the owners is in this process, or ""."""
-    for owner in owners:
-        if (os.getpid(), owner.member_id) in _local_members:
-            return (
-                f". Member {owner.member_id} is another consumer in this process, for example from an interrupted "
-                "notebook cell. Call its close(). If no variable refers to it, restart the kernel or the process. "
-                "Create each consumer in a `with` block, which also closes it after an interrupt."
-            )
-    return ""
+    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}" if owners else ""

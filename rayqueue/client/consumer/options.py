@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from rayqueue.client.consumer.recipient import Recipient
 from rayqueue.client.conversion.tables import TopicLayout
 
 
 @dataclass(frozen=True)
 class ConsumerOptions:
-    """The internal arguments of a `ConsumerCore`. The public consumers set only the last three.
+    """The internal arguments of a `ConsumerCore`. The public consumers set only the last four.
 
     Attributes:
         create_layout: Returns the columns of a topic. It receives the `TopicInfo`, and `schema_version` or
@@ -24,6 +25,7 @@ class ConsumerOptions:
         columns: The only columns that the consumer can return, or None for all.
         is_bounded: Whether the consumer was created with `stop_at`. It then starts at the beginning by default.
         waits_for_topics: Whether a group member may subscribe to a missing topic.
+        recipient: Follows the task that reads from an asyncio consumer with a group.
     """
 
     create_layout: Callable[..., TopicLayout] | None = None
@@ -35,6 +37,7 @@ class ConsumerOptions:
     columns: tuple[str, ...] | None = None
     is_bounded: bool = False
     waits_for_topics: bool = False
+    recipient: Recipient | None = None
 
 
 DEFAULT_OPTIONS = ConsumerOptions()

@@ -27,6 +27,7 @@ class Recipient:
         self.caller: asyncio.Task[Any] | None = None
         self.is_processing = False
         self._task: weakref.ref[asyncio.Task[Any]] | None = None
+        self._reader: weakref.ref[asyncio.Task[Any]] | None = None  # The task that has asked for records last.
         self._cancel_requests = 0
         self._has_failed = False
 
@@ -46,9 +47,15 @@ class Recipient:
         """Returns the task that asks for records. If it has received the latest ones, it has finished them."""
         reader = self.caller or asyncio.current_task()
         self.caller = None
+        self._reader = None if reader is None else weakref.ref(reader)
         if self._task is not None and reader is self._task():
             self.is_processing = False
         return reader
+
+    def has_reader_ended(self) -> bool:
+        """Returns whether a task has asked for records, and the last one to do so has ended."""
+        reader = self._reader
+        return reader is not None and ((task := reader()) is None or task.done())
 
     def has_failed(self) -> bool:
         """Returns whether the task was cancelled or has raised an exception while it was processing the records."""

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from rayqueue.client.consumer.hand_over import PartitionReader
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import (
     AssignedTopic,
@@ -37,7 +38,7 @@ class ScriptedClient(GroupClient):
         changes: The number of calls of `on_change`.
     """
 
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, reader: PartitionReader | None = None, **settings: Any) -> None:
         self.now = 0.0
         self.address: Any = GroupCoordinatorAddress(0, 1, "host", 1, "first", 1)
         self.lookups: list[int] = []
@@ -46,7 +47,7 @@ class ScriptedClient(GroupClient):
         self.requests: deque[tuple[Any, Callable[[Any], None]]] = deque()
         self.changes = 0
         settings = {"group_id": "g", "session_timeout_ms": 45_000, "heartbeat_interval_ms": 3_000, **settings}
-        super().__init__(settings, lambda: self.now, self._send_request, self._connect, self._on_change)
+        super().__init__(settings, lambda: self.now, self._send_request, self._connect, self._on_change, reader=reader)
 
     def _send_request(self, _: int, request: Any, on_response: Callable[[Any], None]) -> None:
         if isinstance(request, FindGroupCoordinatorRequest):

@@ -300,21 +300,3 @@ def test_membership_churn_never_gives_a_partition_two_owners_or_repeats_a_record
     wait_until(lambda: env.admin.describe_group(group).state == "Empty")
     ledger.add(list(env.consumer(*topics, stop_at="latest", **settings)))
     assert len(ledger.consumed) == ledger.consumed.total() == produced
-
-
-@pytest.mark.slow
-def test_waiting_member_reports_an_abandoned_consumer_in_its_own_process(env: Env, caplog):
-    # With one partition, the new member is a standby. With two, it waits for one of them.
-    topics = [env.topic(1), env.topic(2)]
-    abandoned, waiting = [], []
-    for topic in topics:
-        env.fill(topic, 1)
-        abandoned.append(env.consumer(topic, group_id=topic))
-        take(abandoned[-1], 1)
-        waiting.append(Member(env, topic, topic))
-    poll_until(waiting, lambda: caplog.text.count("in this process") >= len(topics))
-
-    for topic, consumer in zip(topics, abandoned, strict=True):
-        consumer.close()
-        env.fill(topic, 1, start=1)
-    poll_until(waiting, lambda: all(1 in consumed(member) for member in waiting))

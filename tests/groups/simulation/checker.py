@@ -7,6 +7,7 @@ The checker replays the log itself and observes the consumers. It does not rely 
 * A member never starts reading a partition that another member is still reading. In a classic group, this holds
   within a generation.
 * Each offset in the log was committed by the partition's owner, and committed offsets never decrease.
+* No record is skipped. A committed offset covers only records that an application has finished.
 * An acknowledged commit is in the log, and no later fetch returns a lower offset.
 * The compacted log, the full log and the serving coordinator all have the same state.
 * A removed member stops reading within its session timeout.
@@ -38,7 +39,8 @@ class Consumer(Protocol):
     process: Process
 
     @property
-    def owned(self) -> Collection[GroupPartition]: ...
+    def owned(self) -> Collection[GroupPartition]:
+        """The partitions that the consumer reads, or that its application still works on and has not lost."""
 
 
 def generation_of(owner: ShardOwner | None) -> int:
@@ -77,6 +79,7 @@ class Checker:
         self.seen: Counter[str] = Counter()
         self._scheduler = scheduler
         self._acknowledged: dict[tuple[str, GroupPartition], int] = {}
+        self._finished: Counter[tuple[str, GroupPartition]] = Counter()  # The offset of the first unfinished record.
         self._removed_since_us: dict[str, int] = {}  # By consumer name.
 
     # The log and the coordinators
@@ -110,6 +113,8 @@ class Checker:
             return
         self.commits += 1
         assert _owns(group, value.committer_id, partition), f"{value} is not from the owner of {partition}"
+        finished = self._finished[key.group_id, partition]
+        assert value.offset <= finished, f"{value} skips the records of {partition} from {finished} on"
         previous = group.offsets.get(partition)
         assert previous is None or value.offset >= previous.offset, f"{partition} went back from {previous} to {value}"
 
@@ -154,6 +159,12 @@ class Checker:
                 shared = other.process.alive and set(other.owned) & set(partitions)
                 assert not shared, f"both {consumer.name} and {other.name} read {shared}"
         self.assignments += len(partitions)
+
+    def finished(self, group_id: str, partition: GroupPartition, start: int, end: int) -> None:
+        """Records that an application has processed a range of offsets."""
+        finished = self._finished[group_id, partition]
+        assert start <= finished, f"the records of {partition} from {finished} to {start} were skipped"
+        self._finished[group_id, partition] = max(finished, end)
 
     def _check_removed_members(self) -> None:
         now_us = self._scheduler.now_us

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import count
 from typing import Any
 
+from rayqueue.client.consumer.hand_over import PartitionProgress
 from rayqueue.client.network.scheduler import Future
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import (
@@ -30,6 +31,9 @@ class SimulatedConsumer:
         positions: The position in each owned partition, or None until the committed offset has been fetched.
         stream: The open connection to a coordinator.
         is_leaving: Whether the consumer has left the group and waits for its restart.
+        is_stuck: Whether the application has stopped in the middle of its work, and does not poll.
+        thread: Identifies the thread that polls the consumer. Consumers can share it.
+        has_callbacks: Whether the application keeps state for each partition, which only a poll can save.
     """
 
     def __init__(self, cluster: Cluster, name: str, group_id: str, topics: Sequence[str], instance_id: str) -> None:
@@ -40,9 +44,15 @@ class SimulatedConsumer:
         self._cluster, self._scheduler = cluster, cluster.scheduler
         self._clock = Clock(cluster.scheduler, random.uniform(0.98, 1.02), random.randrange(10_000))
         self._processing_s = random.choice((0.02, 0.1, 0.4))
+        self._commits_automatically = random.random() < 0.5
+        self.has_callbacks = random.random() < 0.25
+        self.is_stuck = False
+        self.thread = object()
         self._incarnations = count(1)
         self._settings = {
             "group.id": group_id,
+            "enable.auto.commit": self._commits_automatically,
+            "auto.offset.reset": "earliest",
             "partition.assignment": self.assignor,
             "session.timeout.ms": self.session_timeout_ms,
             "max.poll.interval.ms": 4_000,
@@ -57,7 +67,8 @@ class SimulatedConsumer:
 
     @property
     def owned(self) -> Collection[GroupPartition]:
-        return self.membership.owned.keys()
+        in_use = self._unfinished.keys() | self._with_state
+        return self.membership.owned.keys() | (in_use - self.membership.lost.keys())
 
     def start(self) -> None:
         self._client = GroupClient(
@@ -67,10 +78,17 @@ class SimulatedConsumer:
             self._connect,
             lambda: self._changed.set_result(None),
             self._random.randrange(2**32),
+            self,
         )
         self.membership = self._client.membership
         self.member_id = self.membership.member_id = f"{self.name}.{next(self._incarnations)}"
         self.positions: dict[GroupPartition, int | None] = {}
+        self._latest: dict[GroupPartition, int] = {}  # The first offsets of the latest result, until it is committed.
+        self._unfinished: dict[GroupPartition, tuple[int, int]] = {}  # The ranges that the application has.
+        self._committed: dict[GroupPartition, int | None] = {}
+        self._last_commits: dict[GroupPartition, Future[None]] = {}
+        self._has_returned: set[GroupPartition] = set()
+        self._with_state: set[GroupPartition] = set()
         self.stream: Stream | None = None
         self.is_leaving = False
         self._changed: Future[None] = Future()
@@ -89,12 +107,23 @@ class SimulatedConsumer:
         """Closes the coroutines of a process that has ended, without any effect on the cluster."""
         self.process.end()
         self._client.scheduler.cancel_all()
+        self.membership.thread = object()  # Otherwise the run would depend on when the member is garbage collected.
 
     def leave(self) -> None:
         """Leaves the group without a final commit."""
         self._cluster.trace.add(self.name, "leaves")
         self.is_leaving = True
         self.process.post(lambda: self._client.scheduler.spawn(self.membership.leave()))
+
+    def run_cell_again(self, name: str) -> SimulatedConsumer:
+        """Stops polling, and returns a new consumer with the same subscription that the same thread polls."""
+        self.is_stuck = True
+        successor = SimulatedConsumer(self._cluster, name, self.group_id, self.topics, "")
+        successor.thread = successor.membership.thread = self.thread
+        return successor
+
+    def resume_polling(self) -> None:
+        self.is_stuck = False
 
     def subscribe(self, topics: Sequence[str]) -> None:
         self.topics = topics
@@ -185,32 +214,47 @@ class SimulatedConsumer:
                 await scheduler.sleep(random.random() * self._processing_s * 20)
             else:
                 await scheduler.wait(self._changed, random.random() * self._processing_s)
-            self._changed = Future()
-            self.membership.polling = True
-            await self._reconcile()
-            self.membership.polling, self.membership.polled = False, True
-            for partition, position in self.positions.items():
-                if position is not None:
-                    self.positions[partition] = position + random.randrange(5)
+            while self.is_stuck:
+                await scheduler.sleep(0.2)
             if random.random() < 0.5:
-                self._commit()
+                self._finish_and_commit()
                 if random.random() < 0.5:
                     await self._client.commits.flush()
+            elif self._commits_automatically:  # Otherwise the application collects the records of several polls.
+                self._finish()
+            await self._poll()
+
+    async def _poll(self) -> None:
+        membership = self.membership
+        self._changed = Future()
+        self._latest = {}
+        membership.polling, membership.thread, membership.newer_members = True, self.thread, ()
+        await self._reconcile()
+        membership.polling, membership.polled = False, True
+        for partition, position in self.positions.items():
+            if position is not None and (count := self._random.choice((0, 0, 1, 4))):
+                self.positions[partition] = position + count
+                self._latest[partition] = position
+                self._unfinished[partition] = self._unfinished.get(partition, (position,))[0], position + count
+                self._has_returned.add(partition)
 
     async def _reconcile(self) -> None:
         membership = self.membership
         if membership.take_lost():
-            self.positions.clear()
+            self._remove(list(self.positions))
+            self._unfinished.clear()
+            self._with_state.clear()
         if revoked := membership.to_release():
-            self._commit()
+            self._finish_and_commit()
             await self._client.commits.flush()
-            for partition in revoked:
-                del self.positions[partition]
+            self._remove(revoked)
+            self._with_state.difference_update(revoked)
             membership.release(revoked)
         if acquired := list(membership.acquire(membership.to_acquire())):
             self._cluster.trace.add(self.name, f"reads {sorted(partition.partition for partition in acquired)}")
             self._cluster.checker.started_reading(self, acquired)
             self.positions.update(dict.fromkeys(acquired))
+            self._with_state.update(acquired if self.has_callbacks else ())
         if unknown := [partition for partition, position in self.positions.items() if position is None]:
             fetch = self._client.commits.fetch_committed(unknown, as_member=True)
             try:
@@ -218,12 +262,66 @@ class SimulatedConsumer:
             except RayQueueError:
                 return  # The next poll tries again.
             self.positions.update({partition: found.offset or 0 for partition, found in fetched.items()})
+            self._committed.update({partition: found.offset for partition, found in fetched.items()})
 
-    def _commit(self) -> None:
-        offsets = [
-            CommittedOffset(partition.topic_id, partition.partition, position)
-            for partition, position in sorted(self.positions.items())
-            if position is not None
-        ]
-        if not self.is_leaving:
-            self._client.commits.commit(offsets, self.membership.commit_epoch)
+    def _remove(self, partitions: Iterable[GroupPartition]) -> None:
+        for partition in partitions:
+            self.positions.pop(partition, None)
+            self._committed.pop(partition, None)
+            self._last_commits.pop(partition, None)
+            self._has_returned.discard(partition)
+
+    def _finish(self) -> None:
+        for partition, (start, end) in self._unfinished.items():
+            self._cluster.checker.finished(self.group_id, partition, start, end)
+        self._unfinished = {}
+
+    def _finish_and_commit(self) -> None:
+        self._finish()
+        self._latest = {}
+        self._commit(self.positions)
+
+    def _commit(self, positions: Mapping[GroupPartition, int | None]) -> None:
+        known = {partition: position for partition, position in sorted(positions.items()) if position is not None}
+        if self.is_leaving:
+            return
+        offsets = [CommittedOffset(key.topic_id, key.partition, position) for key, position in known.items()]
+        future = self._client.commits.commit(offsets, self.membership.commit_epoch)
+        self._committed.update(dict.fromkeys(known))
+        self._last_commits.update(dict.fromkeys(known, future))
+
+        def on_done() -> None:
+            for partition, position in known.items():
+                if future.error is None and self._last_commits.get(partition) is future:
+                    self._committed[partition] = position
+
+        future.add_done_callback(on_done)
+
+    # The methods of `PartitionReader`
+
+    def is_task_running(self) -> bool:
+        return False
+
+    def progress_of(self, partitions: Mapping[GroupPartition, str]) -> dict[GroupPartition, PartitionProgress]:
+        return {
+            key: PartitionProgress(at, self._latest.get(key, at), self._committed.get(key), key in self._has_returned)
+            for key, at in self.positions.items()
+            if key in partitions
+        }
+
+    def hand_over(self, partitions: Collection[GroupPartition]) -> None:
+        async def release() -> None:
+            await self._client.commits.flush()
+            self.membership.release(set(partitions) - self.positions.keys())
+
+        self._cluster.checker.seen["hand-over"] += 1
+        if self._commits_automatically:
+            self._commit({partition: self.positions[partition] for partition in partitions})
+        self._remove(partitions)
+        self._client.scheduler.spawn(release())
+
+    async def commit_processed(self) -> None:
+        self._cluster.checker.seen["giving way"] += 1
+        if self._commits_automatically:
+            self._commit({key: self._latest.get(key, position) for key, position in self.positions.items()})
+        await self._client.commits.flush()

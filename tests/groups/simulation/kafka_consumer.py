@@ -179,7 +179,8 @@ class KafkaConsumer(ABC):
             self._cluster.checker.fetched(offsets, minimums)
             self.positions.update({key: max(found.offset, 0) for key, found in zip(unknown, offsets, strict=True)})
         for partition, position in self.positions.items():
-            self.positions[partition] = position + self._random.randrange(5)
+            end = self.positions[partition] = position + self._random.randrange(5)
+            self._cluster.checker.finished(self.group_id, partition, position, end)
         if self._random.random() < 0.5:
             await self._commit()
 

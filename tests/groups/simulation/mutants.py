@@ -6,7 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rayqueue.client.consumer import membership as membership_module
+from rayqueue.client.consumer.hand_over import PartitionProgress, can_hand_over
 from rayqueue.client.consumer.membership import GroupMembership
+from rayqueue.config.clients import ConsumerConfig
 from rayqueue.errors import RayQueueError
 from rayqueue.protocol.groups import GroupHeartbeatRequest
 from rayqueue.protocol.replica import GROUP_PRODUCER_BASE
@@ -26,6 +29,8 @@ _flush = CoordinatorShard._flush
 _reset = GroupCoordinatorShard._reset
 _produce = ShardLog._produce
 _next_heartbeat = GroupMembership._next_heartbeat
+_unblock_group = GroupMembership._unblock_group
+_leave_until_next_poll = GroupMembership._leave_until_next_poll
 
 
 def assign_owned_partitions(group: ConsumerGroup, member_id: str, epoch: int) -> MemberAssignment | None:
@@ -94,6 +99,27 @@ def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRe
     return request
 
 
+def ignore_latest_result(progress: PartitionProgress, config: ConsumerConfig) -> bool:
+    return can_hand_over(progress._replace(processed=progress.position), config)
+
+
+def ignore_missing_commit(progress: PartitionProgress, config: ConsumerConfig) -> bool:
+    return can_hand_over(progress._replace(committed=progress.position), config)
+
+
+def ignore_callbacks(membership: GroupMembership, reader: Any, elapsed: float) -> None:
+    has_callbacks, reader.has_callbacks = reader.has_callbacks, False
+    _unblock_group(membership, reader, elapsed)
+    reader.has_callbacks = has_callbacks
+
+
+def commit_positions_before_leaving(membership: GroupMembership) -> None:
+    """Leaves like a consumer that is closed, whose final commit includes the latest result."""
+    assert membership._reader is not None
+    membership._reader.hand_over(membership._reader.progress_of(membership.owned))
+    _leave_until_next_poll(membership)
+
+
 def ignore_generation(group: ClassicGroup, member_id: str, instance_id: str, _: int) -> None:
     group._check_member(member_id, instance_id)
 
@@ -104,8 +130,18 @@ KAFKA_MUTANTS: Mutants = {
     "no check of a classic commit": (ClassicGroup, "accept_commit", lambda *_: None),
 }
 
+# These bugs need members that stop polling.
+STUCK_MEMBER_MUTANTS: Mutants = {
+    "hand-over of the latest result": (membership_module, "can_hand_over", ignore_latest_result),
+    "hand-over of uncommitted records": (membership_module, "can_hand_over", ignore_missing_commit),
+    "hand-over without the callback": (GroupMembership, "_unblock_group", ignore_callbacks),
+    "a stuck member commits its positions": (GroupMembership, "_leave_until_next_poll", commit_positions_before_leaving),
+    "a stuck member never gives way": (GroupMembership, "_unblock_group", lambda *_: None),
+}
+
 MUTANTS: Mutants = {
     **KAFKA_MUTANTS,
+    **STUCK_MEMBER_MUTANTS,
     "assignment before the release": (ConsumerGroup, "_next_assignment", assign_owned_partitions),
     "offsets committed out of order": (offsets, "_is_superseded", lambda *_: False),
     "response before the commit": (CoordinatorShard, "_flush", respond_before_commit),

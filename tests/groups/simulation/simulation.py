@@ -2,6 +2,7 @@
 
 In the first phase, faults are injected while the consumers read and commit, and the checker verifies safety. In the
 second phase, all faults are healed. The groups must then become stable, cover all partitions and continue to commit.
+Finally one member stops polling while another joins, which must not block the group.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.simulation.runtime.process import CoordinatorProcess
 MIN_COMMITS = 60
 MIN_FAULTS = 8
 # Each run uses a subset of the fault kinds, because that makes combinations of two kinds more likely.
-FAULT_KINDS_PER_RUN = 9
+FAULT_KINDS_PER_RUN = 10
 MAX_CONSUMERS = 7
 SAFETY_PHASE_US = 300_000_000
 LIVENESS_PHASE_US = 40_000_000
@@ -63,7 +64,7 @@ class Simulation:
     def run(self) -> Result:
         """Runs both phases. A violation is reported in the result."""
         cluster, checker = self._cluster, self._checker
-        problem = problem_of(cluster.trace, self._check_safety, self._check_liveness)
+        problem = problem_of(cluster.trace, self._check_safety, self._check_liveness, self._check_stuck_member)
         for consumer in [*self._consumers, *self._kafka_consumers]:
             consumer.shut_down()
         for coordinator in cluster.coordinators.values():
@@ -111,6 +112,29 @@ class Simulation:
         if any(consumer.owned for consumer in self._consumers):  # Otherwise all subscribed topics were deleted.
             commits = checker.commits
             assert scheduler.run(deadline_us, lambda: checker.commits > commits + 10), "commits have stopped"
+
+    def _check_stuck_member(self) -> None:
+        cluster, scheduler = self._cluster, self._cluster.scheduler
+        owners = [consumer for consumer in self._consumers if consumer.owned]
+        if not owners:
+            return
+        stuck = cluster.random.choice(owners)
+        cluster.trace.add(stuck.name, "stops polling")
+        if cluster.random.random() < 0.5:
+            newcomer = stuck.run_cell_again("last")
+        else:
+            stuck.is_stuck = True
+            newcomer = SimulatedConsumer(cluster, "last", stuck.group_id, stuck.topics, "")
+        self._consumers.append(newcomer)
+
+        def is_unblocked() -> bool:
+            group = self._checker.state.groups[stuck.group_id]
+            return newcomer.member_id in group.members and group.state == "Stable"
+
+        deadline_us = scheduler.now_us + LIVENESS_PHASE_US
+        assert scheduler.run(deadline_us, is_unblocked), f"{stuck.name} blocks its group"
+        stuck.resume_polling()
+        assert scheduler.run(deadline_us, lambda: not self._instability()), self._instability()
 
     def _instability(self) -> str:
         """Returns the reason why the groups are not stable yet, or ""."""
@@ -179,6 +203,8 @@ class Faults:
             "compaction": self.compaction,
             "kill consumer": self.kill_consumer,
             "pause consumer": self.pause_consumer,
+            "stop polling": self.stop_polling,
+            "run cell again": self.run_cell_again,
             "leave": self.leave,
             "add consumer": self.add_consumer,
             "subscribe": self.subscribe,
@@ -299,6 +325,23 @@ class Faults:
     def pause_consumer(self) -> Injected | None:
         consumer = self._pick_consumer()
         return None if consumer is None else _pause(consumer.name, consumer.process)
+
+    def _pick_polling_consumer(self) -> SimulatedConsumer | None:
+        consumer = self._pick_consumer()
+        return consumer if isinstance(consumer, SimulatedConsumer) and not consumer.is_stuck else None
+
+    def stop_polling(self) -> Injected | None:
+        if (consumer := self._pick_polling_consumer()) is None:
+            return None
+        consumer.is_stuck = True
+        return Injected(f"{consumer.name} stops polling", consumer.resume_polling, lambda: "stuck")
+
+    def run_cell_again(self) -> Injected | None:
+        """Replaces a consumer in its thread. After the fault has healed, that thread polls both."""
+        if len(self._consumers) >= MAX_CONSUMERS or (consumer := self._pick_polling_consumer()) is None:
+            return None
+        self._consumers.append(successor := consumer.run_cell_again(f"m{len(self._consumers)}"))
+        return Injected(f"{successor.name} replaces {consumer.name}", consumer.resume_polling, lambda: "replaced")
 
     def leave(self) -> Injected | None:
         if (consumer := self._pick_consumer()) is None:

@@ -10,7 +10,7 @@ import pytest
 
 from rayqueue.server.coordinator_runtime.shard import Event
 from rayqueue.server.groups.coordinator import GroupEvent
-from tests.groups.simulation.mutants import KAFKA_MUTANTS, MUTANTS, RARE
+from tests.groups.simulation.mutants import KAFKA_MUTANTS, MUTANTS, RARE, STUCK_MEMBER_MUTANTS
 from tests.groups.simulation.simulation import MIN_COMMITS, MIN_FAULTS, Simulation
 from tests.simulation.framework import planted, soak_but
 from tests.simulation.pinned_seeds import FindSeed
@@ -28,6 +28,7 @@ FAULTS_FOR_MUTANT = {
     "skipped fence": ["failing appends"],
     "failed append counts as committed": ["failing appends"],
     **dict.fromkeys(KAFKA_MUTANTS, ("stall streams", "change topics", "leave")),
+    **dict.fromkeys(STUCK_MEMBER_MUTANTS, ("stop polling", "add consumer", "subscribe")),
 }
 
 
@@ -56,6 +57,8 @@ def test_schedules_cover_all_events_and_effects() -> None:
     seen: Counter[str] = Counter()
     seen += Simulation(0, kinds=["failing appends", "black hole", "stall streams"]).run().seen
     seen += Simulation(1, kinds=["zombie coordinator", "pause coordinator", "kill coordinator"]).run().seen
+    seen += Simulation(2, kinds=["stop polling", "run cell again", "subscribe"]).run().seen
+    assert seen["hand-over"] and seen["giving way"]
     events = {event.__name__ for event in get_args(Event | GroupEvent)}
     events.remove("TransactionVerified")  # The transaction simulation covers it.
     assert events | {"Append", "Respond", "Push", "failed append", "compared"} <= seen.keys()

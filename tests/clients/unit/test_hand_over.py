@@ -1,0 +1,164 @@
+"""A member that does not poll, against a scripted coordinator and a scripted application."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import pytest
+
+from rayqueue.client.consumer.hand_over import PartitionProgress, can_hand_over
+from rayqueue.client.consumer.membership import MemberState
+from rayqueue.client.network.scheduler import Future
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.protocol.groups import AssignedTopic, DescribeGroupResponse, GroupPartition, MemberDescription
+from tests.clients.unit.scripted_group import TOPIC_ID, ScriptedClient, partitions
+
+FINISHED = PartitionProgress(position=5, processed=5, committed=5, has_returned_records=True)
+UNFINISHED = FINISHED._replace(processed=4, committed=4)
+UNCOMMITTED = FINISHED._replace(committed=4)
+UNREAD = FINISHED._replace(committed=None, has_returned_records=False)
+MANUAL = {"enable_auto_commit": False}
+
+
+@pytest.mark.parametrize(
+    ("progress", "settings", "expected"),
+    [
+        (UNFINISHED, {}, False),
+        (UNCOMMITTED, {}, True),
+        (UNCOMMITTED, MANUAL, False),
+        (UNCOMMITTED, {"enable_auto_offset_store": False}, False),
+        (FINISHED, MANUAL, True),
+        (UNREAD, {**MANUAL, "auto_offset_reset": "earliest"}, True),
+        (UNREAD, MANUAL, False),
+        (UNREAD._replace(position=None, processed=None), MANUAL, True),
+        (PartitionProgress(None, None, None, has_returned_records=True), MANUAL, False),
+    ],
+)
+def test_only_a_partition_without_open_work_can_be_handed_over(progress, settings, expected):
+    assert can_hand_over(progress, ConsumerConfig.parse({"group_id": "g", **settings})) == expected
+
+
+class Application(ScriptedClient):
+    """A member whose application has the same progress in all partitions."""
+
+    def __init__(self, *numbers: int, progress: PartitionProgress = FINISHED, thread: str = "", **settings: Any) -> None:
+        self.progress = progress
+        self.has_callbacks = self.has_running_task = False
+        self.commit: Future[None] = Future()
+        self.commit.set_result(None)
+        super().__init__(self, **settings)
+        self.membership.thread = thread or object()
+        self.join(*numbers)
+
+    def is_task_running(self) -> bool:
+        return self.has_running_task
+
+    def progress_of(self, partitions: Mapping[GroupPartition, str]) -> dict[GroupPartition, PartitionProgress]:
+        return dict.fromkeys(partitions, self.progress)
+
+    def hand_over(self, partitions: Collection[GroupPartition]) -> None:
+        self.membership.release(partitions)
+
+    async def commit_processed(self) -> None:
+        await self.commit
+
+    def describe_group(self, awaited: list[int]) -> None:
+        """Responds that this member is revoking partition 1, and that another member waits for some partitions."""
+
+        def member(member_id: str, *numbers: list[int]) -> MemberDescription:
+            lists = [[AssignedTopic(TOPIC_ID, "t", part)] for part in numbers]
+            return MemberDescription(member_id, "", "host", "app", 2, ["t"], *lists, 0, 0, 0)
+
+        members = [member(self.membership.member_id, [0], [1], [0]), member("other", [], [], awaited)]
+        self.answer(DescribeGroupResponse("g", "Reconciling", 2, "uniform", 1, 1, members, []))
+
+    @property
+    def has_left(self) -> bool:
+        return self.membership.state is not MemberState.STABLE
+
+
+@pytest.mark.parametrize("obstacle", [None, "records", "callback", "poll"])
+def test_idle_member_hands_over_a_finished_partition(obstacle):
+    client = Application(0, 1, progress=UNFINISHED if obstacle == "records" else FINISHED)
+    client.has_callbacks = obstacle == "callback"
+    client.membership.polling = obstacle == "poll"
+    client.respond(2, [0])
+    client.advance(2, respond=True)
+    assert client.membership.owned == (partitions(0, 1) if obstacle else partitions(0))
+
+
+@pytest.mark.parametrize("awaited", [[], [1]])
+def test_overdue_member_leaves_only_if_another_member_waits(awaited):
+    client = Application(0, 1, progress=UNFINISHED, max_poll_interval_ms=10_000)
+    client.respond(2, [0])
+    client.advance(9, respond=True)
+    assert not client.requests
+    client.advance(2, respond=True)
+    client.describe_group(awaited)
+    assert client.membership.lost == (partitions(0, 1) if awaited else {})
+
+
+@pytest.mark.parametrize("polls", [False, True])
+def test_member_commits_before_it_leaves_and_stays_if_it_polls_meanwhile(polls):
+    client = Application(0, 1, progress=UNFINISHED, max_poll_interval_ms=10_000)
+    client.commit = Future()
+    client.advance(60, respond=True)
+    client.respond(2, [0])
+    client.advance(1.5, respond=True)
+    client.describe_group([1])
+    assert not client.has_left
+    client.membership.polled = polls
+    client.commit.set_result(None)
+    client.run_due()
+    assert client.has_left != polls
+
+
+def poll_only(successor: Application, older: Application, seconds: int) -> None:
+    for _ in range(seconds):
+        successor.membership.polled = True
+        successor.advance(1, respond=True)
+        older.advance(1, respond=not older.has_left)
+
+
+@pytest.mark.parametrize("assignment", [[0], [0, 1], [0, 1, 2]], ids=["revoked", "standby", "never acquired"])
+def test_member_leaves_with_all_partitions_for_its_successor(assignment):
+    older = Application(0, 1, thread="main")
+    successor = Application(*([3] if 2 in assignment else []), thread="main")
+    older.respond(2, assignment)
+    poll_only(successor, older, 2)
+    assert older.membership.owned == partitions(0, 1)
+    poll_only(successor, older, 2)
+    assert older.membership.lost == partitions(0, 1)
+
+
+@pytest.mark.parametrize("difference", ["thread", "group", "cluster", "topic", "task", "turns", "order", "not waiting"])
+def test_member_stays_unless_a_successor_waits(difference):
+    older = Application(0, progress=UNFINISHED, thread="main")
+    newer = Application(
+        *([1] if difference == "not waiting" else []),
+        thread="other" if difference == "thread" else "main",
+        group_id="other" if difference == "group" else "g",
+    )
+    older.has_running_task = difference == "task"
+    if difference == "cluster":
+        newer.metadata.network.use_cluster("other")
+    elif difference == "topic":
+        newer.membership.subscribe(["other"])
+    elif difference == "turns":
+        older.membership.newer_members = ()
+    elif difference == "order":
+        newer.respond(2, [1])
+        older, newer = newer, older
+    poll_only(newer, older, 10)
+    assert not older.has_left
+
+
+def test_member_stays_while_its_thread_polls_neither_member():
+    older = Application(0, 1, progress=UNFINISHED, thread="main")
+    successor = Application(thread="main")
+    older.respond(2, [0])
+    poll_only(successor, older, 1)
+    successor.advance(2, respond=True)
+    older.advance(30, respond=True)
+    assert not older.has_left
