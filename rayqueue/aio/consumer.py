@@ -94,7 +94,12 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         self._callbacks: dict[str, RebalanceCallback | None] = {}
         self._reading_task: asyncio.Task[Any] | None = None
         self._recipient = None if self._config.group_id is None else Recipient()
-        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at, recipient=self._recipient)
+        options = ConsumerOptions(
+            columns=column_names(columns),
+            is_bounded=bool(stop_at),
+            waits_for_topics=not stop_at,
+            recipient=self._recipient,
+        )
         self._running_callbacks: list[asyncio.Future[None]] = []  # Each future completes when its callback has ended.
         self._closed: asyncio.Future[None] | None = None
         self._driver = driver = AsyncioDriver(self._config)

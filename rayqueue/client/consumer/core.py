@@ -586,12 +586,16 @@ class ConsumerCore:
             # This comes first, because it withdraws the messages that a loop could take without a poll.
             processed = self.subscriptions.processed_offset(state)
             has_returned = state.first_read is not None
-            progress[state.group_partition] = PartitionProgress(state.position, processed, state.committed, has_returned)
+            progress[state.group_partition] = PartitionProgress(
+                state.position, processed, state.committed, has_returned
+            )
         return progress
 
     def hand_over(self, partitions: Collection[GroupPartition]) -> None:
         """Gives up revoked partitions without a poll."""
-        self._release([state for state in self.subscriptions.assignment.values() if state.group_partition in partitions])
+        self._release(
+            [state for state in self.subscriptions.assignment.values() if state.group_partition in partitions]
+        )
 
     async def commit_processed(self) -> None:
         """Makes an automatic commit without the latest result, and waits for all pending commits."""
@@ -1001,10 +1005,14 @@ class ConsumerCore:
         if self.membership is not None:
             self.membership.progress.on_failure(summary(error), self.scheduler.now())
 
-    def report_success(self, positions: Iterable[TopicPartition]) -> None:
+    def report_success(self, positions: Sequence[TopicPartition]) -> None:
         """Records that the records before these positions have been processed and committed."""
         if self.membership is not None:
             self.membership.progress.on_success(frozenset((tp.topic, tp.partition, tp.offset) for tp in positions))
+        for tp in positions:
+            if (state := self.subscriptions.assignment.get((tp.topic, tp.partition))) and tp.offset is not None:
+                self.subscriptions.record_explicit_commit(state, tp.offset, self.subscriptions.returned)
+                state.committed = tp.offset
 
     def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
         known = self.subscriptions.assignment.get((topic, offset.partition))

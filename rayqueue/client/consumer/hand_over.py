@@ -21,7 +21,7 @@ class PartitionProgress(NamedTuple):
     Attributes:
         position: The offset of the next record to return.
         processed: The position without those records of the latest result that the application has not committed.
-        committed: The offset that is known to be committed. The consumer does not learn the offsets of transactions.
+        committed: The offset that is known to be committed. Of transactions, only a `transaction` block reports it.
         has_returned_records: Whether the consumer has returned any record since it has acquired the partition.
     """
 

@@ -42,7 +42,9 @@ def test_only_a_partition_without_open_work_can_be_handed_over(progress, setting
 class Application(ScriptedClient):
     """A member whose application has the same progress in all partitions."""
 
-    def __init__(self, *numbers: int, progress: PartitionProgress = FINISHED, thread: str = "", **settings: Any) -> None:
+    def __init__(
+        self, *numbers: int, progress: PartitionProgress = FINISHED, thread: str = "", **settings: Any
+    ) -> None:
         self.progress = progress
         self.has_callbacks = self.has_running_task = False
         self.commit: Future[None] = Future()

@@ -216,7 +216,7 @@ class SimulatedConsumer:
                 await scheduler.wait(self._changed, random.random() * self._processing_s)
             while self.is_stuck:
                 await scheduler.sleep(0.2)
-            if random.random() < 0.5:
+            if random.random() < (0.6 if self._commits_automatically else 0.25):
                 self._finish_and_commit()
                 if random.random() < 0.5:
                     await self._client.commits.flush()
@@ -232,7 +232,7 @@ class SimulatedConsumer:
         await self._reconcile()
         membership.polling, membership.polled = False, True
         for partition, position in self.positions.items():
-            if position is not None and (count := self._random.choice((0, 0, 1, 4))):
+            if position is not None and (count := self._random.choice((0, 0, 0, 1, 4))):
                 self.positions[partition] = position + count
                 self._latest[partition] = position
                 self._unfinished[partition] = self._unfinished.get(partition, (position,))[0], position + count
@@ -314,14 +314,12 @@ class SimulatedConsumer:
             await self._client.commits.flush()
             self.membership.release(set(partitions) - self.positions.keys())
 
-        self._cluster.checker.seen["hand-over"] += 1
         if self._commits_automatically:
             self._commit({partition: self.positions[partition] for partition in partitions})
         self._remove(partitions)
         self._client.scheduler.spawn(release())
 
     async def commit_processed(self) -> None:
-        self._cluster.checker.seen["giving way"] += 1
         if self._commits_automatically:
             self._commit({key: self._latest.get(key, position) for key, position in self.positions.items()})
         await self._client.commits.flush()

@@ -30,7 +30,6 @@ _reset = GroupCoordinatorShard._reset
 _produce = ShardLog._produce
 _next_heartbeat = GroupMembership._next_heartbeat
 _unblock_group = GroupMembership._unblock_group
-_leave_until_next_poll = GroupMembership._leave_until_next_poll
 
 
 def assign_owned_partitions(group: ConsumerGroup, member_id: str, epoch: int) -> MemberAssignment | None:
@@ -113,11 +112,11 @@ def ignore_callbacks(membership: GroupMembership, reader: Any, elapsed: float) -
     reader.has_callbacks = has_callbacks
 
 
-def commit_positions_before_leaving(membership: GroupMembership) -> None:
+async def commit_positions_before_leaving(membership: GroupMembership, reader: Any) -> None:
     """Leaves like a consumer that is closed, whose final commit includes the latest result."""
-    assert membership._reader is not None
-    membership._reader.hand_over(membership._reader.progress_of(membership.owned))
-    _leave_until_next_poll(membership)
+    reader._commit(reader.positions)
+    await reader._client.commits.flush()
+    membership._leave_until_next_poll()
 
 
 def ignore_generation(group: ClassicGroup, member_id: str, instance_id: str, _: int) -> None:
@@ -135,7 +134,7 @@ STUCK_MEMBER_MUTANTS: Mutants = {
     "hand-over of the latest result": (membership_module, "can_hand_over", ignore_latest_result),
     "hand-over of uncommitted records": (membership_module, "can_hand_over", ignore_missing_commit),
     "hand-over without the callback": (GroupMembership, "_unblock_group", ignore_callbacks),
-    "a stuck member commits its positions": (GroupMembership, "_leave_until_next_poll", commit_positions_before_leaving),
+    "a stuck member commits its positions": (GroupMembership, "_give_way", commit_positions_before_leaving),
     "a stuck member never gives way": (GroupMembership, "_unblock_group", lambda *_: None),
 }
 

@@ -26,6 +26,7 @@ MAX_CONSUMERS = 7
 SAFETY_PHASE_US = 300_000_000
 LIVENESS_PHASE_US = 40_000_000
 STABLE_US = 3_000_000
+BLOCKED_US = 12_000_000  # Three times the consumers' `max.poll.interval.ms`.
 SLOW_METADATA_US = 5_000_000
 
 
@@ -131,9 +132,9 @@ class Simulation:
             group = self._checker.state.groups[stuck.group_id]
             return newcomer.member_id in group.members and group.state == "Stable"
 
-        deadline_us = scheduler.now_us + LIVENESS_PHASE_US
-        assert scheduler.run(deadline_us, is_unblocked), f"{stuck.name} blocks its group"
+        assert scheduler.run(scheduler.now_us + BLOCKED_US, is_unblocked), f"{stuck.name} blocks its group"
         stuck.resume_polling()
+        deadline_us = scheduler.now_us + LIVENESS_PHASE_US
         assert scheduler.run(deadline_us, lambda: not self._instability()), self._instability()
 
     def _instability(self) -> str:

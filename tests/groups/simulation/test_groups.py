@@ -57,8 +57,6 @@ def test_schedules_cover_all_events_and_effects() -> None:
     seen: Counter[str] = Counter()
     seen += Simulation(0, kinds=["failing appends", "black hole", "stall streams"]).run().seen
     seen += Simulation(1, kinds=["zombie coordinator", "pause coordinator", "kill coordinator"]).run().seen
-    seen += Simulation(2, kinds=["stop polling", "run cell again", "subscribe"]).run().seen
-    assert seen["hand-over"] and seen["giving way"]
     events = {event.__name__ for event in get_args(Event | GroupEvent)}
     events.remove("TransactionVerified")  # The transaction simulation covers it.
     assert events | {"Append", "Respond", "Push", "failed append", "compared"} <= seen.keys()

@@ -43,13 +43,21 @@ def join_in(thread: ThreadPoolExecutor, env: Env, group: str, topic: str, partit
     return thread.submit(join).result()
 
 
-@pytest.mark.parametrize("auto_commit", [True, False])
-def test_idle_member_hands_over_what_it_has_finished(env: Env, group, other_thread, auto_commit):
+@pytest.mark.parametrize("commit", ["automatic", "manual", "transaction"])
+def test_idle_member_hands_over_what_it_has_finished(env: Env, group, other_thread, commit):
     topic = env.topic(2)
     fill_partitions(env, topic, 2, each=3)
-    idle = env.consumer(topic, group_id=group, enable_auto_commit=auto_commit, auto_commit_interval_ms=600_000)
+    idle = env.consumer(
+        topic, group_id=group, enable_auto_commit=commit == "automatic", auto_commit_interval_ms=600_000
+    )
     take(idle, 6)
-    assert idle.poll(0) is None if auto_commit else idle.commit()
+    if commit == "automatic":
+        assert idle.poll(0) is None
+    elif commit == "manual":
+        idle.commit()
+    else:
+        with env.producer(transactional_id=unique_name("x")).transaction(idle):
+            pass
     fill_partitions(env, topic, 2, each=1, start=6)
     other = join_in(other_thread, env, group, topic, partitions=1, records=1)
     assert sorted(consumed(other) + numbers(take(idle, 1))) == [6, 7]
