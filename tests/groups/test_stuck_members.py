@@ -11,6 +11,8 @@ import pytest
 
 from rayqueue import aio, errors
 from rayqueue.client.consumer import membership
+from rayqueue.client.consumer.options import ConsumerOptions
+from rayqueue.consumer import InternalConsumer
 from tests.clients.acceptance.test_asyncio_consumer import on_event_loop
 from tests.support.env import TIMEOUT, Env, numbers, take, unique_name
 from tests.support.members import Member, consumed, fill_partitions, poll_for, poll_until, wait_for_balance
@@ -89,6 +91,18 @@ def test_open_transaction_cannot_commit_after_its_member_has_left(env: Env, grou
         other = join_in(other_thread, env, group, topic, partitions=2, records=2)
     assert consumed(other) == [0, 1]
     assert not env.read(results, isolation_level="read_committed")
+
+
+def test_worker_of_a_stage_keeps_its_partitions_until_it_polls(env: Env, group):
+    topic = env.topic(2)
+    fill_partitions(env, topic, 2, each=1)
+    settings = {"bootstrap_servers": env.servers, "group_id": group, "auto_offset_reset": "earliest"}
+    with InternalConsumer(ConsumerOptions(is_supervised=True), settings, max_poll_interval_ms=200) as worker:
+        worker.subscribe(topic)
+        take(worker, 2)
+        other = Member(env, group, topic)
+        poll_for([other], 4 * SUCCESSOR_WAIT_S)
+        assert not other.partitions
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
