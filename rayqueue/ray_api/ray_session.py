@@ -293,6 +293,12 @@ def other_programs() -> dict[str, int]:
     return {address: pid for address, pid in private.instances_of_programs().items() if address != own_address}
 
 
+def is_worker_beside_other_program() -> bool:
+    """Returns whether this process works for the Ray instance of one program, while another program has one too."""
+    owner = private.instances_of_programs().get(private.connected_address(), os.getpid())
+    return owner != os.getpid() and bool(other_programs())
+
+
 def prefer_instance(address: str) -> None:
     """Makes the connections that are not lasting use the instance of another program, for as long as that runs."""
     global _host_address

@@ -120,7 +120,9 @@ def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Cal
 
     # A stage needs Ray, so the second notebook starts an instance of its own. Its clients still find the cluster.
     second.run("rayqueue.AdminClient(cluster=NAME).create_topic('copies')")
-    second.run("stage = rayqueue.map_topic(lambda table: table, 'trips', 'copies', cluster=NAME)\nstage.stop()")
+    second.run("stage = rayqueue.map_topic(lambda table: table, 'trips', 'copies', name='copy', cluster=NAME)")
+    second.run("next(iter(rayqueue.Consumer('copies', auto_offset_reset='earliest', cluster=NAME)))\nstage.stop()")
+    assert second.value("rayqueue.read_topic('trips', cluster=NAME).count()") == 6
     addresses = {notebook.value("ray.get_runtime_context().gcs_address") for notebook in (first, second)}
     assert len(addresses) == 2 and second.value(count) == 6
 

@@ -147,8 +147,10 @@ def _locate(name: str) -> _Location:
         try:
             return _locate_in_connected_ray(name)
         except ClusterNotRunning:
-            # A stage or a dataset may have started Ray after this process had begun to use another program's cluster.
-            if name not in _in_other_ray:
+            from rayqueue.ray_api import ray_session
+
+            # A program that uses another program's cluster starts a Ray of its own for its stages and datasets.
+            if name not in _in_other_ray and not ray_session.is_worker_beside_other_program():
                 raise
     if address := _in_other_ray.get(name):
         with contextlib.suppress(ClusterNotRunning):  # Its program may have started the cluster again in a new one.
