@@ -211,7 +211,7 @@ MUTANTS = {
     "the producer converts by field id": (accumulator, "convert_by_name", convert_by_id, "stale conversion"),
     "discarded values are forgotten": (accumulator, "convert_by_name", convert_without_lost_names, "stale conversion"),
     "former names are forgotten": (FormerNames, "note_translation", lambda *_: None, "stale conversion"),
-    "rounded values are converted": (name_changes, "_may_have_changed_values", lambda *_: False, "stale conversion"),
+    "rounded values are converted": (name_changes, "_is_retyped", lambda *_: False, "stale conversion"),
     "a change ignores fenced leaders": (ArrowSchemas, "reassigns_names", lambda *_: False, "stale conversion"),
     "a leader may be fenced in the wait": (topics, "_leader_actors", lambda *_, **__: frozenset(), "stale conversion"),
     "new versions overtake old ones": (SequenceState, "_may_change_order", lambda *_: False, "non-monotonic send"),
