@@ -39,6 +39,16 @@ PASSWORD = "hunter2"
         "postgresql://app:p@ss/{}@db/shop",
         "https://api.example/embed?api_key={}",
         "https://bucket.example/key?X-Amz-Signature={}&a=b",
+        "aws_secret_access_key=ab/{}/cd",
+        "secret_key={}/day=1",
+        "secret_value=ab/{}/cd==",
+        "password={}/b=c",
+        "Log in with user/password=app/{}.",
+        "tool /password={}/b.c run",
+        "https://api.example/password={}",
+        "https://api.example/v1/?secret_id={}/a.b",
+        "https://bucket.example/secret_level=3/part.csv?Signature=a/{}",
+        "lake/secret_level=3/day=1;Password=two words {};Database=shop",
         "x" * 470 + " postgresql://app:{}" + "y" * 100 + "@db/shop",
     ],
 )
@@ -80,6 +90,10 @@ def test_command_line_hides_the_password_in_an_unexpected_error() -> None:
         "Pass token=..., or set RAYQUEUE_TOKEN. Set --token or sasl_password=... instead.",
         "Failed to read s3://bucket/user@example.com/token=1/part.csv and abfs://container@account/x.",
         "The tokenizer has eos_token=None.",
+        "Cannot read lake/secret_level=3/day=1/part-0.parquet: the footer is missing.",
+        "Cannot list 'secret_level=3/day=1' or /lake/day=1/secret_level=3.",
+        "Cannot read s3://lake/signature=v2/has_password=false/2024/part-0.parquet.",
+        "Cannot list 's3://lake/is_secret=true/' or lake/api_key=7/*.csv.",
     ],
 )
 def test_other_text_is_kept(message: str) -> None:
