@@ -544,6 +544,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             scheduler.wake()
             if isinstance(error, ClientClosed) and core.closing:
                 return None
+            self._config.add_cluster_to(error)
             raise
         finally:
             self._reading_thread = outer_thread

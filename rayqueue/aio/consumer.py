@@ -271,6 +271,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
                 core.restore_undelivered()
             if isinstance(error, ClientClosed) and core.closing:
                 return None
+            self._config.add_cluster_to(error)
             raise
         finally:
             self._reading_task = outer_task

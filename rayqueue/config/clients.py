@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
+from rayqueue._internal.commands import for_cluster
 from rayqueue.config.names import MAX_ID_CHARACTERS, MAX_TRANSACTIONAL_ID_CHARACTERS, is_address
 from rayqueue.config.settings import (
     INT32_MAX,
@@ -33,7 +35,7 @@ from rayqueue.config.settings import (
     with_time_unit,
 )
 from rayqueue.config.topic import PARTITIONERS
-from rayqueue.errors import ConfigError
+from rayqueue.errors import ConfigError, RayQueueError
 
 # The same limit as for a topic name.
 BY_DURATION = "by_duration"
@@ -321,6 +323,15 @@ class CommonConfig(Config, kind="client"):
         if has_tls_files and self.security_protocol != "SSL" and self.bootstrap_servers != "auto":
             raise ConfigError("The ssl.* settings require security.protocol=SSL. Without it, nothing is encrypted.")
 
+    def add_cluster_to(self, error: BaseException | None) -> None:
+        """Makes the commands that a `RayQueueError` advises select this client's cluster. A repetition has no effect.
+
+        Call it wherever an error leaves a client for the application.
+        """
+        if isinstance(error, RayQueueError):
+            name, address = (self.cluster, "") if self.bootstrap_servers == "auto" else ("", self.bootstrap_servers)
+            error.args = tuple(for_cluster(one, name, address) if isinstance(one, str) else one for one in error.args)
+
 
 @dataclass(frozen=True)
 class AdminConfig(CommonConfig, kind="admin"):
@@ -330,6 +341,16 @@ class AdminConfig(CommonConfig, kind="admin"):
     def parse(cls, given: Mapping[str, Any]) -> AdminConfig:
         """Validates the settings and adds the defaults, or raises `ConfigError`."""
         return cls(**cls.defaults() | cls.normalize(given))
+
+
+@contextmanager
+def adding_cluster_to_errors(connection: Mapping[str, Any]) -> Iterator[None]:
+    """Applies `add_cluster_to` to the error of a block that uses an admin client's settings outside of a driver."""
+    try:
+        yield
+    except RayQueueError as error:
+        AdminConfig.parse(connection).add_cluster_to(error)
+        raise
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from rayqueue._internal.commands import advised
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import AdminConfig
+from rayqueue.config.clients import AdminConfig, adding_cluster_to_errors
 from rayqueue.config.environment import with_environment
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ConfigError
@@ -116,7 +116,7 @@ def connect(settings: Mapping[str, Any]) -> Iterator[tuple[MetadataClient, Conne
     """
     given = {name: value for name, value in settings.items() if value is not None}
     connection = AdminConfig.normalize(with_environment(given))
-    with closing(MetadataClient(AdminConfig.parse(connection))) as client:
+    with closing(MetadataClient(AdminConfig.parse(connection))) as client, adding_cluster_to_errors(dict(connection)):
         endpoints = client.run(client.metadata.bootstrap())
         security = client.metadata.network.security
         connection.pop("cluster", None)

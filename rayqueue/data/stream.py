@@ -31,7 +31,7 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.client.conversion.tables import TopicLayout
 from rayqueue.client.producer.expiry import ExpiryWarnings
-from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig, adding_cluster_to_errors
 from rayqueue.config.environment import with_environment
 from rayqueue.config.names import check_no_address
 from rayqueue.config.settings import INT32_MAX, Config, integer, number, optional, setting
@@ -192,7 +192,8 @@ def stream_topic(
     config = ConsumerConfig.parse({"isolation_level": isolation_level} | ConsumerConfig.normalize(settings | member))
     if config.group_id is None:
         raise ConfigError("stream_topic requires a group_id to store its progress.")
-    check_restored_start(info, config.group_id, connection)
+    with adding_cluster_to_errors(connection):
+        check_restored_start(info, config.group_id, connection)
     member["isolation_level"] = config.isolation_level
     read = partial(
         read_topic,

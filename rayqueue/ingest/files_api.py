@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import check_text, column_names, duration_ms
+from rayqueue.config.clients import adding_cluster_to_errors
 from rayqueue.config.settings import INT32_MAX, check_no_secret
 from rayqueue.errors import ConfigError
 from rayqueue.format.tiered.retries import repeat, retrying
@@ -150,7 +151,9 @@ def ingest_files(
         raise ConfigError("track_changes already writes each new version of a file. Omit allow_overwrites.")
     if track_changes and format not in DOCUMENT_SCHEMAS:
         raise ConfigError("track_changes needs one row for each file. Pass format='binary' or format='paths'.")
-    return Stage(deploy(prepare_source(spec, options)), spec.connection)
+    with adding_cluster_to_errors(spec.connection):
+        spec = prepare_source(spec, options)
+    return Stage(deploy(spec), spec.connection)
 
 
 def prepare_source(spec: StageSpec, options: FileOptions) -> StageSpec:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rayqueue.client.arguments import column_names
+from rayqueue.config.clients import adding_cluster_to_errors
 from rayqueue.data.topic_range import OnMissing, ValueFormat
 from rayqueue.ingest.deployment import new_spec
 from rayqueue.ingest.kafka.state import KafkaOptions
@@ -89,7 +90,8 @@ def ingest_kafka(
         settings["value_format"] = value_format
     worker_settings = worker_fields(concurrency, num_cpus, 0, ray_remote_args, settings)
     spec = new_spec(open_source, target, name, group_id, dead_letter_topic, worker_settings)
-    spec = prepare_source(spec, topic, kafka_config, add_columns, on_missing, column_names(columns))
+    with adding_cluster_to_errors(spec.connection):
+        spec = prepare_source(spec, topic, kafka_config, add_columns, on_missing, column_names(columns))
     return Stage(deploy(spec), spec.connection)
 
 

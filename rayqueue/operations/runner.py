@@ -9,7 +9,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
-from rayqueue.config.clients import AdminConfig
+from rayqueue.config.clients import AdminConfig, adding_cluster_to_errors
 from rayqueue.errors import ClientClosed
 
 P = ParamSpec("P")
@@ -69,7 +69,8 @@ class OperationRunner:
         self.check_open()
         self._sessions.add(session := Session(self._settings))
         try:
-            yield session
+            with adding_cluster_to_errors(self._settings):
+                yield session
         finally:
             self._sessions.remove(session)
             session.close()

@@ -29,7 +29,7 @@ from rayqueue.client.arguments import (
     worker_limits,
 )
 from rayqueue.client.conversion.batch_formats import BatchFormat, parse_batch_format
-from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig
+from rayqueue.config.clients import AdminConfig, ConsumerConfig, ProducerConfig, adding_cluster_to_errors
 from rayqueue.config.environment import with_environment
 from rayqueue.config.names import MAX_ID_CHARACTERS, check_topic_name
 from rayqueue.config.settings import INT32_MAX
@@ -383,7 +383,7 @@ class Stage:
             raise ConfigError("downstream=True needs until_caught_up=True.")
         seconds = timeout_seconds(timeout)
         deadline_s = math.inf if seconds is None else time.monotonic() + seconds
-        with closing(SourcePoll(self._connection)) as poll:
+        with closing(SourcePoll(self._connection)) as poll, adding_cluster_to_errors(self._connection):
             status = self._wait(deadline_s, until_caught_up, on_progress, poll)
             if downstream:
                 with closing(self._connect()) as client:

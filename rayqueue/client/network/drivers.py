@@ -217,7 +217,13 @@ class Driver(ABC):
 
     def start(self, operation: Operation[Any], on_done: Callable[[BaseException | None], None]) -> None:
         """Works like `submit`, and calls `on_done` on the scheduler with the operation's exception or None."""
-        call: _Call = _Call(self.scheduler, operation, None, lambda: on_done(call.task.error if call.task else None))
+
+        def report() -> None:
+            error = call.task.error if call.task else None
+            self.network.config.add_cluster_to(error)
+            on_done(error)
+
+        call: _Call = _Call(self.scheduler, operation, None, report)
         self.scheduler.call_soon(call.start)
 
     def check_usable(self) -> None:
@@ -291,19 +297,20 @@ class _Call:
         else:
             self.task.cancel()
 
-    async def result_async(self, done: asyncio.Future[None]) -> Any:
+    async def result_async(self, done: asyncio.Future[None], config: CommonConfig) -> Any:
         """Waits for the future that `on_done` resolves. Cancelling the wait cancels the operation."""
         try:
             await done
         except BaseException:
             self._scheduler.call_soon(self.cancel)
             raise
-        return self.result()
+        return self.result(config)
 
-    def result(self) -> Any:
+    def result(self, config: CommonConfig) -> Any:
         """Returns the result of the finished operation, or raises its error. Only one call is allowed."""
         assert self.task is not None
         _drop_tracebacks(self.task.error)
+        config.add_cluster_to(self.task.error)
         try:
             return self.task.result()
         finally:
@@ -431,7 +438,7 @@ class BlockingDriver(Driver):
             raise
         if self.scheduler.stopped:
             self.join(TIMEOUT_MARGIN_S)
-        return call.result()
+        return call.result(self.network.config)
 
     async def run_async(self, operation: Operation[T]) -> T:
         """Works like `run`, but waits on the caller's event loop. Cancelling the call cancels the operation."""
@@ -449,7 +456,7 @@ class BlockingDriver(Driver):
         except BaseException:
             operation.close()
             raise
-        return await call.result_async(done)
+        return await call.result_async(done, self.network.config)
 
     def close(self) -> None:
         """Stops the driver without further work. Waits for the connections to close if the caller can wait."""
@@ -646,7 +653,7 @@ class AsyncioDriver(Driver):
             raise
         call = _Call(self.scheduler, operation, timeout, partial(resolve, done))
         self.scheduler.call_soon(call.start)
-        return await call.result_async(done)
+        return await call.result_async(done, self.network.config)
 
     def close(self) -> None:
         """Stops the driver without further work."""

@@ -1102,6 +1102,7 @@ class RecordAccumulator:
         self.available_memory = config.buffer_memory
         self.memory_waiters: dict[Future[None], TopicBatch] = {}
         self.failed_records = 0
+        self._config = config
         self._callbacks = callbacks
         self._on_failure = on_failure
 
@@ -1204,6 +1205,8 @@ class RecordAccumulator:
         self, slices: list[BatchSlice], base_offset: int, append_time: int, error: RayQueueError | None
     ) -> None:
         """Gives consecutive slices their outcome, frees their memory and notifies their waiters."""
+        if error is not None:
+            self._config.add_cluster_to(error)
         for piece in slices:
             count = len(piece.rows)
             if not piece.is_done:

@@ -277,6 +277,7 @@ class ProducerCore:
         Raises:
             WouldBlock: The caller should wait for the metadata, and convert the data again if `rules` are outdated.
         """
+        self._config.add_cluster_to(error)
         depends_on_settings = isinstance(error, (InvalidRecord, RecordTooLarge))
         depends_on_rules = depends_on_settings or (topic.typed and isinstance(error, SchemaMismatch))
         has_own_serializer = callable(self._config.key_serializer) or callable(self._config.value_serializer)
@@ -338,6 +339,7 @@ class ProducerCore:
             self._scheduler.call_soon(sender.run)
             raise
         if error is not None:
+            self._config.add_cluster_to(error)
             raise copy_error(error)
         if not accepted:
             raise WouldBlock(partial(self._wait_for_memory, batch), partial(self.append, batch, result))

@@ -71,10 +71,12 @@ def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float)
         while batch.completed != batch.count and not (batch.completed and batch.is_done(row)):
             remaining = deadline - time.monotonic()
             if remaining <= 0:
-                raise RequestTimeout(
+                error = RequestTimeout(
                     f"No acknowledgement arrived within {seconds} s. The producer is still trying to deliver the "
                     f"record.{explain_delay(batch)}"
                 )
+                batch.topic.config.add_cluster_to(error)
+                raise error
             _prepare_wait(batch)
             done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S)
     finally:

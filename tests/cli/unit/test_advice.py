@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import os
 import re
 import subprocess
@@ -10,15 +11,21 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import pyarrow as pa
 import pytest
 from click.testing import CliRunner
 from hypothesis import example, given, settings, strategies as st
 
 import rayqueue
+import rayqueue.aio
 from rayqueue._internal.commands import ADVISED_COMMAND, FOUND_BY_NAME, WITHOUT_CLUSTER, advised, for_cluster
 from rayqueue.cli.main import cli
-from rayqueue.errors import ConfigError
+from rayqueue.client.consumer.fetch_collector import FetchCollector
+from rayqueue.client.producer.sender import Sender
+from rayqueue.config.clients import AdminConfig
+from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.health.status import ClusterStatus, Finding
+from rayqueue.operations.runner import OperationRunner
 from tests.support import cli_support
 from tests.support.env import Env, unique_name
 from tests.support.stored_stage import StoredStage
@@ -153,3 +160,71 @@ def test_advice_in_an_error_addresses_the_cluster_that_was_asked(env: Env) -> No
 def test_status_by_address_knows_the_name_of_the_cluster(env: Env) -> None:
     with rayqueue.AdminClient(env.servers) as admin:
         assert admin.describe_health().name == "inprocess"
+
+
+def assert_selects(error: BaseException | None, servers: str) -> None:
+    commands = [match["words"] for match in ADVISED_COMMAND.finditer(str(error))]
+    assert commands, error
+    assert [words for words in commands if words.count(f" -b {servers}") != 1] == []
+
+
+def test_error_of_a_client_that_uses_ray_names_its_cluster_once() -> None:
+    error, config = ConfigError("Run 'rayqueue status'."), AdminConfig.parse({"cluster": "shop"})
+    config.add_cluster_to(error)
+    config.add_cluster_to(error)
+    assert str(error) == "Run 'rayqueue status --name shop'."
+
+
+def test_errors_of_admin_clients_select_their_cluster(env: Env) -> None:
+    async def describe() -> None:
+        async with rayqueue.aio.AdminClient(env.servers) as admin:
+            await admin.describe_topic("missing")
+
+    with rayqueue.AdminClient(env.servers) as admin:
+        for call in (lambda: admin.describe_topic("missing"), lambda: asyncio.run(describe())):
+            with pytest.raises(UnknownTopicOrPartition) as raised:
+                call()
+            assert_selects(raised.value, env.servers)
+
+
+def test_error_of_an_operation_selects_its_cluster(env: Env) -> None:
+    def fail(session: object) -> None:
+        raise ConfigError("Run 'rayqueue status'.")
+
+    with pytest.raises(ConfigError) as raised:
+        OperationRunner({"bootstrap_servers": env.servers}).run(fail)
+    assert_selects(raised.value, env.servers)
+
+
+def test_rejections_of_a_producer_select_its_cluster(env: Env) -> None:
+    producer = env.producer()
+    with pytest.raises(RecordTooLarge) as too_large:
+        producer.produce(env.topic(config={"max.message.bytes": 1000}), bytes(2000))
+    assert_selects(too_large.value, env.servers)
+    # The producer cannot read an iterator again, so it raises this error without asking the cluster.
+    topic = env.topic(schema=pa.schema({"point": pa.struct({"x": pa.int64()})}))
+    with pytest.raises(SchemaMismatch) as mismatch:
+        producer.produce(topic, {"point": {"x": 1, "other": iter([2])}})
+    assert_selects(mismatch.value, env.servers)
+
+
+def test_delivery_error_selects_the_cluster_of_its_producer(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    producer, topic = env.producer(), env.topic()
+    monkeypatch.setattr(Sender, "run", lambda sender: sender.fail_all(RayQueueError("Run 'rayqueue status'.")))
+    assert_selects(producer.produce(topic, b"value").exception(30), env.servers)
+
+
+def test_error_of_a_read_selects_the_cluster_of_its_consumer(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(collector: FetchCollector) -> None:
+        raise RayQueueError("Run 'rayqueue status'.")
+
+    async def poll() -> None:
+        async with rayqueue.aio.Consumer(topic, bootstrap_servers=env.servers) as consumer:
+            await consumer.poll(30)
+
+    topic = env.topic()
+    monkeypatch.setattr(FetchCollector, "take_message", fail)
+    for call in (lambda: env.consumer(topic).poll(30), lambda: asyncio.run(poll())):
+        with pytest.raises(RayQueueError) as raised:
+            call()
+        assert_selects(raised.value, env.servers)
