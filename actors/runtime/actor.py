@@ -275,6 +275,7 @@ class Actor(ABC, Generic[Options]):
             external=self.external_address,
             restarts=self._restarts,
             cluster_name=self.options.name,
+            disk_free_bytes=self.disk_probe.free_bytes,
         )
 
     def set_restarts(self, restarts: tuple[Restart, ...]) -> None:

@@ -34,7 +34,7 @@ TEMPORARY_SUFFIX = ".tmp"
 # The largest share of a disk that `log.disk.reserved.bytes` can reserve.
 MAX_RESERVE_SHARE = 0.1
 
-_UNLIMITED_BYTES = 1 << 62
+UNLIMITED_BYTES = 1 << 62
 _IOV_MAX = 1024
 _DIRECT_IO_BYTES = 4096
 
@@ -248,7 +248,7 @@ class OsFiles:
     def space(self, path: str) -> Space:
         status = os.statvfs(path)
         if not status.f_blocks:  # Some file systems have no fixed size.
-            return Space(_UNLIMITED_BYTES, _UNLIMITED_BYTES)
+            return Space(UNLIMITED_BYTES, UNLIMITED_BYTES)
         return Space(status.f_bavail * status.f_frsize, status.f_blocks * status.f_frsize)
 
     def modified_ms(self, path: str) -> int:

@@ -12,7 +12,7 @@ from rayqueue._internal.clock import iso_text
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
-from rayqueue.config.settings import check_no_secret, storage_uri
+from rayqueue.config.settings import check_no_secret, size_text, storage_uri
 from rayqueue.errors import ConfigError
 from rayqueue.format.tiered.retries import retrying
 
@@ -57,7 +57,7 @@ def create(timeout: float, as_json: bool, connection: ConnectionOptions) -> None
     output.write_result(
         as_json,
         backup.to_dict(),
-        f"Backup {backup.number} in {backup.uri} is complete. It has {output.size_text(backup.size)}.",
+        f"Backup {backup.number} in {backup.uri} is complete. It has {size_text(backup.size)}.",
     )
 
 
@@ -98,8 +98,7 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
     else:
         output.write("The cluster is running or was lost, so a restore needs '--restore force' or '--restore copy'.\n")
     rows = [
-        (one.number, iso_text(one.taken_ms), output.size_text(one.size), notes.get(one.number, ""))
-        for one in entry.instants
+        (one.number, iso_text(one.taken_ms), size_text(one.size), notes.get(one.number, "")) for one in entry.instants
     ]
     output.table(("BACKUP", "TAKEN", "SIZE", "NOTE"), rows, right=("SIZE",))
 

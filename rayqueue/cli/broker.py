@@ -19,12 +19,15 @@ from rayqueue.cli.options import (
     throttle_option,
     yes_option,
 )
+from rayqueue.config.settings import size_text
+from rayqueue.errors import RayQueueError
 from rayqueue.net.addresses import format_address
 
 if TYPE_CHECKING:
     from rayqueue.cluster import QuorumRecovery
 
 MAX_LISTED_PARTITIONS = 10
+DISK_SPACE_TIMEOUT_S = 10.0
 
 
 @click.group("broker")
@@ -36,7 +39,9 @@ def broker_commands() -> None:
 @json_option
 @connection_options
 def list_brokers(as_json: bool, connection: ConnectionOptions) -> None:
-    """List the brokers with their nodes and their load.
+    """List the brokers with their nodes, their load and their free disk space.
+
+    The free space is unknown for a broker that does not respond, and for a user who may not describe the cluster.
 
     Examples:
 
@@ -45,14 +50,26 @@ def list_brokers(as_json: bool, connection: ConnectionOptions) -> None:
     """
     with connection.admin() as admin:
         brokers = admin.describe_cluster().brokers
+    free_bytes = _disk_free_bytes(connection)
     if as_json:
-        output.write_json([dataclasses.asdict(broker) for broker in brokers])
+        output.write_json([{**dataclasses.asdict(b), "disk_free_bytes": free_bytes.get(b.broker_id)} for b in brokers])
         return
-    rows = [
-        (b.broker_id, b.state, format_address(b.host, b.port), b.node_id[:8], b.zone or None, b.leads, b.replicas)
-        for b in brokers
-    ]
-    output.table(("ID", "STATE", "ADDRESS", "NODE", "ZONE", "LEADERS", "REPLICAS"), rows, ("LEADERS", "REPLICAS"))
+    rows = []
+    for broker in brokers:
+        place = format_address(broker.host, broker.port), broker.node_id[:8], broker.zone or None
+        free = size_text(free_bytes.get(broker.broker_id))
+        rows.append((broker.broker_id, broker.state, *place, broker.leads, broker.replicas, free))
+    figures = "LEADERS", "REPLICAS", "DISK-FREE"
+    output.table(("ID", "STATE", "ADDRESS", "NODE", "ZONE", *figures), rows, figures)
+
+
+def _disk_free_bytes(connection: ConnectionOptions) -> dict[int, int | None]:
+    """Return the free space by broker id. Unlike the list of the brokers, it needs a permission."""
+    try:
+        return connection.describe_servers(DISK_SPACE_TIMEOUT_S).disk_free_bytes
+    except RayQueueError as error:
+        output.info(f"The free disk space is unknown. {error}")
+        return {}
 
 
 @broker_commands.command()

@@ -11,6 +11,7 @@ from rayqueue._internal.error_text import printable
 from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
+from rayqueue.config.settings import size_text
 from rayqueue.errors import StageNotFound
 from rayqueue.health.stages import replay_advice
 
@@ -103,7 +104,7 @@ def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
         letter.source_topic and _source_text(letter),
         letter.source_offset,
         letter.delivery_count,
-        output.size_text(len(letter.value or b"")),
+        size_text(len(letter.value or b"")),
         "(omitted)" if letter.omitted else value,
         _printable(letter.error or "", ERROR_CHARACTERS) or None,
     )

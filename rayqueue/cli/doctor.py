@@ -26,8 +26,9 @@ from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import first_line, printable
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
-from rayqueue.cli.output import count_text, size_text
+from rayqueue.cli.output import count_text
 from rayqueue.config.broker import default_data_dir
+from rayqueue.config.settings import size_text
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,

@@ -16,6 +16,7 @@ from rayqueue._internal.dependencies import RAY
 from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, confirm, connection_options, json_option, yes_option
+from rayqueue.config.settings import size_text
 
 if TYPE_CHECKING:
     from rayqueue.health.stages import StageStatus
@@ -358,7 +359,7 @@ def list_files(name: str, shows_all: bool, as_json: bool, connection: Connection
         rows = []
         for file in found:
             error = printable(file.error[:MAX_ERROR_CHARACTERS]) or None
-            size = output.size_text(file.size)
+            size = size_text(file.size)
             rows.append((printable(file.path), file.state, size, file.rows, file.failed_rows, error))
         output.table(("PATH", "STATE", "SIZE", "ROWS", "FAILED", "ERROR"), rows, right=("SIZE", "ROWS", "FAILED"))
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import IO, NamedTuple
 
-from rayqueue.cli import output
+from rayqueue.config.settings import size_text
 from rayqueue.config.topic import MAX_RECORD_BYTES
 from rayqueue.errors import RecordTooLarge, SerializationError
 
@@ -115,7 +115,7 @@ def _lines(blocks: Iterable[bytes]) -> Iterator[Chunk]:
             number += data.count(b"\n")
         buffer += block[end:]
         if len(buffer) > MAX_LINE_BYTES:
-            raise RecordTooLarge(f"Line {number} is longer than the limit of {output.size_text(MAX_LINE_BYTES)}.")
+            raise RecordTooLarge(f"Line {number} is longer than the limit of {size_text(MAX_LINE_BYTES)}.")
     if buffer:
         yield Chunk(number, bytes(buffer))
 
@@ -163,7 +163,7 @@ def _objects(blocks: Iterable[bytes]) -> Iterator[Chunk]:
             yield Chunk(number, b"\n".join(lines), "Object")
             number += len(lines)
         if len(buffer) > MAX_LINE_BYTES:
-            raise RecordTooLarge(f"Object {number} is longer than the limit of {output.size_text(MAX_LINE_BYTES)}.")
+            raise RecordTooLarge(f"Object {number} is longer than the limit of {size_text(MAX_LINE_BYTES)}.")
     if buffer.strip() or place != "outside of an array":
         raise _not_an_object(number, buffer)
 

@@ -19,6 +19,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.consume import parse_format
 from rayqueue.cli.options import confirm, json_option, parsed_by, yes_option
+from rayqueue.config.settings import size_text
 from rayqueue.errors import StorageError
 from rayqueue.server.data_files import check_data_dir
 
@@ -276,11 +277,11 @@ def verify(path: Path, as_json: bool) -> None:
 
 def _print_segment(report: SegmentReport) -> None:
     result = click.style("fail", fg="red") if report.problems else click.style("ok  ", fg="green")
-    on_disk = "" if report.stored_size == report.size else f" ({output.size_text(report.stored_size)} on disk)"
+    on_disk = "" if report.stored_size == report.size else f" ({size_text(report.stored_size)} on disk)"
     output.write(
         f"{result}  {report.path}: start offset {report.base_offset}, end offset {report.next_offset}, "
         f"{output.count_text(report.records, 'record')} in {output.count_text(report.batches, 'batch')}, "
-        f"{output.size_text(report.size)}{on_disk}, {'closed' if report.closed else 'open'}"
+        f"{size_text(report.size)}{on_disk}, {'closed' if report.closed else 'open'}"
         + (f", schema version {report.schema_version}" if report.schema_version else "")
     )
     for problem in report.problems:
@@ -351,7 +352,7 @@ def _exclude_broker(directory: Path) -> Iterator[None]:
 
 def _print_plan(plan: SalvagePlan) -> None:
     output.write(f"Log: {plan.directory}")
-    output.write(f"Keep {output.count_text(plan.records, 'record')} ({output.size_text(plan.size)}).")
+    output.write(f"Keep {output.count_text(plan.records, 'record')} ({size_text(plan.size)}).")
     if versions := sorted({layout.schema_version for layout in plan.schemas} - {0}):
         output.write(f"Schema versions of these records: {', '.join(map(str, versions))}.")
     for first, last in plan.lost:

@@ -8,6 +8,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Hashable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -85,6 +86,17 @@ class ConnectionOptions:
         from rayqueue.admin import AdminClient
 
         return AdminClient({**settings, "client.id": "rayqueue-cli"})
+
+    def describe_servers(self, timeout_s: float) -> ClusterStatus:
+        """Return the status without the groups and the stages, so that it does not depend on their coordinators."""
+        from rayqueue.client.admin.cluster import describe_servers
+        from rayqueue.client.admin.core import AdminCore
+        from rayqueue.client.network.drivers import BlockingDriver
+        from rayqueue.config.clients import AdminConfig
+
+        with closing(BlockingDriver(AdminConfig.parse(self.settings()), "rayqueue-cli")) as driver:
+            core = AdminCore(driver.metadata)
+            return driver.run(core.bounded(describe_servers(core), timeout_s))
 
     def status(self) -> ClusterStatus:
         """Return the status of the cluster, with its groups and its long transactions."""

@@ -139,18 +139,6 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Containe
         write("  ".join(text.rjust(n) if name in right else text.ljust(n) for name, text, n in cells).rstrip())
 
 
-def size_text(size: float | None) -> str:
-    """Format a number of bytes, as in "512 B" or "1.5 KiB"."""
-    if size is None:
-        return "-"
-    units = ("B", "KiB", "MiB", "GiB", "TiB")
-    step = 0
-    while abs(size) >= 1024 and step < len(units) - 1:
-        size /= 1024
-        step += 1
-    return f"{size:.0f} {units[step]}" if step == 0 else f"{size:.1f} {units[step]}"
-
-
 def seconds_text(seconds: float | None) -> str | None:
     """Format a duration, as in "1,200.5s"."""
     return None if seconds is None else f"{seconds:,.1f}s"

@@ -13,6 +13,7 @@ from rayqueue.cli.options import (
     parse_rate,
     yes_option,
 )
+from rayqueue.config.settings import size_text
 
 _user_option = click.option("--user", metavar="USER", help="A user, or * for a default that applies to each user.")
 _client_option = click.option(
@@ -105,4 +106,4 @@ def delete_quota(user: str | None, client_id: str | None, yes: bool, connection:
 
 
 def _rate(limit: int | None) -> str | None:
-    return None if limit is None else f"{output.size_text(limit)}/s"
+    return None if limit is None else f"{size_text(limit)}/s"

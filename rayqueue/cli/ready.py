@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import threading
 from concurrent.futures import Future, wait
-from contextlib import closing
 
 import click
 
@@ -81,14 +80,7 @@ def _obstacles(connection: ConnectionOptions, timeout_s: float) -> list[str]:
         raise ClusterNotRunning(f"No broker listens at {connection.bootstrap_servers}.")
     if connection.through_ray:
         _attach_to_ray()
-    from rayqueue.client.admin.cluster import describe_servers
-    from rayqueue.client.admin.core import AdminCore
-    from rayqueue.client.network.drivers import BlockingDriver
-    from rayqueue.config.clients import AdminConfig
-
-    with closing(BlockingDriver(AdminConfig.parse(connection.settings()), "rayqueue-ready")) as driver:
-        core = AdminCore(driver.metadata)
-        return driver.run(core.bounded(describe_servers(core), timeout_s)).obstacles
+    return connection.describe_servers(timeout_s).obstacles
 
 
 def _attach_to_ray() -> None:

@@ -12,6 +12,7 @@ import click
 from rayqueue._internal.clock import utc_text
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
+from rayqueue.config.settings import size_text
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ def list_stored(uri: str | None, as_json: bool, connection: ConnectionOptions) -
             rows.append((topic.name, None, None, None, None, topic.uri))
             continue
         owner = "shut down" if topic.has_shut_down else "may be running"
-        size = output.size_text(topic.size)
+        size = size_text(topic.size)
         uploaded = _time_text(topic.uploaded_ms)
         rows.append((topic.name, topic.partitions, size, uploaded, owner, topic.uri))
     output.table(("TOPIC", "PARTITIONS", "SIZE", "LAST UPLOAD", "OWNER", "URI"), rows, right=("PARTITIONS", "SIZE"))

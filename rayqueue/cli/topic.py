@@ -28,7 +28,7 @@ from rayqueue.cli.produce import produce
 from rayqueue.cli.restore import list_stored, rebuild_manifests, restore
 from rayqueue.cli.schema import alter_schema, print_columns, propose_schema, read_schema_options, show_schema
 from rayqueue.config.names import dead_letter_queue_name
-from rayqueue.config.settings import INT64_MAX
+from rayqueue.config.settings import INT64_MAX, size_text
 from rayqueue.errors import (
     InvalidReplicaAssignment,
     RayQueueError,
@@ -88,7 +88,7 @@ def list_topics(internal: bool, as_json: bool, connection: ConnectionOptions) ->
     else:
         numeric = ("PARTITIONS", "REPLICAS", "RECORDS", "SIZE")
         rows = [
-            (t.name, len(t.partitions), t.replication_factor, t.records, output.size_text(t.disk_size), _record_type(t))
+            (t.name, len(t.partitions), t.replication_factor, t.records, size_text(t.disk_size), _record_type(t))
             for t in topics
         ]
         output.table(("TOPIC", *numeric, "TYPE"), rows, right=numeric)
@@ -270,21 +270,21 @@ def describe(names: tuple[str, ...], shows_all: bool, as_json: bool, connection:
 def _print_topic(topic: TopicDescription) -> None:
     partitions = output.count_text(len(topic.partitions), "partition")
     records = output.count_text(topic.records, "record")
-    sizes = f"{output.size_text(topic.disk_size)} on disk, {output.size_text(topic.size)} plain"
+    sizes = f"{size_text(topic.disk_size)} on disk, {size_text(topic.size)} plain"
     output.write(f"Topic {topic.name}: {partitions}, {records}, {sizes}")
     if topic.rows_per_batch is not None:
         output.write(
             f"On disk: {topic.rows_per_batch:,.1f} rows per batch, {topic.bytes_per_record:,.0f} bytes per record"
         )
     if topic.compression_backlog:
-        output.write(f"Waiting to be compressed: {output.size_text(topic.compression_backlog)}")
+        output.write(f"Waiting to be compressed: {size_text(topic.compression_backlog)}")
     kind = _record_type(topic) + ("" if topic.schema is None else f", schema version {topic.schema_version}")
     output.write(f"ID {topic.topic_id}, replication factor {topic.replication_factor}, {kind}\n")
     numeric = ("START", "END", "RECORDS", "SIZE", "PLAIN", "SEGMENTS")
     rows = [
         (
             *(p.partition, "none" if p.leader < 0 else p.leader, p.leader_epoch, _ids(p.replicas), _ids(p.isr)),
-            *(p.start_offset, p.end_offset, p.records, *map(output.size_text, (p.disk_size, p.size)), p.segments),
+            *(p.start_offset, p.end_offset, p.records, *map(size_text, (p.disk_size, p.size)), p.segments),
         )
         for p in topic.partitions
     ]
@@ -305,7 +305,7 @@ def _print_topic(topic: TopicDescription) -> None:
 
 
 def _print_remote_storage(topic: TopicDescription) -> None:
-    output.write(f"\nTiered to {topic.remote_uri}: {output.size_text(topic.remote_size)}")
+    output.write(f"\nTiered to {topic.remote_uri}: {size_text(topic.remote_size)}")
     if topic.read_only:
         output.write("The topic is read-only. It follows the uploads of the cluster that owns these files.")
     if topic.iceberg_table is not None:
@@ -317,7 +317,7 @@ def _print_remote_storage(topic: TopicDescription) -> None:
             p.local_start_offset,
             p.tiered_offset,
             p.upload_lag,
-            *map(output.size_text, (p.disk_size, p.remote_size)),
+            *map(size_text, (p.disk_size, p.remote_size)),
         )
         for p in topic.partitions
     ]

@@ -19,6 +19,8 @@ TRANSACTION_STATE_TOPIC = "__transaction_state"
 INTERNAL_TOPICS = frozenset({GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC})
 # The share groups with this prefix remember which dead letters in an ordinary topic were resent.
 RESEND_GROUP_PREFIX = "resend."
+# The name of an unnamed queue is this prefix and a UUID in hexadecimal digits.
+UNNAMED_QUEUE_PREFIX = "queue-"
 
 _NAME = re.compile(rf"[a-zA-Z0-9._-]{{1,{MAX_NAME_LENGTH}}}")
 # The start of a list of addresses, such as "host:9092", "[::1]:9092" or "PLAINTEXT://host:9092".
@@ -28,6 +30,11 @@ _ADDRESS = re.compile(r"\s*(\w+://)?([\w.-]+|\[[\da-fA-F:.]+\]):\d{1,5}\s*(,|$)"
 def dead_letter_queue_name(queue: str) -> str:
     """Returns the name of the queue that receives the dead letters of a queue. The prefix is Kafka's (KIP-1191)."""
     return f"dlq.{queue}"
+
+
+def is_generated_queue_name(name: str) -> bool:
+    """Returns whether a name has the form that an unnamed queue gets."""
+    return re.fullmatch(rf"{UNNAMED_QUEUE_PREFIX}[0-9a-f]{{32}}", name) is not None
 
 
 def split_topic_uri(uri: str) -> tuple[str, str]:

@@ -330,6 +330,18 @@ def parse_duration(value: str) -> int:
     return _parse_quantity(value, DURATION_UNITS, "milliseconds, or a duration such as 7d (ms, s, m, h, d, w)")
 
 
+def size_text(size: float | None) -> str:
+    """Formats a number of bytes, as in "512 B" or "1.5 KiB"."""
+    if size is None:
+        return "-"
+    units = ("B", "KiB", "MiB", "GiB", "TiB")
+    step = 0
+    while abs(size) >= 1024 and step < len(units) - 1:
+        size /= 1024
+        step += 1
+    return f"{size:.0f} {units[step]}" if step == 0 else f"{size:.1f} {units[step]}"
+
+
 def parse_size(value: str) -> int:
     """Converts a size such as `64KiB` (powers of 1,024) or `10MB` (powers of 1,000) to bytes.
 

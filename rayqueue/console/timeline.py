@@ -6,7 +6,7 @@ same change to many partitions becomes one event.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -57,6 +57,23 @@ class Event:
     named_groups: tuple[str, ...] = ()
 
 
+def limit_events(events: list[Event], limit: int) -> list[Event]:
+    """Returns at most `limit` events in their order. It drops the oldest of the most frequent kind and severity.
+
+    One lost node is followed by hundreds of replicas that rejoin. Those events therefore displace only each other.
+    """
+    counts = Counter((event.kind, event.severity) for event in events)
+    excess: Counter[tuple[str, str]] = Counter()
+    for _ in range(len(events) - limit):
+        excess[max(counts, key=lambda category: counts[category] - excess[category])] += 1
+    kept = []
+    for event in events:
+        excess[event.kind, event.severity] -= 1
+        if excess[event.kind, event.severity] < 0:
+            kept.append(event)
+    return kept
+
+
 @dataclass(frozen=True)
 class _Change:
     """The kind and the severity of an event, and its message with `{}` in the place of the subjects."""
@@ -74,7 +91,7 @@ class Timeline:
     """Collects the events. Changes of the metadata are held back until `flush`, so that they can be combined."""
 
     def __init__(self) -> None:
-        self._events: deque[Event] = deque(maxlen=MAX_EVENTS)
+        self._events: list[Event] = []
         self._pending: dict[_Change, tuple[int, list[_Subject]]] = {}
         # The previous state.
         self._has_metadata = False
@@ -101,6 +118,7 @@ class Timeline:
         topic, group = (names[0] if len(set(names)) == 1 else None for names in (topics, groups))
         named = tuple(topics[:MAX_NAMES]), tuple(groups[:MAX_NAMES])
         self._events.append(Event(time_ms, kind, severity, message, topic, group, *named))
+        self._events = limit_events(self._events, MAX_EVENTS)
 
     # Changes of the metadata
 

@@ -34,6 +34,7 @@ from rayqueue.console.sample import BrokerSample, GroupSample, Sample, TopicSamp
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.schemas import describe_columns
 from rayqueue.console.security import not_a_write
+from rayqueue.console.timeline import limit_events
 from rayqueue.console.visibility import Visibility, visible_sample, without_figure
 from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
@@ -134,7 +135,7 @@ async def describe_overview(request: web.Request) -> web.Response:
                 for node_id in dict.fromkeys([*nodes, *(one.node_id for one in coordinators)])
             ],
             "history": sampler.history.cluster(),
-            "events": Visibility(VISITOR.get()).events(sampler.timeline.events())[: -MAX_EVENTS - 1 : -1],
+            "events": limit_events(Visibility(VISITOR.get()).events(sampler.timeline.events()), MAX_EVENTS)[::-1],
         }
     )
 
@@ -164,6 +165,8 @@ def _describe_broker(sample: Sample, broker: BrokerSample, replicas: dict[str, l
     return {
         **asdict(broker.description),
         "log_bytes": broker.log_bytes,
+        "disk_free_bytes": broker.disk_free_bytes,
+        "disk_total_bytes": broker.disk_total_bytes,
         "scrubber": broker.scrubber and asdict(broker.scrubber),
         "releases": sorted({process.release for process in processes if process.release}),
         "has_problem": any(process.state != "running" or process.disk_problem for process in processes),

@@ -189,6 +189,7 @@ class HealthModel:
             codec=report.codec,
             external_port=report.external_port,
             external_endpoint=format_address(*report.external) if report.external else "",
+            disk_free_bytes=report.disk_free_bytes,
         )
 
 

@@ -13,7 +13,8 @@ from typing import Any
 
 from rayqueue._internal.commands import ADVISED_COMMAND, advised, for_cluster, words_and_commands
 from rayqueue._internal.error_text import printable
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.config.names import INTERNAL_TOPICS, dead_letter_queue_name, is_generated_queue_name
+from rayqueue.config.settings import size_text
 from rayqueue.health.backup import BackupStatus
 from rayqueue.health.stages import StageStatus, activity_cells, backlog_cells, command_argument, stage_notes
 from rayqueue.net.addresses import is_loopback_host, parse_addresses
@@ -74,6 +75,8 @@ class ProcessStatus:
             respond.
         external_port: The port that its external listener listens on, or 0.
         external_endpoint: The `host:port` that this listener advertises, or `""`.
+        disk_free_bytes: For a coordinator or a replica actor, the free space on the disk of its directory. It is `None`
+            for other processes, and if it is unknown.
     """
 
     role: str
@@ -97,6 +100,7 @@ class ProcessStatus:
     codec: str = ""
     external_port: int = 0
     external_endpoint: str = ""
+    disk_free_bytes: int | None = None
 
     @property
     def name(self) -> str:
@@ -506,6 +510,13 @@ class ClusterStatus:
         return [process for process in self.processes if process.role == "broker"]
 
     @property
+    def disk_free_bytes(self) -> dict[int, int | None]:
+        """The free disk space of each broker by id. It is `None` for a broker that is gone or runs release 0.7."""
+        # The replica actors of a broker share its directory.
+        measured = {one.broker_id: one.disk_free_bytes for one in self.processes if one.disk_free_bytes is not None}
+        return {broker.broker_id: measured.get(broker.broker_id) for broker in self.brokers}
+
+    @property
     def coordinator(self) -> ProcessStatus:
         """The active coordinator, or any coordinator if none is active."""
         found = [process for process in self.processes if process.role == "coordinator"]
@@ -590,8 +601,8 @@ class ClusterStatus:
         """Format the status as text that fits 100 columns. A longer file path, address or command is not split.
 
         Args:
-            verbose: Whether to include every process, port and partition, the internal topics, the ledgers of sources
-                and the groups of stages. Their problems are always included.
+            verbose: Whether to include every process, port, partition and unnamed queue, the internal topics, the
+                ledgers of sources and the groups of stages. Their problems are always included.
         """
         lines = self._wrap(self.headline)
         if self.problems:
@@ -599,8 +610,9 @@ class ClusterStatus:
         for problem in self.problems:
             lines += self._wrap(problem, "  - ", "    ", break_long_words=True)
         lines += self._stage_summary()
-        lines += self._partition_details() if verbose else self._topic_summary()
-        lines += self._queue_summary()
+        unnamed_queues = set() if verbose else self._unnamed_queues()
+        lines += self._partition_details() if verbose else self._topic_summary(unnamed_queues)
+        lines += self._queue_summary(unnamed_queues)
         lines += self._group_summary(verbose)
         lines += self._notices(verbose)
         lines += self._cluster_summary(verbose)
@@ -628,8 +640,14 @@ class ClusterStatus:
 
     def _cluster_summary(self, verbose: bool) -> list[str]:
         broker_states = Counter(map(_process_state, self.brokers))
+        free_space = [
+            f"{size_text(free)} on broker {broker_id}"
+            for broker_id, free in self.disk_free_bytes.items()
+            if free is not None
+        ]
         fields = {
             "Brokers": ", ".join(f"{count} {state}" for state, count in broker_states.items()),
+            "Free disk space": ", ".join(free_space),
             "Bootstrap servers": self.bootstrap_servers or "none",
             "Console": self._console_summary(),
             "Token": "required" if self.needs_token else "",
@@ -743,8 +761,14 @@ class ClusterStatus:
                 lines += self._wrap(one.summary, "  - ", "    ")
         return lines
 
-    def _topic_summary(self) -> list[str]:
+    def _unnamed_queues(self) -> set[str]:
+        """Returns the generated names of queues. An ordinary topic with such a name has no dead-letter queue."""
+        names = {topic.name for topic in self.topics}
+        return {name for name in names if is_generated_queue_name(name) and dead_letter_queue_name(name) in names}
+
+    def _topic_summary(self, unnamed_queues: set[str]) -> list[str]:
         hidden = INTERNAL_TOPICS | {stage.ledger for stage in self.stages}
+        hidden |= {*unnamed_queues, *map(dead_letter_queue_name, unnamed_queues)}
         rows = [
             (
                 topic.name,
@@ -758,14 +782,17 @@ class ClusterStatus:
         ]
         return _table(("TOPIC", "PARTITIONS", "REPLICAS", "UNDER-REPLICATED", "OFFLINE"), rows)
 
-    def _queue_summary(self) -> list[str]:
+    def _queue_summary(self, unnamed_queues: set[str]) -> list[str]:
+        """Lists the queues and their notes. Those in `unnamed_queues` share one row, and have no notes."""
+        listed = [queue for queue in self.queues if queue.name not in unnamed_queues]
+        total = _total(f"({len(unnamed_queues)} unnamed)", [one for one in self.queues if one.name in unnamed_queues])
         rows = []
-        for queue in self.queues:
+        for queue in [*listed, total] if unnamed_queues else listed:
             longest_task = f"{queue.longest_task_s:,.0f} s" if queue.in_flight else "-"
             figures = queue.ready, queue.delayed, queue.in_flight, longest_task, queue.dead_letters
             rows.append((queue.name, *("?" if figure is None else figure for figure in figures)))
         lines = _table(("QUEUE", "READY", "DELAYED", "IN-FLIGHT", "LONGEST-TASK", "DEAD-LETTERS"), rows)
-        for queue in self.queues:
+        for queue in listed:
             for note in queue.notes:
                 lines += self._wrap(note, "  - ", "    ", break_long_words=True)
         return lines
@@ -807,6 +834,22 @@ def abbreviate(partition_lines: list[str]) -> list[str]:
     """Keeps the first few lines, and replaces the others with their number."""
     omitted = len(partition_lines) - MAX_LISTED
     return partition_lines[:MAX_LISTED] + ([f"The same applies to {omitted} more partitions."] if omitted > 0 else [])
+
+
+def _total(name: str, queues: list[QueueStatus]) -> QueueStatus:
+    """Adds up the counts of queues. A sum is unknown if one of its parts is."""
+
+    def add(counts: list[int | None]) -> int | None:
+        return None if None in counts else sum(filter(None, counts))
+
+    return QueueStatus(
+        name,
+        ready=add([queue.ready for queue in queues]),
+        delayed=add([queue.delayed for queue in queues]),
+        in_flight=add([queue.in_flight for queue in queues]),
+        dead_letters=add([queue.dead_letters for queue in queues]),
+        longest_task_s=max((queue.longest_task_s for queue in queues), default=0.0),
+    )
 
 
 def _process_state(process: ProcessStatus) -> str:

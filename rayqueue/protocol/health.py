@@ -137,6 +137,7 @@ class ProcessReport(ApiMessage):
         restarts: The latest restarts of a coordinator, or of all actors of a broker.
         cluster_name: The name by which Ray finds the cluster.
         compression_failures: By topic, why the process keeps failing to compress the segments of a partition.
+        disk_free_bytes: The free space for the directory of a coordinator or a replica actor, or None if it is unknown.
     """
 
     role: str
@@ -167,6 +168,7 @@ class ProcessReport(ApiMessage):
     restarts: tuple[Restart, ...] = ()
     cluster_name: Annotated[str, Since(6, ignorable=True)] = ""
     compression_failures: Annotated[dict[str, str], Since(6, ignorable=True)] = {}
+    disk_free_bytes: Annotated[int | None, Since(7, ignorable=True)] = None
 
 
 class BackupReport(ApiMessage):

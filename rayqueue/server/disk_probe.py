@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from rayqueue._internal.files import FileSystem
+from rayqueue._internal.files import UNLIMITED_BYTES, FileSystem
 from rayqueue.errors import StorageError
 
 INTERVAL_S = 1.0
@@ -31,10 +31,12 @@ class DiskProbe:
 
     Attributes:
         problem: The reason why the disk does not accept writes, or "". Any thread may read it.
+        free_bytes: The free space at the last probe. It is None before the first, and for a disk without a fixed size.
     """
 
     def __init__(self) -> None:
         self.problem = ""
+        self.free_bytes: int | None = None
         self._needed_bytes = 0
 
     def write_failed(self, size: int, reason: str) -> None:
@@ -59,7 +61,7 @@ class DiskProbe:
         try:
             while True:
                 size = self._needed_bytes
-                probe = loop.run_in_executor(thread, _write, files, path, max(size, MIN_PROBE_BYTES), check_room)
+                probe = loop.run_in_executor(thread, self._probe, files, path, max(size, MIN_PROBE_BYTES), check_room)
                 if not (await asyncio.wait([probe], timeout=timeout_s()))[0]:
                     self.problem = f"A write to {os.path.dirname(path)} has taken longer than log.io.timeout.ms."
                     await asyncio.wait([probe])
@@ -73,21 +75,22 @@ class DiskProbe:
             thread.shutdown(wait=False)
             await asyncio.wait([probe], timeout=STOP_WAIT_S)
 
-
-def _write(files: FileSystem, path: str, size: int, check_room: CheckRoom | None) -> str:
-    """Writes at least `size` bytes and removes them again. Returns the reason for a failure, or ""."""
-    chunk = _ZEROS[:size]
-    count = -(-size // len(chunk))
-    try:
-        if check_room is not None:
-            check_room(size)
-        file = files.open_append(path)
+    def _probe(self, files: FileSystem, path: str, size: int, check_room: CheckRoom | None) -> str:
+        """Measures the free space, writes at least `size` bytes and removes them. Returns why that failed, or ""."""
+        chunk = _ZEROS[:size]
+        count = -(-size // len(chunk))
         try:
-            files.append(file, [chunk] * count, len(chunk) * count)
-        finally:
-            files.truncate(file, 0)
-    except StorageError as error:
-        return str(error)
-    except OSError as error:
-        return f"Failed to write to {os.path.dirname(path)}: {error.strerror}."
-    return ""
+            free_bytes = files.space(os.path.dirname(path)).free
+            self.free_bytes = None if free_bytes == UNLIMITED_BYTES else free_bytes
+            if check_room is not None:
+                check_room(size)
+            file = files.open_append(path)
+            try:
+                files.append(file, [chunk] * count, len(chunk) * count)
+            finally:
+                files.truncate(file, 0)
+        except StorageError as error:
+            return str(error)
+        except OSError as error:
+            return f"Failed to write to {os.path.dirname(path)}: {error.strerror}."
+        return ""

@@ -171,3 +171,22 @@ def test_normal_operation_and_a_failover_reject_nothing(env: Monitored) -> None:
                 env.cluster.stop_broker(1)
                 env.cluster.start_broker(1)
     assert rejected(env) == {}
+
+
+def test_overview_shows_the_free_disk_space_of_each_broker(env: Monitored) -> None:
+    env.sample_when(lambda sample: all(broker.disk_free_bytes for broker in sample.brokers))
+    nodes = Api(env.cluster.console_url).get("/api/overview").json()["nodes"]
+    brokers = [broker for node in nodes for broker in node["brokers"]]
+    assert [0 < broker["disk_free_bytes"] <= broker["disk_total_bytes"] for broker in brokers] == [True, True]
+
+
+def test_status_recognizes_unnamed_queues(env: Monitored) -> None:
+    queues = [rayqueue.Queue(bootstrap_servers=env.cluster.bootstrap_servers) for _ in range(2)]
+    queues[0].put("item")
+    queues[1].put("item")
+    queues[1].get()
+    summary = env.admin.describe_health().format()
+    assert "(2 unnamed)" in summary
+    assert [queue.name for queue in queues if queue.name in summary] == []
+    for queue in queues:
+        queue.shutdown()

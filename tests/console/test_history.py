@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.console.history import DURATION_MS, Series
 from rayqueue.console.sampler import ProgressMeter
-from rayqueue.console.timeline import MAX_EVENTS, Timeline
+from rayqueue.console.timeline import MAX_EVENTS, Timeline, limit_events
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.metadata.records import PartitionRecord, Record, TopicRecord
 from rayqueue.metadata.state import ClusterState
@@ -47,6 +47,24 @@ def test_timeline_combines_partitions_and_is_bounded() -> None:
         apply([replace(partitions[0], leader=number % 2)])
         timeline.flush()
     assert len(timeline.events()) == MAX_EVENTS
+
+
+def test_replicas_that_rejoin_do_not_displace_the_loss_of_their_broker() -> None:
+    state, timeline = ClusterState(), Timeline()
+    partitions = [PartitionRecord(b"id", number, [0, 1], 0, [0, 1], [], 0, 0, 0) for number in range(MAX_EVENTS + 10)]
+
+    def apply(records: list[Record], time_ms: int) -> None:
+        state.replay_all(records)
+        timeline.on_metadata(state, records, False, time_ms)
+        timeline.flush()
+
+    apply([TopicRecord("clicks", b"id", UNTYPED), *partitions], 0)
+    apply([replace(partition, leader=1, isr=[1]) for partition in partitions], 1)
+    for partition in partitions:
+        apply([replace(partition, leader=1)], 100 + partition.partition)
+    last_ms = 100 + partitions[-1].partition
+    shown = [(event.severity, event.time_ms) for event in limit_events(timeline.events(), 4)]
+    assert shown == [("warning", 1), ("warning", 1), ("info", last_ms - 1), ("info", last_ms)]
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ from rayqueue.cli.perf.ray_clients import RayClients
 from rayqueue.cli.perf.throughput import Transfer
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import PartitionDescription
+from rayqueue.config.settings import size_text
 from rayqueue.data.connection import MetadataClient
 from rayqueue.errors import RayQueueError, StorageError
 from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest
@@ -164,12 +165,12 @@ class ClusterMeasurement:
             max_bytes = self._limit_to_requested_records(self._find_room(replicas))
             output.info(f"Measuring with {_describe_setup(setup)}.")
             output.info(
-                f"The topics {self._topic_prefix}* take at most {output.size_text(max_bytes * replicas)} on all disks "
+                f"The topics {self._topic_prefix}* take at most {size_text(max_bytes * replicas)} on all disks "
                 "together, and are deleted at the end."
             )
             if self._status.backup is not None:
                 output.info(
-                    f"The backup will copy up to {output.size_text(max_bytes)} of them to {self._status.backup.uri}, "
+                    f"The backup will copy up to {size_text(max_bytes)} of them to {self._status.backup.uri}, "
                     f"where they stay for backup.retention.ms. To cancel, press Ctrl-C within {BACKUP_NOTICE_S:g} s."
                 )
                 time.sleep(BACKUP_NOTICE_S)

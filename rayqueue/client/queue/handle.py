@@ -39,7 +39,7 @@ from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
-from rayqueue.config.names import check_no_address, dead_letter_queue_name
+from rayqueue.config.names import UNNAMED_QUEUE_PREFIX, check_no_address, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import (
@@ -65,7 +65,6 @@ log = logging.getLogger("rayqueue.queue")
 T = TypeVar("T")
 Steps = Generator[tuple[BlockingDriver | DirectCalls, Any], Any, T]
 
-UNNAMED_PREFIX = "queue-"
 UNNAMED_EXPIRATION_MS = 24 * 3600 * 1000
 # Each Ray task unpickles a new handle, so a session outlives its handles for this time.
 SESSION_LINGER_S = 30.0
@@ -181,7 +180,7 @@ class QueueHandle:
         """Validates the arguments of `rayqueue.Queue`, and returns a handle that has not been opened."""
         check_no_address(maxsize)
         check_no_address(name)
-        queue_name = f"{UNNAMED_PREFIX}{uuid.uuid4().hex}" if name is None else name
+        queue_name = f"{UNNAMED_QUEUE_PREFIX}{uuid.uuid4().hex}" if name is None else name
         expiration_ms = UNNAMED_EXPIRATION_MS if name is None else None
         request = open_queue_request(
             queue_name, maxsize, max_deliveries, retry_delay, lock_timeout, expiration_ms, time_limit

@@ -14,7 +14,15 @@ from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.errors import RequestTimeout
 from rayqueue.health.model import partition_findings, process_findings
 from rayqueue.health.stages import StageStatus
-from rayqueue.health.status import ClusterStatus, Finding, GroupStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.health.status import (
+    ClusterStatus,
+    Finding,
+    GroupStatus,
+    PartitionStatus,
+    ProcessStatus,
+    QueueStatus,
+    TopicStatus,
+)
 
 
 def partition_problems(found: ClusterStatus) -> list[str]:
@@ -172,3 +180,22 @@ def test_summary_starts_with_the_pipeline_and_fits_one_screen() -> None:
     for detail in (GROUPS_TOPIC, "load.ledger", "embed-group", "7001"):
         assert detail not in summary
         assert detail in found.format(verbose=True) and detail in str(found.to_dict())
+
+
+def test_unnamed_queues_share_one_line_with_their_totals() -> None:
+    partitions = [PartitionStatus(0, 0, 1, [0], [0], offline=False)]
+    *names, ordinary_topic = [f"queue-{number:032x}" for number in range(201)]
+    topics = [TopicStatus(name, False, partitions) for name in (ordinary_topic, "queue-jobs", "dlq.queue-jobs")]
+    without = dataclasses.replace(status(), topics=topics, queues=[QueueStatus("queue-jobs", 7)])
+    found = dataclasses.replace(
+        without,
+        topics=topics + [TopicStatus(prefix + name, False, partitions) for name in names for prefix in ("", "dlq.")],
+        queues=without.queues + [QueueStatus(name, 3, 0, 1, 2, 700.0) for name in names[:10]],
+    )
+    lines = [line.split() for line in found.format().splitlines()]
+    lines.remove(["(200", "unnamed)", "30", "0", "10", "700", "s", "20"])
+    assert lines == [line.split() for line in without.format().splitlines()]
+    assert ordinary_topic in found.format()
+    assert f"Queue {names[0]!r} has dead letters" in found.format(verbose=True)
+    offline = dataclasses.replace(found, queues=[*found.queues, QueueStatus(names[10], None, None, None)])
+    assert "(200 unnamed) ? ? ? - 20" in " ".join(offline.format().split())

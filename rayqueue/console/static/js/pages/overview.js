@@ -121,6 +121,8 @@ function broker(data) {
       { title: "These counts include internal topics." },
       `Leads ${format.number(data.leads)} of ${format.count(data.replicas, "replica")} · ${format.bytes(data.log_bytes)}`,
     ),
+    data.disk_total_bytes > 0 &&
+      h("small", `Disk: ${format.bytes(data.disk_free_bytes)} free of ${format.bytes(data.disk_total_bytes)}`),
     data.scrubber && scrubber(data.scrubber),
     data.topics.map(topic),
     data.more_topics > 0 && h("small", `and ${format.count(data.more_topics, "other topic")}`),
