@@ -118,7 +118,7 @@ def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Cal
     count = "len(list(rayqueue.Consumer('trips', stop_at='latest', cluster=NAME)))"
     assert second.value(f"{count}, len(cluster.status().brokers), ray.is_initialized()") == (6, 1, False)
 
-    # A stage needs Ray, so the second notebook starts an instance of its own. Its clients still find the cluster.
+    # A stage needs Ray, so the second notebook starts a separate instance. Its clients still find the cluster.
     second.run("rayqueue.AdminClient(cluster=NAME).create_topic('copies')")
     second.run("stage = rayqueue.map_topic(lambda table: table, 'trips', 'copies', name='copy', cluster=NAME)")
     second.run("next(iter(rayqueue.Consumer('copies', auto_offset_reset='earliest', cluster=NAME)))\nstage.stop()")

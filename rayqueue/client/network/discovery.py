@@ -149,7 +149,7 @@ def _locate(name: str) -> _Location:
         except ClusterNotRunning:
             from rayqueue.ray_api import ray_session
 
-            # A program that uses another program's cluster starts a Ray of its own for its stages and datasets.
+            # A program that uses another program's cluster starts a separate Ray for its stages and datasets.
             if name not in _in_other_ray and not ray_session.is_worker_beside_other_program():
                 raise
     if address := _in_other_ray.get(name):

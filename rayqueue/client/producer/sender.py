@@ -782,7 +782,7 @@ class Sender:
 def _may_have_valid_part(
     topic: ProducerTopic, batch: ProducerBatch, error: RayQueueError, exceeds_lowered_limit: bool
 ) -> bool:
-    """Returns whether the leader may accept a part of a rejected batch that has an outcome of its own."""
+    """Returns whether the leader may accept a part of a rejected batch that has a separate outcome."""
     if exceeds_lowered_limit:
         return batch.record_count > 1
     calls = sum(len(piece.rows) if type(piece.batch) is CollectedBatch else 1 for piece in batch.slices)
