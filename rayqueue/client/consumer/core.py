@@ -575,6 +575,10 @@ class ConsumerCore:
 
     # The methods of `PartitionReader`, which the membership calls between two polls
 
+    def count_returned(self) -> int:
+        """Returns the number of records that the application has received."""
+        return self.collector.returned_records
+
     def is_task_running(self) -> bool:
         """Returns whether the asyncio task that polls the consumer is still running. Any thread may call it."""
         return self._recipient is not None and not self._recipient.has_reader_ended()

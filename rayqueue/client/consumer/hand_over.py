@@ -38,6 +38,9 @@ class PartitionReader(Protocol):
     def has_callbacks(self) -> bool:
         """Whether the application has passed a rebalance callback, which can run only inside a poll."""
 
+    def count_returned(self) -> int:
+        """Returns the number of records that the application has received. A loop takes most of them without a poll."""
+
     def is_task_running(self) -> bool:
         """Returns whether the asyncio task that polls the consumer is still running. A blocking consumer has none."""
 

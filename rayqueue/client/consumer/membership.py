@@ -699,6 +699,7 @@ class GroupMembership:
         polled_at = connected_at = scheduler.now()
         interval = min(MONITOR_INTERVAL_S, poll_interval / 4, self._config.session_timeout_ms / 4000)
         self.progress.is_overdue = False
+        returned = 0
         while True:
             due = scheduler.now() + interval
             await scheduler.sleep(interval)
@@ -708,7 +709,9 @@ class GroupMembership:
             if self.progress.session_timeout_ms != self._session_timeout_ms:
                 self._must_send_subscription = True
                 self._heartbeat_now()
-            self._is_active = self.polled or self.polling
+            # A loop over the consumer takes up to `max.poll.records` prepared messages without a poll.
+            previously_returned, returned = returned, 0 if self._reader is None else self._reader.count_returned()
+            self._is_active = self.polled or self.polling or returned != previously_returned
             if self._is_active:
                 self.progress.is_overdue = False
                 self.polled = self.polling  # A call that is still waiting counts in the next check too.

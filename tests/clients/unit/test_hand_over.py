@@ -47,11 +47,15 @@ class Application(ScriptedClient):
     ) -> None:
         self.progress = progress
         self.has_callbacks = self.has_running_task = False
+        self.returned = 0
         self.commit: Future[None] = Future()
         self.commit.set_result(None)
         super().__init__(self, **settings)
         self.membership.thread = thread or object()
         self.join(*numbers)
+
+    def count_returned(self) -> int:
+        return self.returned
 
     def is_task_running(self) -> bool:
         return self.has_running_task
@@ -99,6 +103,16 @@ def test_overdue_member_leaves_only_if_another_member_waits(awaited):
     client.advance(2, respond=True)
     client.describe_group(awaited)
     assert client.membership.lost == (partitions(0, 1) if awaited else {})
+
+
+def test_loop_that_takes_prepared_messages_is_not_overdue():
+    client = Application(0, 1, progress=UNFINISHED, max_poll_interval_ms=10_000)
+    for _ in range(30):
+        client.returned += 1
+        client.advance(1, respond=True)
+    client.respond(2, [0])
+    client.advance(5, respond=True)
+    assert not client.requests and not client.has_left
 
 
 @pytest.mark.parametrize("polls", [False, True])

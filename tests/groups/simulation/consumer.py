@@ -299,6 +299,9 @@ class SimulatedConsumer:
 
     # The methods of `PartitionReader`
 
+    def count_returned(self) -> int:
+        return 0  # The simulated application receives records only from a poll.
+
     def is_task_running(self) -> bool:
         return False
 
