@@ -101,8 +101,8 @@ class BaseProducer(ABC, Generic[DriverT]):
             topic: The name of the topic.
             value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
                 `value.serializer` accepts. For a typed topic, a dict from column name to value, or an instance of a
-                dataclass. The value of a tensor
-                or list column can be a NumPy array or a CPU tensor. In both kinds of topic, `None` is a tombstone.
+                dataclass. The value of a tensor or list column can be a NumPy array or a CPU tensor. In both kinds of
+                topic, `None` is a tombstone.
             key: `bytes`, `str`, `None`, or any object that `key.serializer` accepts. Records with the same key go to
                 the same partition. A topic with a key column takes the key from the value, so only a tombstone needs
                 this argument there.

@@ -332,7 +332,7 @@ class TableConverter:
                 "key_column='value' cannot be used with a key_serializer. Put the keys in a column named 'key'."
             )
         names: dict[str, None] = {}
-        rows = [row if type(row) is dict else unpack_dataclass(row) for row in rows]
+        rows = [unpack_dataclass(row) for row in rows]
         for row in rows:
             if not isinstance(row, Mapping):
                 raise _wrong_columns(

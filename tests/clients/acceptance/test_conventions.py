@@ -448,3 +448,17 @@ def test_argument_names_of_kafka_get_an_error_with_ours(env):
     for our_name, call in calls:
         with pytest.raises(ConfigError, match=our_name):
             call()
+
+
+def test_dataclass_that_is_a_mapping_stands_for_its_items(env):
+    @dataclasses.dataclass
+    class Scores(dict):
+        best: int = 0
+
+    row = Scores()
+    row["best"] = 7
+    topic = env.topic(schema={"best": int})
+    producer = env.producer()
+    producer.produce(topic, row).result(TIMEOUT)
+    producer.produce_batch(topic, [row]).result(TIMEOUT)
+    assert [message.value for message in env.read(topic)] == [{"best": 7}] * 2
