@@ -31,7 +31,7 @@ from rayqueue.config.settings import byte_size
 from rayqueue.errors import ClusterNotRunning, ConfigError, NotEnoughReplicas, RayQueueError, RequestTimeout
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
-from rayqueue.ray_api import named_actors, private, ray_session
+from rayqueue.ray_api import lookup, named_actors, private, ray_session
 from rayqueue.ray_api.ray_session import Needs
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.placement import Location, plan_rebalance, topic_kind
@@ -132,7 +132,7 @@ class Cluster:
         Raises:
             RayQueueError: The console did not start, for example because its port is in use.
         """
-        with ray_session.attached():
+        with lookup.attached_to(self.name):
             return lifecycle.wait_for_console(self.name)
 
     def status(self) -> ClusterStatus:
@@ -141,7 +141,18 @@ class Cluster:
 
     def shutdown(self, timeout_s: Duration = UPLOAD_TIMEOUT_S) -> None:
         """Stops the cluster and keeps its data, like `rayqueue.shutdown`."""
-        shutdown(self.name, timeout_s)
+        if not self._is_name_used_by_another_cluster():
+            shutdown(self.name, timeout_s)
+
+    def _is_name_used_by_another_cluster(self) -> bool:
+        """Returns whether the name now leads to another program's cluster, as it can after this one has stopped."""
+        if is_ray_initialized() or not ray_session.other_programs():
+            return False
+        try:
+            overview: ClusterOverview = lookup.overview(self.name)
+        except ClusterNotRunning:
+            return False
+        return overview.metadata.cluster_id != self.cluster_id
 
     def add_broker(self, node: str | None = None) -> int:
         """Starts another broker, waits until it is ready, and returns its id.
@@ -160,7 +171,7 @@ class Cluster:
         """
         if node is not None and not isinstance(node, str):
             raise ConfigError(f"node must be the IP address or the id of a Ray node, not {node!r}.")
-        with ray_session.attached():
+        with lookup.attached_to(self.name):
             broker_id, overview = lifecycle.add_broker(self.name, node)
         self._update(overview)
         node_ids = {broker.broker_id: broker.node_id for broker in overview.brokers}
@@ -194,7 +205,7 @@ class Cluster:
         """
         deadline = _deadline(timeout_s)
         request = RemoveBroker(_check_broker_id(broker_id), _parse_throttle(throttle) or 0)
-        with ray_session.attached():
+        with lookup.attached_to(self.name):
             lifecycle.request_removal(self.name, request, _time_left(deadline))
             description = f"Moving partitions off broker {broker_id}"
             is_removed = partial(_is_removed, broker_id)
@@ -206,7 +217,7 @@ class Cluster:
         Raises:
             ConfigError: The broker does not exist.
         """
-        with ray_session.attached():
+        with lookup.attached_to(self.name):
             lifecycle.request_removal(self.name, RemoveBroker(_check_broker_id(broker_id), cancel=True))
 
     def rebalance(self, throttle: int | str | None = None, timeout_s: Duration | None = None) -> int:
@@ -236,7 +247,7 @@ class Cluster:
 
         rate = _parse_throttle(throttle)
         deadline = _deadline(timeout_s)
-        with ray_session.attached(), rayqueue.AdminClient(cluster=self.name) as admin:
+        with lookup.attached_to(self.name), rayqueue.AdminClient(cluster=self.name) as admin:
             if rate is not None:
                 admin.reassign_partitions({}, rate)
             plan = list(_plan_rebalance(self._wait_for_moves("Completing earlier moves", is_moving, deadline)).items())
@@ -546,13 +557,23 @@ def status(name: str = DEFAULT_CLUSTER) -> ClusterStatus:
     Raises:
         ClusterNotRunning: Ray is not running, or it has no cluster with this name.
     """
-    from rayqueue.admin import with_group_findings, with_groups, with_transactions  # `start` needs no client.
+    from rayqueue.admin import with_groups, with_transactions  # `start` needs no client.
 
     named_actors.check_cluster_name(name)
-    with ray_session.attached():
+    with lookup.attached_to(name):
         settings = {"cluster": name}
-        found = with_group_findings(collect_status(name), settings)
+        found = _status_of_servers(name)
         return with_transactions(with_groups(found, settings), settings)
+
+
+def _status_of_servers(name: str) -> ClusterStatus:
+    from rayqueue.admin import with_group_findings
+
+    # A program that uses another program's cluster starts a Ray of its own for its stages and datasets.
+    if discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names():
+        with rayqueue.AdminClient(cluster=name) as admin:
+            return admin.describe_health()
+    return with_group_findings(collect_status(name), {"cluster": name})
 
 
 def restart(
@@ -579,7 +600,7 @@ def restart(
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
-    with ray_session.attached(Needs.RAYQUEUE):
+    with lookup.attached_to(name, Needs.RAYQUEUE):
         restarted = rolling.rolling_restart(name, brokers, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
@@ -616,7 +637,7 @@ def upgrade(name: str = DEFAULT_CLUSTER, timeout_s: Duration = 600.0) -> list[st
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
-    with ray_session.attached(Needs.RAYQUEUE):
+    with lookup.attached_to(name, Needs.RAYQUEUE):
         recreated = upgrades.upgrade_cluster(name, seconds)
         with rayqueue.AdminClient(cluster=name) as admin:
             admin.elect_leaders()
@@ -637,7 +658,7 @@ def finalize_upgrade(name: str = DEFAULT_CLUSTER) -> int:
         BrokerNotAvailable: The cluster has no active coordinator.
     """
     named_actors.check_cluster_name(name)
-    with ray_session.attached(Needs.RAYQUEUE):
+    with lookup.attached_to(name, Needs.RAYQUEUE):
         return upgrades.finalize_upgrade(name)
 
 
@@ -669,7 +690,7 @@ def recover_quorum(
         ClusterNotRunning: Ray is not running.
     """
     named_actors.check_cluster_name(name)
-    with ray_session.attached(Needs.RAYQUEUE):
+    with lookup.attached_to(name, Needs.RAYQUEUE):
         directory = None if data_dir is None else lifecycle.resolve_data_dir(os.fspath(data_dir))
         recovery, _ = lifecycle.recover_quorum(name, directory, None)
         if not confirm(recovery):
@@ -701,11 +722,13 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
+    lookup.select_instance(name)
     with ray_session.closing_new_connection():
         if not ray_session.try_attach():
             return False
         outcome = lifecycle.finish_uploads(name, seconds)
-        discovery.forget(name)
+        if name in lifecycle.cluster_names():  # Otherwise it may keep running in the Ray instance of another program.
+            discovery.forget(name)
         was_running = lifecycle.shut_down_cluster(name)
         if not lifecycle.cluster_names():
             local_ray.stop_if_started()

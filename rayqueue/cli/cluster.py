@@ -324,9 +324,9 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
         from rayqueue import cluster as api
         from rayqueue.actors.deployment import lifecycle
         from rayqueue.protocol.features import THIS_RELEASE
-        from rayqueue.ray_api import ray_session
+        from rayqueue.ray_api import lookup, ray_session
 
-        with ray_session.attached(ray_session.Needs.RAYQUEUE):
+        with lookup.attached_to(cluster, ray_session.Needs.RAYQUEUE):
             if finalize:
                 recreated = []
                 level = api.finalize_upgrade(cluster)
@@ -384,9 +384,10 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
     from rayqueue.actors.deployment import lifecycle
     from rayqueue.actors.deployment.final_uploads import Outcome
     from rayqueue.protocol.controller import TokenSource
-    from rayqueue.ray_api import named_actors, ray_session
+    from rayqueue.ray_api import lookup, named_actors, ray_session
 
     named_actors.check_cluster_name(name)
+    lookup.select_instance(name)
     overview = None
     outcome = Outcome()
     if ray_session.try_attach():

@@ -164,8 +164,9 @@ def _check_ray(name: str) -> Iterator[Check]:
         yield Check("Ray", FAIL, "not installed", problem)
         return
     from rayqueue.actors.deployment import lifecycle
-    from rayqueue.ray_api import ray_session
+    from rayqueue.ray_api import lookup, ray_session
 
+    lookup.select_instance(name)
     try:
         ray_session.attach(needs=ray_session.Needs.RAYQUEUE)
         nodes, needed = lifecycle.inspect_nodes(name)

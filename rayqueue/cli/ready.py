@@ -80,7 +80,7 @@ def _obstacles(connection: ConnectionOptions, timeout_s: float) -> list[str]:
     if not connection.through_ray and all(map(_has_no_listener, parse_addresses(connection.bootstrap_servers))):
         raise ClusterNotRunning(f"No broker listens at {connection.bootstrap_servers}.")
     if connection.through_ray:
-        _attach_to_ray()
+        _attach_to_ray(connection.cluster)
     from rayqueue.client.admin.cluster import describe_servers
     from rayqueue.client.admin.core import AdminCore
     from rayqueue.client.network.drivers import BlockingDriver
@@ -91,10 +91,11 @@ def _obstacles(connection: ConnectionOptions, timeout_s: float) -> list[str]:
         return driver.run(core.bounded(describe_servers(core), timeout_s)).obstacles
 
 
-def _attach_to_ray() -> None:
+def _attach_to_ray(name: str) -> None:
     """Connect to Ray. If that fails, brokers may still be running, so the error must not be `ClusterNotRunning`."""
-    from rayqueue.ray_api import ray_session
+    from rayqueue.ray_api import lookup, ray_session
 
+    lookup.select_instance(name)
     try:
         ray_session.attach()
     except ClusterNotRunning as error:

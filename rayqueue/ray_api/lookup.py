@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import ray
+
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.errors import ClusterNotRunning, RayQueueError
+from rayqueue.errors import RayQueueError
 from rayqueue.net.addresses import format_addresses
 from rayqueue.ray_api import named_actors, ray_session
+from rayqueue.ray_api.ray_session import Needs
+
+log = logging.getLogger(__name__)
 
 
 def locate(name: str) -> tuple[str, str, str | None, BrokerConfig]:
@@ -25,25 +31,41 @@ def locate(name: str) -> tuple[str, str, str | None, BrokerConfig]:
     return found.metadata.cluster_id, servers, found.options.token, found.options.config
 
 
-def locate_on_this_machine(name: str) -> tuple[str, str, str | None, BrokerConfig]:
-    """Works like `locate`, but also asks the Ray instances of programs. This process must have no connection."""
-    try:
-        return locate(name)
-    except ClusterNotRunning:
-        for address in ray_session.other_programs():
-            ray_session.prefer_instance(address)
-            with contextlib.suppress(ClusterNotRunning):
-                return locate(name)
-        raise
-
-
 def overview(name: str) -> Any:
     """Returns the `ClusterOverview` of a cluster."""
-    with ray_session.attached():
+    with attached_to(name):
         return named_actors.overview(name)
 
 
-def main(name: str, descriptor: int, function: Callable[[str], object] = locate_on_this_machine) -> None:
+@contextlib.contextmanager
+def attached_to(name: str, needs: Needs = Needs.NOTHING) -> Iterator[None]:
+    """Works like `ray_session.attached`. A new connection uses the Ray instance that has the cluster."""
+    select_instance(name)
+    with ray_session.attached(needs):
+        yield
+
+
+def select_instance(name: str) -> None:
+    """Makes the next connection that is not lasting use the Ray instance on this machine that has a cluster.
+
+    Each script or notebook can have an instance of its own, and `ray.init("auto")` chooses any of them.
+    """
+    with ray_session.connect_lock:
+        addresses = [] if ray.is_initialized() else ray_session.local_instances()
+        if len(addresses) < 2:
+            return
+        for address in addresses:
+            ray_session.prefer_instance(address)
+            try:
+                with ray_session.attached():
+                    if name in named_actors.cluster_names():
+                        return
+            except RayQueueError as error:  # The instance may have another version of Ray, for example.
+                log.debug("Failed to ask the Ray instance at %s for cluster %r: %s", address, name, error)
+        ray_session.prefer_instance(addresses[0])
+
+
+def main(name: str, descriptor: int, function: Callable[[str], object] = locate) -> None:
     """Writes the pickled result of a function, or its pickled `RayQueueError`, to a file descriptor.
 
     A running client of the previous release calls this function after an upgrade has replaced its installation.

@@ -441,14 +441,19 @@ def instances_of_programs() -> dict[str, int]:
     from ray._private.utils import read_ray_address
 
     instances = {}
-    for process in psutil.process_iter(["name", "cmdline"]):
-        words = (process.info["cmdline"] or []) if process.info["name"] == "raylet" else []
+    processes = {str(process.pid): process.info for process in psutil.process_iter(["name", "cmdline", "ppid"])}
+    for process in processes.values():
+        words = (process["cmdline"] or []) if process["name"] == "raylet" else []
         options = dict(word.partition("=")[::2] for word in words)
         address, session = options.get("--gcs-address"), Path(options.get("--session_dir", ""))
         # `ray start` publishes the address. The name of a session ends with the id of the process that has started it.
         if address and os.access(session, os.R_OK) and address != read_ray_address(str(session.parent)):
             starter = session.name.rpartition("_")[2]
-            if any(session.glob(f"logs/python-core-driver-*_{starter}.log")):
+            is_driver = any(session.glob(f"logs/python-core-driver-*_{starter}.log"))
+            # `ray.init` creates that log only a moment after the raylet, when other programs can already connect.
+            parent = processes.get(starter) if starter == str(process["ppid"]) else None
+            is_initializing = parent is not None and "start" not in (parent["cmdline"] or [])
+            if is_driver or is_initializing:
                 instances[address] = int(starter)
     return instances
 

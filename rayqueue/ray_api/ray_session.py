@@ -273,10 +273,12 @@ def _attach(is_lasting: bool, uses_uv_hook: bool) -> None:
 
 def _local_address(is_lasting: bool) -> str:
     """Returns the address for a connection to a Ray instance on this machine."""
-    programs = private.instances_of_programs()
     if not is_lasting:
-        return _host_address if _host_address in programs else "auto"
-    if programs and (address := private.default_address()) in programs:
+        return _host_address if _host_address and _host_address in private.instances_of_programs() else "auto"
+    # In the opposite order, this process would join an instance that another program starts between the two calls.
+    address = private.default_address()
+    programs = private.instances_of_programs()
+    if address in programs:
         raise ClusterNotRunning(
             f"The Ray instance on this machine belongs to process {programs[address]}. If this program joined it, Ray "
             "would kill it when that process ends. Run 'rayqueue start' for an instance that outlives its programs, or "
@@ -291,6 +293,24 @@ def other_programs() -> dict[str, int]:
         return {}
     own_address = private.connected_address()
     return {address: pid for address, pid in private.instances_of_programs().items() if address != own_address}
+
+
+def local_instances() -> list[str]:
+    """Returns the addresses that a connection which is not lasting can use. It uses the first one by default."""
+    programs = other_programs()
+    if not programs:
+        return []
+    preferred = [_host_address] if _host_address in programs else []
+    try:
+        default = private.default_address()
+    except ConnectionError:  # The programs have just ended.
+        return []
+    return list(dict.fromkeys([*preferred, default or "auto", *programs]))
+
+
+def is_named_by_user() -> bool:
+    """Returns whether the user has selected a Ray cluster, so that no instance on this machine can replace it."""
+    return bool(os.environ.get("RAY_ADDRESS")) or private.uses_ray_client()
 
 
 def is_worker_beside_other_program() -> bool:

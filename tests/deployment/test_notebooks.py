@@ -125,6 +125,10 @@ def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Cal
     assert second.value("rayqueue.read_topic('trips', cluster=NAME).count()") == 6
     addresses = {notebook.value("ray.get_runtime_context().gcs_address") for notebook in (first, second)}
     assert len(addresses) == 2 and second.value(count) == 6
+    assert second.value("len(cluster.status().brokers)") == 1
+    # A command finds the cluster too, although the instance of the second notebook is newer.
+    command = [sys.executable, "-m", "rayqueue", "status", "--name", first.value("NAME")]
+    assert first.value("cluster.bootstrap_servers") in subprocess.run(command, capture_output=True, text=True).stdout
 
     survivor = second.value("os.getpid()")
     first.restart(kill=True)

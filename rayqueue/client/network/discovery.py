@@ -150,9 +150,10 @@ def _locate(name: str) -> _Location:
             from rayqueue.ray_api import ray_session
 
             # A program that uses another program's cluster starts a Ray of its own for its stages and datasets.
-            if name not in _in_other_ray and not ray_session.is_worker_beside_other_program():
+            may_be_elsewhere = is_expected_in_other_ray(name) or ray_session.is_worker_beside_other_program()
+            if not may_be_elsewhere or ray_session.is_named_by_user():
                 raise
-    if address := _in_other_ray.get(name):
+    if (address := _in_other_ray.get(name)) and not os.environ.get("RAY_ADDRESS"):
         with contextlib.suppress(ClusterNotRunning):  # Its program may have started the cluster again in a new one.
             return _Location(*ask_in_subprocess(name, address))
     location = _Location(*ask_in_subprocess(name))
@@ -248,6 +249,11 @@ def remember(
 def expect_in_other_ray(name: str, ray_address: str) -> None:
     """Makes the clients ask another Ray instance of this machine if the connected one lacks a cluster."""
     _in_other_ray[name] = ray_address
+
+
+def is_expected_in_other_ray(name: str) -> bool:
+    """Returns whether this process has found a cluster in a Ray instance to which it was not connected."""
+    return name in _in_other_ray
 
 
 def latest_servers(name: str, cluster_id: str) -> str:
