@@ -79,14 +79,15 @@ def _obstacles(connection: ConnectionOptions, timeout_s: float) -> list[str]:
     if not connection.through_ray and all(map(_has_no_listener, parse_addresses(connection.bootstrap_servers))):
         raise ClusterNotRunning(f"No broker listens at {connection.bootstrap_servers}.")
     if connection.through_ray:
-        _attach_to_ray()
+        _attach_to_ray(connection.cluster)
     return connection.describe_servers(timeout_s).obstacles
 
 
-def _attach_to_ray() -> None:
+def _attach_to_ray(name: str) -> None:
     """Connect to Ray. If that fails, brokers may still be running, so the error must not be `ClusterNotRunning`."""
-    from rayqueue.ray_api import ray_session
+    from rayqueue.ray_api import lookup, ray_session
 
+    lookup.select_instance(name)
     try:
         ray_session.attach()
     except ClusterNotRunning as error:
