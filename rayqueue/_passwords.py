@@ -24,12 +24,12 @@ _NAMED_PASSWORD = r"""
 # A password can contain slashes too, so the path must continue with a file's extension or with another such directory.
 _REST_OF_PATH = r"""[^\s/&;'"]{0,256}(?:/[\w-]{1,256}){0,16}/[\w*-]{1,256}[=.]\w"""
 # A name such as secret_level needs less evidence than secret_key, because it describes a secret and is none itself.
-_DESCRIPTIVE_NAME = r"secret_(?!\w{0,16}(?i:key|token|pass))\w{1,16}="
+_DESCRIPTIVE_NAME = r"secret_(?!\w{0,16}(?i:key|token|pass|value))\w{1,16}="
 _DIRECTORY_OR_PASSWORD = re.compile(
     rf"""(?P<directory>
-            /(?<=[^\s/]/) [\w-]{{1,64}}= (?={_REST_OF_PATH} | [\w-]{{1,256}}/(?![^\s'"`]))
+            /(?<=[^\s/]/) (?!(?i:password|passwd)=) [\w-]{{1,64}}= (?={_REST_OF_PATH} | [\w-]{{1,256}}/(?![^\s'"`]))
           | /{_DESCRIPTIVE_NAME}
-          | (?<![^\s'"`]) {_DESCRIPTIVE_NAME} (?={_REST_OF_PATH})
+          | (?<![^\s'"`(=]) {_DESCRIPTIVE_NAME} (?={_REST_OF_PATH})
         ) | {_NAMED_PASSWORD}""",
     re.VERBOSE,
 )

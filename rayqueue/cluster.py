@@ -719,6 +719,7 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
         RemoteStorageError: The last backup is incomplete, or the uploads of a cluster without a backup are. The cluster
             has stopped, and its disks have all records.
         StorageError: A process did not exit.
+        ConfigError: The cluster belongs to another program, and this process is connected to a different Ray instance.
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
@@ -726,9 +727,14 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
     with ray_session.closing_new_connection():
         if not ray_session.try_attach():
             return False
+        is_elsewhere = discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names()
+        if is_elsewhere and (cluster := _find_in_other_program(name)):
+            raise ConfigError(
+                f"Cluster {name!r} runs in the Ray instance of process {cluster.owner_pid}, and this program uses "
+                f"another instance. Shut it down in that process, or run 'rayqueue shutdown --name {name}'."
+            )
         outcome = lifecycle.finish_uploads(name, seconds)
-        if name in lifecycle.cluster_names():  # Otherwise it may keep running in the Ray instance of another program.
-            discovery.forget(name)
+        discovery.forget(name)
         was_running = lifecycle.shut_down_cluster(name)
         if not lifecycle.cluster_names():
             local_ray.stop_if_started()

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, over
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue._internal.interrupts import is_in_signal_handler
 from rayqueue.client.arguments import (
     PartitionLike,
@@ -501,7 +502,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             core.check_open()
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else monotonic_s() + timeout
         core.subscriptions.returned = {}
         try:
             self._reading_thread = thread
@@ -521,7 +522,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
                     return None
                 events: Sequence[Any] = ()
                 if not length_hint(collector.messages):
-                    events = driver.wait_foreground(deadline - time.monotonic() if wait else 0.0)
+                    events = driver.wait_foreground(deadline - monotonic_s() if wait else 0.0)
                 with driver.lock:
                     if interrupted := scheduler.busy:
                         continue  # The I/O thread recovers before it runs the next operation.
@@ -537,7 +538,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
                     return result
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
                     return None
-                if time.monotonic() >= deadline and not (core.needs_attention and wait and not nested):
+                if monotonic_s() >= deadline and not (core.needs_attention and wait and not nested):
                     return None
                 wait = True
         except BaseException as error:
@@ -828,16 +829,16 @@ class Consumer(BaseConsumer[BlockingDriver]):
     def _close(self, seconds: float | None, commit: bool) -> None:
         core = self._core
         driver = self._driver
-        deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
+        deadline = monotonic_s() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             self._closing_thread = threading.get_ident()
             self._discard_unprocessed()
-            while self._callback_thread not in (None, threading.get_ident()) and time.monotonic() < deadline:
+            while self._callback_thread not in (None, threading.get_ident()) and monotonic_s() < deadline:
                 time.sleep(_CALLBACK_WAIT_S)
             driver.run(core.revoke_all())
             self._run_callbacks(nested=True)
         finally:
-            remaining = None if seconds is None else max(0.0, deadline - time.monotonic())
+            remaining = None if seconds is None else max(0.0, deadline - monotonic_s())
             driver.submit(core.close(remaining, commit))
             self._closing_thread = None
         driver.join(None if remaining is None else remaining + 1.0)

@@ -13,6 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.exports import open_stream
@@ -432,13 +433,13 @@ class Producer(BaseProducer[BlockingDriver]):
 
     def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
         """Makes a call of the core. If it would block, waits for at most `max.block.ms` in total, and resumes it."""
-        deadline = time.monotonic() + self._config.max_block_ms / 1000
+        deadline = monotonic_s() + self._config.max_block_ms / 1000
         while True:
             try:
                 return call()
             except WouldBlock as blocked:
                 wait = blocked.wait
-            self._driver.run(wait(max(0.0, deadline - time.monotonic()) if bounded else None))
+            self._driver.run(wait(max(0.0, deadline - monotonic_s()) if bounded else None))
 
     def init_transactions(self, timeout: Duration | None = None) -> None:
         """Prepares a producer with a `transactional.id` for transactions (KIP-98). Further calls have no effect.

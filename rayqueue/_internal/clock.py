@@ -1,10 +1,15 @@
-"""The two clocks of a server."""
+"""The clocks of the servers and the clients."""
 
 from __future__ import annotations
 
 import time
+from functools import partial
 
 _BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+# Returns the same value as `time.monotonic`. A user's test can freeze that function with freezegun, which would keep
+# the timeouts of a client from expiring. On macOS, that function reads CLOCK_UPTIME_RAW.
+monotonic_s = partial(time.clock_gettime, getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC))
 
 
 def boot_ms() -> int:

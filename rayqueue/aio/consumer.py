@@ -7,7 +7,6 @@ import inspect
 import math
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime
@@ -18,6 +17,7 @@ from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -233,7 +233,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         core.check_open()
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else monotonic_s() + timeout
         may_skip_wait = not length_hint(collector.messages) and (collector.ready or timeout == 0)
         if may_skip_wait or self._reading_task not in (None, task):
             # This lets other tasks run during a long loop over buffered records, and lets a cancelled read finish.
@@ -269,7 +269,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
                     return result
                 if bounded and core.all_partitions_at_end() and await driver.run(core.iteration_finished()):
                     return None
-                if (remaining := deadline - time.monotonic()) <= 0:
+                if (remaining := deadline - monotonic_s()) <= 0:
                     return None
                 if outer_task is not None or not core.needs_attention:
                     await driver.wait_foreground(remaining)
@@ -419,14 +419,14 @@ class Consumer(BaseConsumer[AsyncioDriver]):
             with driver.lock:
                 core.rewind_unprocessed()
         self._rewind_after_failure()
-        deadline = time.monotonic() + (driver.network.request_timeout if seconds is None else seconds)
+        deadline = monotonic_s() + (driver.network.request_timeout if seconds is None else seconds)
         try:
             if self._running_callbacks and not self._is_in_callback():  # The callback may still have to commit.
-                await asyncio.wait(self._running_callbacks, timeout=deadline - time.monotonic())
+                await asyncio.wait(self._running_callbacks, timeout=deadline - monotonic_s())
             await driver.run(core.revoke_all())
             await self._run_callbacks(nested=True)
         finally:
-            remaining = None if seconds is None else max(0.0, deadline - time.monotonic())
+            remaining = None if seconds is None else max(0.0, deadline - monotonic_s())
             driver.start(core.close(remaining, commit), partial(resolve, closed))
         await asyncio.shield(closed)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable
@@ -17,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.aio.consumer import Consumer
 from rayqueue.client.arguments import (
     timeout_seconds,
@@ -205,7 +205,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         """Queues all batches of a stream. After an error, it waits until the number of written rows is known."""
         try:
             while (table := await asyncio.to_thread(stream.read)) is not None:
-                deadline = time.monotonic() + self._config.max_block_ms / 1000
+                deadline = monotonic_s() + self._config.max_block_ms / 1000
                 stream.add(await self._append_table(stream.prepare, table, deadline, stream.accepted_rows > 0))
         except RayQueueError as error:
             await stream.future(AsyncBatchFuture)
@@ -223,7 +223,7 @@ class Producer(BaseProducer[AsyncioDriver]):
             try:
                 batches = prepare(data) if inline else await asyncio.to_thread(prepare, data)
             except WouldBlock as blocked:
-                await self._driver.run(blocked.wait(max(0.0, deadline - time.monotonic())))
+                await self._driver.run(blocked.wait(max(0.0, deadline - monotonic_s())))
         for batch in batches:
             is_first = batch is batches[0] and not has_accepted_rows
             with nullcontext() if is_first else core.failing_in_future(batch):
@@ -237,7 +237,7 @@ class Producer(BaseProducer[AsyncioDriver]):
     @asynccontextmanager
     async def _in_order(self, topic: str) -> AsyncIterator[float]:
         """Waits until the earlier calls for a topic have finished, and yields the deadline from `max.block.ms`."""
-        deadline = time.monotonic() + self._config.max_block_ms / 1000
+        deadline = monotonic_s() + self._config.max_block_ms / 1000
         waiting = self._waiting.setdefault(str(topic), deque())
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         waiting.append(turn)
@@ -267,7 +267,7 @@ class Producer(BaseProducer[AsyncioDriver]):
             except WouldBlock as blocked:
                 wait = blocked.wait
                 call = blocked.resume or call
-            await self._driver.run(wait(None if deadline is None else max(0.0, deadline - time.monotonic())))
+            await self._driver.run(wait(None if deadline is None else max(0.0, deadline - monotonic_s())))
             if not self._arrow_is_loaded and any(topic.typed for topic in self._topics.values()):
                 # Arrow imports pandas when it first converts Python values, which would block the loop.
                 await asyncio.to_thread(pa.array, [])

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -33,6 +32,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import column_names
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
 from rayqueue.client.conversion.tables import PartitionRows, TopicLayout
@@ -250,13 +250,13 @@ class RangeReader(InternalConsumer):
                 self.refresh_metadata(offsets, partition)
                 if (current := self._find_manifest(offsets, partition)) is not None and current[1] == pointer:
                     log.warning("Reading the history of topic %s through the brokers: %s", offsets.topic, error)
-                    _store_retry_times[info.remote_uri] = time.monotonic() + _STORE_RETRY_INTERVAL_S
+                    _store_retry_times[info.remote_uri] = monotonic_s() + _STORE_RETRY_INTERVAL_S
         return start
 
     def _find_manifest(self, offsets: TopicRange, partition: int) -> tuple[TopicInfo, RemotePointer] | None:
         """Returns the cached metadata of a tiered partition, or None if this process must use the brokers."""
         info = self.core.metadata.topics.get(offsets.topic)
-        if info is None or not info.remote_uri or time.monotonic() < _store_retry_times.get(info.remote_uri, 0.0):
+        if info is None or not info.remote_uri or monotonic_s() < _store_retry_times.get(info.remote_uri, 0.0):
             return None
         check_topic_id(offsets, info.topic_id)
         pointer = info.partitions[partition].remote if partition < len(info.partitions) else None

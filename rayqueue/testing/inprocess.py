@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue._internal.files import OsFiles
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
@@ -678,8 +679,8 @@ def _wait_until_ready(server: Actor[Any], timeout_s: float) -> None:
 
 
 def _poll(condition: Callable[[], bool], timeout_s: float, failure: str) -> None:
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic_s() + timeout_s
     while not condition():
-        if time.monotonic() > deadline:
+        if monotonic_s() > deadline:
             raise RequestTimeout(f"{failure} within {timeout_s:g} s.")
         time.sleep(POLL_INTERVAL_S)

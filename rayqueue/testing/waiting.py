@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import to_seconds
 from rayqueue.types import Duration
 
@@ -33,9 +34,9 @@ def wait_until(condition: Callable[[], T], timeout: Duration = 30.0, description
         AssertionError: The condition was still false after the timeout.
     """
     seconds = to_seconds(timeout, "timeout")
-    started = time.monotonic()
+    started = monotonic_s()
     while not (result := condition()):
-        waited = time.monotonic() - started
+        waited = monotonic_s() - started
         if waited >= seconds:
             raise AssertionError(f"Timed out after {seconds:g} s waiting for {description}.")
         time.sleep(min(max(POLL_INTERVAL_S, waited / 10), LONGEST_POLL_INTERVAL_S))

@@ -126,6 +126,7 @@ def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Cal
     addresses = {notebook.value("ray.get_runtime_context().gcs_address") for notebook in (first, second)}
     assert len(addresses) == 2 and second.value(count) == 6
     assert second.value("len(cluster.status().brokers)") == 1
+    second.run("import pytest\nwith pytest.raises(rayqueue.errors.ConfigError): cluster.shutdown()")
     # A command finds the cluster too, although the instance of the second notebook is newer.
     command = [sys.executable, "-m", "rayqueue", "status", "--name", first.value("NAME")]
     assert first.value("cluster.bootstrap_servers") in subprocess.run(command, capture_output=True, text=True).stdout
@@ -156,6 +157,10 @@ def test_rayqueue_works_afterwards(tmp_path):
             producer.produce("times", {"time": time})
         with rayqueue.Consumer("times", stop_at="latest", **at) as consumer:
             (value,) = [message.value["time"] for message in consumer]
+        at["auto_offset_reset"] = "earliest"
+        with freezegun.freeze_time("2020-01-02"), rayqueue.Consumer("times", **at) as consumer:
+            assert consumer.poll(5).value == {"time": time}
+            assert consumer.poll(0.1) is None  # The timeout expires although the time stands still.
     assert value == time and type(value) is datetime.datetime
     with freezegun.freeze_time("2020-01-02"):
         assert datetime.date.today() == datetime.date(2020, 1, 2)
@@ -165,5 +170,5 @@ def test_rayqueue_works_afterwards(tmp_path):
 def test_pytest_run_can_freeze_the_time(tmp_path: Path) -> None:
     (tmp_path / "test_frozen.py").write_text(FROZEN_TEST)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "test_frozen.py"]
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=CELL_TIMEOUT_S)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -24,13 +24,13 @@ import socket
 import ssl
 import sys
 import threading
-import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.network.callback_thread import CallbackThread
 from rayqueue.client.network.client import NetworkClient, Security
 from rayqueue.client.network.deferred_logs import DeferredLogs, start_thread
@@ -68,7 +68,7 @@ class Driver(ABC):
     """
 
     def __init__(self, config: CommonConfig) -> None:
-        self.scheduler = TaskScheduler(time.monotonic, self._wake)
+        self.scheduler = TaskScheduler(monotonic_s, self._wake)
         self.network = NetworkClient(
             config,
             self.scheduler,
@@ -418,7 +418,7 @@ class BlockingDriver(Driver):
         done = threading.Lock()
         done.acquire()
         call = _Call(self.scheduler, operation, timeout, done.release)
-        deadline = math.inf if timeout is None else time.monotonic() + timeout + TIMEOUT_MARGIN_S
+        deadline = math.inf if timeout is None else monotonic_s() + timeout + TIMEOUT_MARGIN_S
         try:
             self.check_usable()
             self.check_can_wait()
@@ -431,7 +431,7 @@ class BlockingDriver(Driver):
                 if not self._thread.is_alive() and call.task is None:
                     call.cancel()
                     self.check_usable()
-                if time.monotonic() > deadline:
+                if monotonic_s() > deadline:
                     raise RequestTimeout(f"The client's I/O thread did not finish the call within {timeout:.3g} s.")
         except BaseException:
             self.scheduler.call_soon(call.cancel)
@@ -466,10 +466,10 @@ class BlockingDriver(Driver):
 
     def join(self, timeout: float | None = None) -> None:
         """Waits at most `timeout` seconds for the driver to stop, unless the caller cannot wait."""
-        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else monotonic_s() + timeout
         # An interrupt in `Thread.join` can mark a running thread as stopped, so the driver has its own signal.
-        while self.can_wait and not self.forked and time.monotonic() < deadline:
-            if self._finished.acquire(timeout=min(WAIT_SLICE_S, max(0.0, deadline - time.monotonic()))):
+        while self.can_wait and not self.forked and monotonic_s() < deadline:
+            if self._finished.acquire(timeout=min(WAIT_SLICE_S, max(0.0, deadline - monotonic_s()))):
                 self._finished.release()
                 return
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
@@ -23,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
@@ -69,7 +69,7 @@ def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float)
     try:
         batch.waiters[wake] = row
         while batch.completed != batch.count and not (batch.completed and batch.is_done(row)):
-            remaining = deadline - time.monotonic()
+            remaining = deadline - monotonic_s()
             if remaining <= 0:
                 error = RequestTimeout(
                     f"No acknowledgement arrived within {seconds} s. The producer is still trying to deliver the "
@@ -240,7 +240,7 @@ class RecordFuture(_DeliveryFuture, frozen=True):
         return outcome
 
     def _wait_for_outcome(self, timeout: Duration | None) -> None:
-        _wait(self._batch, self._row, timeout, time.monotonic())
+        _wait(self._batch, self._row, timeout, monotonic_s())
 
     def _mark_inspected(self) -> None:
         self._batch.context.failures.notice(self._batch, self._row)
@@ -299,7 +299,7 @@ class BatchFuture(_DeliveryFuture, frozen=True):
 
     def exception(self, timeout: Duration | None = None) -> RayQueueError | None:
         """Waits like `result`, and returns the first delivery error, or `None` on success."""
-        started = time.monotonic()
+        started = monotonic_s()
         while (incomplete := self._first_incomplete()) is not None:
             _wait(*incomplete, timeout, started)
         slices = self._slices()

@@ -14,7 +14,6 @@ import asyncio
 import atexit
 import logging
 import math
-import time
 import uuid
 import weakref
 from collections.abc import Callable, Generator, Iterable, Mapping
@@ -24,6 +23,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from rayqueue._internal.clock import monotonic_s
 from rayqueue._internal.interrupts import is_exit_on_signal
 from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
@@ -268,7 +268,7 @@ class QueueHandle:
 
     def join(self, timeout: Duration | None) -> Steps[None]:
         timeout = _checked_timeout(True, timeout)
-        started = time.monotonic()
+        started = monotonic_s()
         yield from self._call(lambda core: core.join(_remaining(timeout, started)), timeout)
 
     def purge(self) -> Steps[int]:
@@ -285,12 +285,12 @@ class QueueHandle:
         """Appends all items or none of them. Each item gets the headers."""
         timeout = _checked_timeout(block, timeout)
         delay_ms = 0 if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
-        started = time.monotonic()
+        started = monotonic_s()
         session = yield from self.open(timeout)
-        opened = time.monotonic()
+        opened = monotonic_s()
         items = list(items)
         values = [self._format.encode(item) for item in items]
-        started += time.monotonic() - opened  # The timeout does not include the serialization.
+        started += monotonic_s() - opened  # The timeout does not include the serialization.
         if not values:
             return
         put = Put(encode_items(values, headers=None if headers is None else [headers] * len(values)), delay_ms)
@@ -306,7 +306,7 @@ class QueueHandle:
     def get(self, count: int, block: bool, timeout: Duration | None) -> Steps[list[Any]]:
         """Removes exactly `count` items, or none."""
         timeout = _checked_timeout(block, timeout)
-        started = time.monotonic()
+        started = monotonic_s()
         session = yield from self.open(timeout)
         if not count:
             return []
@@ -328,7 +328,7 @@ class QueueHandle:
     def receive(self, block: bool, timeout: Duration | None) -> Steps[Task]:
         """Locks the next item."""
         timeout = _checked_timeout(block, timeout)
-        started = time.monotonic()
+        started = monotonic_s()
         session = yield from self.open(timeout)
         wanted = ItemRequest(1, needs_response=timeout == 0)
         try:
@@ -397,7 +397,7 @@ class Task:
         self.timestamp = message.timestamp
         self.headers = message.headers
         self._session = session
-        self._deadline = None if request.time_limit_ms < 0 else time.monotonic() + request.time_limit_ms / 1000
+        self._deadline = None if request.time_limit_ms < 0 else monotonic_s() + request.time_limit_ms / 1000
         returned = self._acknowledgement(AcknowledgeType.RETURN, None)
         self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion(returned))
         self._finalizer.atexit = False
@@ -409,7 +409,7 @@ class Task:
         At 0, the delivery has failed, and the queue no longer accepts its outcome. Python cannot stop your code, so
         check this value in a long loop, or pass it as a timeout.
         """
-        return None if self._deadline is None else max(0.0, self._deadline - time.monotonic())
+        return None if self._deadline is None else max(0.0, self._deadline - monotonic_s())
 
     @property
     def error(self) -> str | None:
@@ -568,4 +568,4 @@ def _checked_timeout(block: bool, timeout: Duration | None) -> float | None:
 
 def _remaining(timeout: float | None, started: float) -> float | None:
     """Returns what is left of a timeout. Only a call that does not block has 0, which makes it wait for an answer."""
-    return timeout and max(math.ulp(0), started + timeout - time.monotonic())
+    return timeout and max(math.ulp(0), started + timeout - monotonic_s())
