@@ -9,6 +9,10 @@ Under `uv run`, a plain `ray.init` uploads the current directory, and starts eve
 The connections of this module use that *uv hook* only if the nodes may lack what the caller `Needs`.
 """
 
+# Decision: A program uses a cluster in the Ray instance of another program only as a client.
+# Reason: Ray kills the drivers of an instance that has ended, and a notebook's kernel has work that is not saved.
+# Cost: The stages and datasets of that program start a second instance. A lookup may then have to ask several of them.
+
 # Decision: rayqueue connects to Ray without Ray's uv hook. It connects again with the hook only if it is about to run
 #   code that the nodes may lack. It never changes a connection that the application has opened.
 # Reason: In the copy of a project, relative dependencies do not resolve, and relative files are temporary. The upload
