@@ -16,7 +16,7 @@ from typing import Any
 
 import rayqueue
 import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
-from rayqueue._internal.commands import DEFAULT_CLUSTER
+from rayqueue._internal.commands import DEFAULT_CLUSTER, advised, name_argument
 from rayqueue._internal.forks import has_inherited_ray_connection, is_ray_initialized
 from rayqueue._internal.progress import progress_bar
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling, upgrade as upgrades
@@ -729,9 +729,10 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
             return False
         is_elsewhere = discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names()
         if is_elsewhere and (cluster := _find_in_other_program(name)):
+            command = advised("shutdown", name=name_argument(name))
             raise ConfigError(
                 f"Cluster {name!r} runs in the Ray instance of process {cluster.owner_pid}, and this program uses "
-                f"another instance. Shut it down in that process, or run 'rayqueue shutdown --name {name}'."
+                f"another instance. Shut it down in that process, or run {command}."
             )
         outcome = lifecycle.finish_uploads(name, seconds)
         discovery.forget(name)

@@ -10,7 +10,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -474,9 +473,7 @@ def test_tables_stop_waiting_when_their_caller_waits(
         next(AsyncBatchFuture(TOPIC, future._batches).__await__())
 
     if wait == "result":
-        monkeypatch.setattr(
-            "rayqueue.client.producer.futures.time", SimpleNamespace(monotonic=iter([0, 0, 1]).__next__)
-        )
+        monkeypatch.setattr("rayqueue.client.producer.futures.monotonic_s", iter([0, 0, 1]).__next__)
         with pytest.raises(RequestTimeout):
             future.result(0.001)
     elif wait == "await":
