@@ -110,8 +110,10 @@ def use_what_needs_ray():
     names = {}
     exec("from rayqueue import *", names)
     assert set(dir(rayqueue)) <= set(names)
-    for name in ("start", "connect", "read_topic", "write_topic", "map_topic", "get_stage"):
+    for name in ("start", "connect", "map_topic", "get_stage"):
         assert_needs("ray[data]", names[name])
+    assert_needs("ray[data]", names["read_topic"], "plain", **ADDRESS)
+    assert_needs("ray[data]", names["write_topic"], None, "plain", **ADDRESS)
     assert_needs("ray[data]", rayqueue.stream_topic, "plain", group_id="stream", **ADDRESS)
     assert_needs("ray[data]", lambda: rayqueue.AdminClient().list_topics())
     assert_needs("ray[data]", importlib.import_module, "rayqueue.cluster")

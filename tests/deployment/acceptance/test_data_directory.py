@@ -94,4 +94,4 @@ def test_status_shows_the_release_and_the_level(env: Env):
     assert (status.feature_level, status.upgrade_advice) == (status.coordinator.max_feature_level, "")
     cli = Cli(env.servers)
     assert status.release_summary in cli("status").stdout
-    assert rayqueue.__version__ in cli("status", "--verbose").stdout.split("broker 0")[1].splitlines()[0]
+    assert rayqueue.__version__ in cli("status", "--verbose").stdout.split("\nbroker 0")[1].splitlines()[0]

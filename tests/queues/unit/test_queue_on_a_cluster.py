@@ -107,7 +107,7 @@ def test_status_lists_the_items_of_a_healthy_queue(cluster, admin):
     with queue.receive():
         wait_until(lambda: figures() == [(2, 1, 1, 1, True)])
     cli = Cli(cluster.bootstrap_servers)
-    status = admin.describe_health().format()
+    status = admin.describe_health().format(verbose=True)  # The queue has no name.
     assert len(cli.json(*advised(status)["dead-letters"])) == 1
     cli.follow(status, "resend")
     wait_until(lambda: figures() == [(3, 1, 0, 0, False)])
