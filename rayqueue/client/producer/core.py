@@ -651,7 +651,7 @@ def has_key(topic: ProducerTopic, record: PreparedRecord, given_value: Any) -> b
     if not (topic.typed and value.schema.key_column):
         return key is not None
     # The extension encodes a row only if it has the current names, and only None as a null.
-    row = value.row if isinstance(value, TypedValue) else given_value
+    row = value.row if isinstance(value, TypedValue) else unpack_dataclass(given_value)
     return row.get(value.schema.key_column) is not None
 
 

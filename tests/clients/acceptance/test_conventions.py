@@ -25,7 +25,7 @@ import pytest
 import rayqueue
 from rayqueue import AdminClient, ConfigError, Consumer, NewTopic, Producer, Queue, ShareConsumer, aio
 from rayqueue.cli.main import cli as root_command
-from rayqueue.errors import AuthenticationError, InvalidTopic, RayQueueError, SchemaMismatch
+from rayqueue.errors import AuthenticationError, InvalidRecord, InvalidTopic, RayQueueError, SchemaMismatch
 from rayqueue.testing import wait_until
 from tests.support.cli_support import COMMAND, FAILURE, USAGE_ERROR, Cli
 from tests.support.env import TIMEOUT, unique_name
@@ -462,3 +462,12 @@ def test_dataclass_that_is_a_mapping_stands_for_its_items(env):
     producer.produce(topic, row).result(TIMEOUT)
     producer.produce_batch(topic, [row]).result(TIMEOUT)
     assert [message.value for message in env.read(topic)] == [{"best": 7}] * 2
+
+
+def test_dataclass_row_has_its_key_in_a_compacted_topic(env):
+    topic = env.topic(schema=Stop, key_column="name", config={"cleanup.policy": "compact"})
+    producer = env.producer()
+    producer.produce(topic, Stop("port", 1.5)).result(TIMEOUT)
+    with pytest.raises(InvalidRecord):
+        producer.produce(topic, Stop(None, 2.5))
+    assert [message.value for message in env.read(topic)] == [{"name": "port", "km": 1.5}]
