@@ -492,6 +492,14 @@ def _find_in_other_program(name: str, data_dir: str | None = None) -> Cluster | 
     return None
 
 
+def _is_outside_connected_ray(name: str) -> bool:
+    """Returns whether this process has found a cluster in another Ray instance, and the connected one lacks it.
+
+    A program that uses another program's cluster starts a separate Ray for its stages and datasets.
+    """
+    return discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names()
+
+
 def _warn_about_owner(cluster: Cluster) -> None:
     log.warning(
         f"Cluster {cluster.name!r} is already running in the Ray instance of process {cluster.owner_pid}, and stops "
@@ -569,8 +577,7 @@ def status(name: str = DEFAULT_CLUSTER) -> ClusterStatus:
 def _status_of_servers(name: str) -> ClusterStatus:
     from rayqueue.admin import with_group_findings
 
-    # A program that uses another program's cluster starts a separate Ray for its stages and datasets.
-    if discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names():
+    if _is_outside_connected_ray(name):
         with rayqueue.AdminClient(cluster=name) as admin:
             return admin.describe_health()
     return with_group_findings(collect_status(name), {"cluster": name})
@@ -727,8 +734,7 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
     with ray_session.closing_new_connection():
         if not ray_session.try_attach():
             return False
-        is_elsewhere = discovery.is_expected_in_other_ray(name) and name not in lifecycle.cluster_names()
-        if is_elsewhere and (cluster := _find_in_other_program(name)):
+        if _is_outside_connected_ray(name) and (cluster := _find_in_other_program(name)):
             command = advised("shutdown", name=name_argument(name))
             raise ConfigError(
                 f"Cluster {name!r} runs in the Ray instance of process {cluster.owner_pid}, and this program uses "

@@ -77,11 +77,12 @@ def one_start_at_a_time(name: str, data_dir: str) -> Iterator[None]:
     """Makes programs without Ray start a cluster one after the other, so that the later ones find it running.
 
     Each of them would otherwise start its own Ray instance, and all but one would fail on the data directory.
+    `data_dir` is its absolute path.
     """
     if ray.is_initialized() or os.environ.get("RAY_ADDRESS"):
         yield
         return
-    key = hashlib.sha256(os.fsencode(f"{name} {os.path.expanduser(data_dir)}")).hexdigest()[:16]
+    key = hashlib.sha256(os.fsencode(f"{name} {data_dir}")).hexdigest()[:16]
     path = Path(tempfile.gettempdir(), f"rayqueue-start-{os.getuid()}-{key}.lock")
     with storage_errors(f"Failed to open {path}"):
         lock = os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, FILE_MODE)

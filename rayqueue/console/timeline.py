@@ -62,6 +62,8 @@ def limit_events(events: list[Event], limit: int) -> list[Event]:
 
     One lost node is followed by hundreds of replicas that rejoin. Those events therefore displace only each other.
     """
+    if len(events) <= limit:
+        return events
     counts = Counter((event.kind, event.severity) for event in events)
     excess: Counter[tuple[str, str]] = Counter()
     for _ in range(len(events) - limit):
