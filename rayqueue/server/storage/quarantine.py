@@ -217,8 +217,9 @@ def find_lost_offset(files: FileSystem, directory: str, log: Log | None, loss_ep
     offsets from epoch 5:
 
     * If `loss_epoch` is 5, the result is 50. The leader of that epoch may have lost the records in a power failure.
-    * If `loss_epoch` is -1 or 7, the result is None. The leader of epoch 5 had all acknowledged records, so the other
-      records were never committed.
+    * If it is 7, the result is also 50. The metadata has only the last loss, so epoch 5 may have begun with one too.
+    * If it is -1, the result is None. The leader of epoch 5 had all acknowledged records, so the other records were
+      never committed.
 
     Args:
         files: The file system.
@@ -256,8 +257,7 @@ def find_lost_offset(files: FileSystem, directory: str, log: Log | None, loss_ep
         return None
     offset = max(start, first_missing.base_offset)
     is_committed = offset < checkpoint.high_watermark
-    may_be_lost = has_missed_loss and not _was_replaced(log, offset, range(last.leader_epoch + 1, loss_epoch))
-    return offset if is_committed or may_be_lost else None
+    return offset if is_committed or has_missed_loss else None
 
 
 def _first_sparse_offset(log: Log, first: int, last: int) -> int | None:
@@ -288,11 +288,6 @@ def _contains(log: Log, header: BatchHeader) -> bool:
     offset = max(header.last_offset, first_known)
     epoch = max((epoch for epoch, first in log.leader_epochs if first <= offset), default=None)
     return epoch == header.leader_epoch and header.last_offset < log.end_offset
-
-
-def _was_replaced(log: Log, offset: int, epochs: range) -> bool:
-    """Returns whether the leader of one of the epochs has started to write at an offset or before it."""
-    return any(epoch in epochs and first <= offset for epoch, first in log.leader_epochs)
 
 
 def _intact_batches_backwards(

@@ -67,7 +67,7 @@ def lost_offsets(quarantines: Quarantines, directory: Path, log: Log | None, los
         pytest.param([(3, 20)], 20, [(3, 20), (4, 1)], NO_LOSS, [], id="damaged follower"),
         pytest.param([(3, 20)], 20, [(3, 20), (5, 1)], 5, [], id="power failure without a loss"),
         pytest.param([(3, 20)], 5, [(3, 5), (4, 30)], NO_LOSS, [], id="uncommitted tail"),
-        pytest.param([(3, 20)], 5, [(3, 5), (4, 1), (7, 1)], 7, [], id="tail that was replaced before the loss"),
+        pytest.param([(3, 20)], 5, [(3, 5), (4, 1), (7, 1)], 7, [5], id="two losses, of which only the last is known"),
         pytest.param([(3, 9), (6, 9)], 5, [(3, 5), (6, 0)], 7, [5], id="several epochs"),
         pytest.param([(3, 9), (6, 9)], 0, [(3, 5), (4, 1)], 7, [5], id="leader with an older uncommitted tail"),
         pytest.param([(3, 20)], 0, [(3, 5)], 5, [5], id="shorter leader"),
