@@ -883,7 +883,6 @@ class InternalConsumer(Consumer):
 
     run_within = Consumer._run
     wait_for_result = Consumer._read
-    stopping_at = Consumer._stopping_at
 
 
 class _CommitFuture(concurrent.futures.Future[None]):

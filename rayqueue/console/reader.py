@@ -122,6 +122,7 @@ class TopicReader(RangeReader):
                 info, {one: [(min(low, ends[one]), ends[one])] for one, low in zip(ends, lows, strict=True)}
             )
             layout = cast(StorageLayout, self.sample_columns(info, history).layout)
+        self.driver.run(self.core.clear_ends(self))  # The last read has left its end in place.
         self.assign([TopicPartition(topic, partition, end) for partition, end in ends.items()])
         return layout
 

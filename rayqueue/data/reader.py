@@ -151,7 +151,7 @@ class RangeReader(InternalConsumer):
                         break
                 position = TopicPartition(offsets.topic, partition, start)
                 with _reporting_deletion(offsets):
-                    self.driver.run(self.core.assign([position]))
+                    self.driver.run(self._assign_until(position, end))
                 self._check_topic_id(offsets)
                 try:
                     yield from self._read_until(offsets, position, end, names, max_records)
@@ -288,6 +288,11 @@ class RangeReader(InternalConsumer):
 
     # Reading through the brokers
 
+    async def _assign_until(self, position: TopicPartition, end: int) -> None:
+        """Assigns a partition and sets its end in one step, so that the leader sends nothing beyond that end."""
+        await self.core.assign([position])
+        await self.core.set_ends({(position.topic, position.partition): end}, self)
+
     def _check_topic_id(self, offsets: TopicRange) -> None:
         check_topic_id(offsets, self.core.subscriptions.select(None)[0].topic_id)
 
@@ -300,14 +305,13 @@ class RangeReader(InternalConsumer):
         max_records: int | None,
     ) -> Generator[pa.Table, None, None]:
         take = self.core.table_taker(max_records, columns)
-        with self.stopping_at({(partition.topic, partition.partition): end}):
-            while True:
-                if (table := self.wait_for_result(take, _IDLE_TIMEOUT_S, True)) is not None:
-                    yield table
-                elif self.core.all_partitions_at_end():
-                    return
-                else:
-                    self._next_available_offset(offsets, partition, end)
+        while True:
+            if (table := self.wait_for_result(take, _IDLE_TIMEOUT_S, True)) is not None:
+                yield table
+            elif self.core.all_partitions_at_end():
+                return
+            else:
+                self._next_available_offset(offsets, partition, end)
 
     def _next_available_offset(self, offsets: TopicRange, partition: TopicPartition, end: int) -> int:
         """Returns the offset at which to continue, or raises the errors of `read`."""

@@ -1,22 +1,7 @@
-"""`train_iterator`, which divides a range among data-parallel training workers.
+"""`train_iterator`, which feeds a range to data-parallel training.
 
-Every rank computes the same plan, so the ranks do not communicate. The plan concatenates the remaining offsets and
-divides them into shards whose lengths differ by at most one. In each step, a rank takes the next batch of its shard::
-
-    remaining   0 ................................................ N
-    shards      | rank 0 -> ......... | rank 1 -> ........ | ...
-
-The ranks take their steps together. After k steps, every rank therefore knows that each shard lacks its first k
-batches. The remainder is the saved state, and it can be divided again for any number of ranks. For the same number of
-ranks the shards are the same, so a resumed run receives the same batches as an uninterrupted one.
-
-To shuffle, the plan divides the range into blocks and sorts them by a hash. The order of the remaining blocks does not
-depend on those that were consumed, so the properties above still hold. Consecutive records tend to be similar, so each
-rank then reads several shards and takes a part of each batch from each of them.
-
-Transactions leave *gaps*, which are the offsets of markers and aborted records. Every rank asks the leaders for the
-gaps, and plans only the other offsets. The reads and the saved state span the gaps, so a range of many small
-transactions needs no further seeks and no larger state.
+`TrainIterator` is the dataset, and each loop over it is a cursor with its own plan and prefetch thread. `train_plan`
+divides the range, `train_source` reads it, and `train_processes` finds the rank and the workers of a `DataLoader`.
 """
 
 from __future__ import annotations
@@ -26,50 +11,35 @@ import os
 import sys
 import threading
 import weakref
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
-from hashlib import blake2b
-from itertools import accumulate
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
 from queue import SimpleQueue
-from typing import Any, NoReturn
+from typing import Any, Self
 
-import numpy as np
-import numpy.typing as npt
-import pyarrow as pa
-
-from rayqueue.client.arguments import column_names, positive_int
+from rayqueue.client.arguments import as_int64, column_names, positive_int
 from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional_converter
-from rayqueue.client.conversion.tables import TopicLayout, concat_tables
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
-from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
+from rayqueue.data.reader import RangeReader, warn_about_pickles
 from rayqueue.data.topic_range import (
-    Interval,
     IsolationLevel,
     OnMissing,
-    Slice,
     TopicRange,
     ValueFormat,
-    find_gaps,
     parse_on_missing,
     resolve_range,
 )
+from rayqueue.data.train_plan import SHUFFLE_SHARDS, TrainingPlan
+from rayqueue.data.train_processes import ALONE, Rank, SharedProgress, find_loader_worker, find_rank, parse_rank
+from rayqueue.data.train_source import TrainingSource
 from rayqueue.errors import ConfigError, RayQueueError
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
-from rayqueue.format.schema.log_schema import MetadataColumns
 
 log = logging.getLogger("rayqueue.data")
 
 _STATE_FORMAT = 1
-# Seeking to a block takes a few milliseconds, which is about the time to read this many records.
-_SHUFFLE_BLOCK_RECORDS = 4096
-# A small range has smaller blocks, so that there are enough of them to shuffle.
-_MIN_SHUFFLE_BLOCKS = 64
-# A large range has larger blocks, which limits the saved state to about 2 MB of JSON.
-_MAX_SHUFFLE_BLOCKS = 1 << 16
-_MAX_SHARDS_PER_RANK = 16
 # The time that `close` waits for the prefetch thread, which may be running the user's `collate` function.
 _CLOSE_TIMEOUT_S = 5.0
 
@@ -93,20 +63,21 @@ def train_iterator(
     allow_pickle: bool = False,
     **settings: Any,
 ) -> TrainIterator:
-    """Creates a resumable iterator over one training worker's share of a topic range.
+    """Creates a resumable dataset with one rank's share of a topic range. Each loop over it is one epoch.
 
     Every rank receives the same number of batches, so collective operations do not hang. To achieve this, an epoch
-    omits its last records if there are fewer of them than ranks, and logs a warning. A single worker always receives
+    omits its last records if there are fewer of them than ranks, and logs a warning. A single rank always receives
     all records. With `drop_last`, an epoch omits up to one batch per rank, without a warning.
 
     Args:
-        source: A `TopicRange`, which must be the same on all ranks. A single worker may pass a topic name.
+        source: A `TopicRange`, which must be the same on all ranks. A topic name means the topic's current records.
+            Several ranks cannot each pass a name, because the topic may grow between their calls.
         batch_size: The number of records in each batch of one rank. On a compacted topic or with
             `on_missing="earliest"`, it counts offsets, so batches may be smaller or empty.
-        rank: The rank of this worker. The default comes from Ray Train, or from the `RANK` environment variable, or is
-            0.
-        world_size: The number of workers. The default comes from Ray Train, or from the `WORLD_SIZE` environment
-            variable, or is 1.
+        rank: The rank of this process. By default, the iterator asks Ray Train, `torch.distributed` and the variables
+            `RANK` and `WORLD_SIZE` each time that it is used, in this order. Without any of them, it is the only rank.
+        world_size: The number of ranks. Pass it together with `rank`. To read all records on one of several ranks, pass
+            `rank=0, world_size=1`.
         columns: The columns to return, in this order. Other columns are not decoded.
         value_format: Decodes the values of an untyped topic into columns. It is `"registry"` for Avro, Protobuf and
             JSON from the serializers of a schema registry, or `"json"` for plain JSON. The consumer settings
@@ -118,7 +89,7 @@ def train_iterator(
             read-only. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`.
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
-            thousand records and mixes up to 16 blocks in each batch.
+            thousand records, and takes its records from 16 blocks in turn. It keeps up to about 128 MiB in memory.
         seed: The seed of the shuffle. It must be the same on all ranks.
         drop_last: Whether to omit a final batch that is smaller than `batch_size`.
         prefetch: The number of batches to prepare in advance.
@@ -131,20 +102,15 @@ def train_iterator(
         **settings: Consumer settings, such as `cluster`, `bootstrap_servers` and `token`.
 
     Raises:
-        ConfigError: An argument is invalid, or `source` is a topic name and there are several workers.
+        ConfigError: An argument is invalid, or `source` is a topic name and `world_size` is above 1.
         SchemaMismatch: The topic does not have one of the requested columns.
         UnknownTopicOrPartition: The topic does not exist, or was recreated after the range was resolved.
     """
-    rank, world_size = find_rank(rank, world_size)
-    if world_size > 1 and not isinstance(source, TopicRange):
-        raise ConfigError(
-            f"All {world_size} workers must read the same range. Call rayqueue.topic_range({source!r}) once and pass "
-            "the result to every worker."
-        )
+    given_rank = None if rank is None and world_size is None else parse_rank(rank, world_size)
+    names = column_names(columns)
+    optional_converter(batch_format, names)  # An invalid format fails here, and not in the first loop.
     batch_size = positive_int(batch_size, "batch_size")
     prefetch = positive_int(prefetch, "prefetch")
-    names = column_names(columns)
-    convert = optional_converter(batch_format, names)
     on_missing = parse_on_missing(on_missing)
     check_no_address(source)
     options = ConsumerConfig.normalize(
@@ -154,155 +120,268 @@ def train_iterator(
         connection |= {"allow_pickle": allow_pickle, "isolation_level": isolation_level, "value_format": value_format}
         connection |= options
         info, offsets = resolve_range(client, connection, source, on_missing=on_missing)
-    config = ConsumerConfig.parse(connection)
-
-    @lru_cache(maxsize=1)
-    def columns_of(whole: TopicRange, schema_version: int | None) -> tuple[TopicLayout, dict[str, Any]]:
-        """Returns the result of `resolve_layout`. Equal ranges can have different versions, so the key has both."""
-        return resolve_layout(connection, info, whole, on_missing)
-
-    layout, _ = columns_of(offsets, offsets.schema_version)
+    training_source = TrainingSource.look_up(connection, info, offsets, on_missing, shuffle)
+    layout = training_source.layout()
     # A checkpoint that the caller loads later may have a version in which a dropped column still exists.
     former_names = layout.schema.former_names.current if layout.schema.former_names else {}
     existing = names and [name for name in names if former_names.get(name, name) is not None]
     warn_about_pickles(info.name, layout.project(existing).schema)
-    shards = shards_per_rank(batch_size) if shuffle else 1
+    batching = _Batching(batch_size, names, batch_format, collate, shuffle, seed, drop_last, prefetch)
+    return TrainIterator(training_source, batching, given_rank, is_named=not isinstance(source, TopicRange))
 
-    @lru_cache(maxsize=1)
-    def gaps_in(whole: TopicRange) -> TopicRange:
-        if on_missing == "earliest" or "compact" in info.configs.get("cleanup.policy", ""):
-            return whole.part([])  # The log can change between the lookups of two ranks, whose plans would then differ.
-        with connect(settings) as (client, _):
-            return find_gaps(client, info, whole, config.read_committed)
 
-    def create_plan(remaining: TopicRange, whole: TopicRange, epoch: int) -> TrainingPlan:
-        gaps = gaps_in(whole)
-        slices = shuffle_blocks(remaining - gaps, whole, seed, epoch) if shuffle else remaining - gaps
-        return TrainingPlan(slices, world_size, shards, batch_size // shards, drop_last, gaps)
+@dataclass(frozen=True)
+class _Batching:
+    """The arguments of `train_iterator` that determine the batches."""
 
-    def start_prefetcher(plan: TrainingPlan, whole: TopicRange) -> Prefetcher:
-        layout, reader_settings = columns_of(whole, whole.schema_version)
-        schema = layout.project(names).schema
-        reader = RangeReader(reader_settings, on_missing)
-        tables = _read_batches(reader, whole, plan, plan.shards_of(rank), schema, layout.metadata_columns)
+    batch_size: int
+    columns: tuple[str, ...] | None
+    batch_format: ReaderBatchFormat
+    collate: Callable[[Any], Any] | None
+    shuffle: bool
+    seed: int
+    drop_last: bool
+    prefetch: int
+
+    def plan(self, source: TrainingSource, remaining: TopicRange, epoch: int, world_size: int) -> TrainingPlan:
+        """Returns the plan for the remaining offsets of an epoch."""
+        records = remaining - source.gaps
+        slices = source.block_shuffle().order(records, self.seed, epoch) if self.shuffle else records
+        shards = SHUFFLE_SHARDS if self.shuffle else 1
+        return TrainingPlan(slices, world_size, shards, self.batch_size, self.drop_last, source.gaps)
+
+    def start_prefetcher(self, source: TrainingSource, plan: TrainingPlan, rank: int, steps: range) -> Prefetcher:
+        """Starts to read, convert and collate a rank's batches for some steps."""
+        convert = optional_converter(self.batch_format, self.columns)
+        reader = RangeReader(source.reader_settings, source.on_missing)
+        tables = source.read_batches(reader, plan, rank, steps, self.columns)
         batches = tables if convert is None else map(convert, tables)
-        return Prefetcher(batches if collate is None else map(collate, batches), prefetch, reader.stop, reader.close)
-
-    return TrainIterator(offsets, create_plan, start_prefetcher)
-
-
-def find_rank(rank: int | None, world_size: int | None) -> tuple[int, int]:
-    """Returns the rank and the world size. If both are None, they come from Ray Train or from the environment.
-
-    Raises:
-        ConfigError: Only one of the two is known, or the rank is out of range.
-    """
-    result: tuple[Any, Any] = (rank, world_size)
-    if rank is None and world_size is None:
-        result = _rank_from_ray_train() or _rank_from_environment()
-    if not all(isinstance(value, int) for value in result) or not 0 <= result[0] < result[1]:
-        raise ConfigError(
-            f"rank must be between 0 and world_size - 1, but rank is {result[0]!r} and world_size is {result[1]!r}."
-        )
-    return result
-
-
-def _rank_from_ray_train() -> tuple[int, int] | None:
-    train = sys.modules.get("ray.train")  # A worker of Ray Train has already imported the module.
-    if train is None:
-        return None
-    try:
-        context = train.get_context()
-        return context.get_world_rank(), context.get_world_size()
-    except RuntimeError:  # This process is not a training worker.
-        return None
-
-
-def _rank_from_environment() -> tuple[Any, Any]:
-    """Returns the values that `torchrun` sets. Invalid values are returned unparsed, for the error message."""
-    rank = os.environ.get("RANK")
-    world_size = os.environ.get("WORLD_SIZE")
-    if rank is None and world_size is None:
-        return 0, 1
-    try:
-        return int(rank or ""), int(world_size or "")
-    except ValueError:
-        return rank, world_size
+        collated = batches if self.collate is None else map(self.collate, batches)
+        return Prefetcher(collated, self.prefetch, reader.stop, reader.close)
 
 
 class TrainIterator:
-    """The iterable that `train_iterator` returns. Loop over it once per epoch.
+    """The dataset that `train_iterator` returns. It follows the conventions of PyTorch's `DataLoader`.
 
-    If you leave a loop early, the next loop continues from the same position. If a loop finishes, the next loop starts
-    a new epoch.
+    Each loop starts at the beginning of the current epoch, and an epoch ends when its last batch is returned. Only the
+    first loop after `load_state_dict`, or after an error of the iterator itself, continues within an epoch.
 
-    Attributes:
-        epoch: The number of completed epochs.
+    If PyTorch has been imported, the object is an `IterableDataset`. In a `DataLoader` with `batch_size=None`, the
+    workers divide the rank's batches. They cannot count the epochs, so call `set_epoch` before each loop. The object
+    survives a fork, and it can be pickled if `collate` can.
     """
 
-    def __init__(
-        self,
-        whole: TopicRange,
-        create_plan: Callable[[TopicRange, TopicRange, int], TrainingPlan],
-        start_prefetcher: Callable[[TrainingPlan, TopicRange], Prefetcher],
-    ) -> None:
-        self._create_plan = create_plan
-        self._start_prefetcher = start_prefetcher
-        self._prefetcher: Prefetcher | None = None
-        self._seek(whole, whole, 0)
+    def __init__(self, source: TrainingSource, batching: _Batching, rank: Rank | None, is_named: bool) -> None:
+        self._source = source
+        self._batching = batching
+        self._given_rank = rank
+        # The rank of the process that has pickled this copy. A spawned worker has no process group.
+        self._sender_rank: Rank | None = None
+        # The process that has resolved a topic name. Its copies have the same range, but other processes may not.
+        self._naming_pid = os.getpid() if is_named else None
+        # A caller that passes a rank inside a worker has already accounted for the other workers.
+        self._is_divided_by_caller = rank is not None and find_loader_worker() is not None
+        self._progress = SharedProgress()
+        self._checkpoint_id = 0
+        self._resumed_offsets = source.whole
+        # The plan of the loop that has last returned a batch in this epoch, and the number of steps that it has taken.
+        self._position: tuple[TrainingPlan, int] | None = None
+        self._seeks = 0  # A loop that has started before the last seek no longer moves the position.
+        self._prefetchers: weakref.WeakSet[Prefetcher] = weakref.WeakSet()
+        if rank is not None:
+            self._check_range_is_common(rank)
 
-    def _seek(self, whole: TopicRange, remaining: TopicRange, epoch: int) -> None:
-        self.close()
-        self._whole = whole
-        self.epoch = epoch
-        self._plan = self._create_plan(remaining, whole, epoch)
-        self._step = 0  # The number of the plan's batches that have been yielded.
+    # Epochs
 
-    def _remaining(self) -> TopicRange:
-        return self._whole.part(self._plan.remaining_after(self._step))
+    @property
+    def epoch(self) -> int:
+        """The current epoch, counted from 0. It determines the order of a shuffle."""
+        return int(self._progress.get().epoch)
+
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
+        self.set_epoch(epoch)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Selects the epoch of the next loop, as `DistributedSampler.set_epoch` does. Persistent workers see it too.
+
+        Setting the current epoch changes nothing, so it keeps a loaded position. Any other epoch discards it.
+
+        Raises:
+            ConfigError: The epoch is not a non-negative integer.
+        """
+        if (number := as_int64(epoch)) is None or number < 0:
+            raise ConfigError(f"epoch must be a non-negative integer, not {epoch!r}.")
+        if number != self.epoch:
+            self._seek(number)
+
+    @property
+    def sampler(self) -> Self:
+        """The iterator itself. Lightning calls `set_epoch` only on an attribute with this name."""
+        return self
+
+    def _seek(self, epoch: int, remaining: TopicRange | None = None) -> None:
+        """Starts an epoch. With `remaining`, its first loop reads only those offsets."""
+        progress = self._progress.get()
+        if remaining is not None:
+            self._resumed_offsets = remaining
+            self._checkpoint_id = progress.checkpoint_id = hash((tuple(self._source.whole), tuple(remaining)))
+        self._position = None
+        self._seeks += 1
+        progress.start_epoch(epoch, is_resumed=remaining is not None)
+
+    # Ranks and workers
+
+    def _rank(self) -> Rank:
+        worker = find_loader_worker()
+        rank = self._given_rank or (worker and self._sender_rank) or find_rank() or self._sender_rank or ALONE
+        self._check_range_is_common(rank)
+        return rank
+
+    def _worker(self) -> Rank | None:
+        return None if self._is_divided_by_caller else find_loader_worker()
+
+    def _check_range_is_common(self, rank: Rank) -> None:
+        """Raises `ConfigError` if several processes that divide the range have each resolved the topic's name."""
+        worker = self._worker()
+        is_own_range = self._naming_pid == os.getpid()
+        is_range_of_rank = is_own_range or (worker is not None and self._naming_pid == os.getppid())
+        differs_among_workers = is_own_range and worker is not None and worker.size > 1
+        if differs_among_workers or (is_range_of_rank and rank.size > 1):
+            raise ConfigError(
+                "All ranks and their workers must read the same range. Call "
+                f"rayqueue.topic_range({self._source.whole.topic!r}) once, and pass the result to every train_iterator."
+            )
+
+    # Loops
 
     def __len__(self) -> int:
-        """Returns the number of batches that remain in this epoch. It is the same on every rank."""
-        return self._plan.steps - self._step
+        """Returns the number of batches in a whole epoch, also after `load_state_dict`. It is the same on all ranks."""
+        unshuffled = replace(self._batching, shuffle=False)
+        return unshuffled.plan(self._source, self._source.whole, 0, self._rank().size).steps
 
     def __iter__(self) -> Iterator[Any]:
-        """Yields the remaining batches of this epoch.
+        """Returns a cursor over the batches of the current epoch.
 
-        It raises the errors of `Consumer.poll` and of `collate`. After an error, a new loop continues after the last
-        batch that was yielded.
+        The cursor raises the errors of `Consumer.poll` and of `collate`. After such an error, the next loop continues
+        after the last batch that was returned.
+
+        Raises:
+            ConfigError: The iterator would repeat or omit records. The message names what to change.
         """
-        while len(self):
-            try:
-                if self._prefetcher is None:
-                    self._plan = self._create_plan(self._remaining(), self._whole, self.epoch)
-                    self._step = 0
-                    self._prefetcher = self._start_prefetcher(self._plan, self._whole)
-                batch = self._prefetcher.take()
-            except BaseException:
-                self.close()  # After Ctrl-C, a batch may have been taken but not yielded.
-                raise
-            self._step += 1
-            yield batch
-        if not self._plan.drop_last and (omitted := self._remaining()):
+        worker = self._worker()
+        # A worker counts its loop at once. Its loader may be closed after only the other workers have returned a batch.
+        return self._loop() if worker is None else self._loop_in_worker(worker, self._count_loop(worker))
+
+    def _loop(self) -> Iterator[Any]:
+        """Yields the batches of a loop in the rank's own process, and moves the position along.
+
+        The loop starts with its first batch, because trainers call `iter` before they set the epoch or load a state.
+        """
+        rank = self._rank()
+        plan = self._plan_loop(rank, is_first=self._count_loop(None) == 0)
+        seeks = self._seeks
+        self._position = plan, 0
+        if not plan.steps:
+            self._end_epoch(plan)
+        step = 0
+        try:
+            for step, batch in enumerate(self._read(plan, rank, range(plan.steps)), start=1):
+                if seeks == self._seeks:
+                    self._position = plan, step
+                    if step == plan.steps:
+                        self._end_epoch(plan)
+                yield batch
+        except Exception:
+            if seeks == self._seeks:
+                self._seek(self.epoch, self._source.whole.part(plan.remaining_after(step)))
+            raise
+
+    def _loop_in_worker(self, worker: Rank, earlier_loops: int) -> Iterator[Any]:
+        """Yields a worker's part of the rank's batches. They are consecutive, so it downloads only their records."""
+        rank = self._rank()
+        plan = self._plan_loop(rank, is_first=earlier_loops == 0)
+        first, end = (plan.steps * number // worker.size for number in (worker.number, worker.number + 1))
+        yield from self._read(plan, rank, range(first, end))
+
+    def _count_loop(self, worker: Rank | None) -> int:
+        """Returns the number of earlier loops in this epoch, and warns once if the caller seems to repeat records."""
+        progress = self._progress.get()
+        progress.has_workers = worker is not None
+        earlier_loops = progress.count_loop(worker or ALONE)
+        # One look at a batch is harmless, unless it has used up a loaded position.
+        is_repeating = earlier_loops == (1 if progress.is_resumed else 2)
+        if is_repeating and worker is None:
             log.warning(
-                "Epoch %d omitted %r, because there were too few records to give every worker another batch.",
+                "Epoch %d starts again at its first batch, because the loops so far were left early. Call set_epoch() "
+                "before each loop, or keep one iter() of the iterator to continue where you have stopped.",
+                self.epoch,
+            )
+        is_first_worker = worker is not None and worker.number == 0
+        if is_repeating and is_first_worker and self._batching.shuffle:
+            log.warning("The DataLoader repeats the order of epoch %d. Call set_epoch() before each loop.", self.epoch)
+        return earlier_loops
+
+    def _plan_loop(self, rank: Rank, is_first: bool) -> TrainingPlan:
+        """Returns the plan of a loop. Only the first loop in an epoch can continue from a loaded position."""
+        progress = self._progress.get()
+        if progress.checkpoint_id != self._checkpoint_id:
+            raise ConfigError(
+                "load_state_dict was called after the persistent workers of the DataLoader had started, so they lack "
+                "that state. Create a new DataLoader after the call."
+            )
+        remaining = self._resumed_offsets if progress.is_resumed and is_first else self._source.whole
+        return self._batching.plan(self._source, remaining, progress.epoch, rank.size)
+
+    def _read(self, plan: TrainingPlan, rank: Rank, steps: range) -> Iterator[Any]:
+        """Yields the batches of some steps. It starts a new prefetch thread after `close` and in a forked child."""
+        source = self._source
+        while steps:
+            with self._batching.start_prefetcher(source, plan, rank.number, steps) as prefetcher:
+                self._prefetchers.add(prefetcher)
+                while steps and prefetcher.is_running:
+                    batch = prefetcher.take()
+                    steps = steps[1:]
+                    yield batch
+
+    def _end_epoch(self, plan: TrainingPlan) -> None:
+        if not self._batching.drop_last and (omitted := self._source.whole.part(plan.remaining_after(plan.steps))):
+            log.warning(
+                "Epoch %d omitted %r, because there were too few records to give every rank another batch.",
                 self.epoch,
                 omitted,
             )
-        self._seek(self._whole, self._whole, self.epoch + 1)
+        self._seek(self.epoch + 1)
+
+    # Checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the position after the last yielded batch, as a dict that can be serialized as JSON.
+        """Returns the position after the last returned batch, as a dict that can be serialized as JSON.
 
         The state is the same on all ranks if they have taken the same number of batches, so call this method between
-        training steps.
+        training steps. After the last batch of an epoch, it is the beginning of the next epoch.
+
+        Raises:
+            ConfigError: The workers of a `DataLoader` read this epoch, so the position is unknown.
         """
-        whole = self._whole.to_dict()
-        remaining = self._remaining().to_dict()
-        return {"format": _STATE_FORMAT, "epoch": self.epoch, "whole": whole, "left": remaining}
+        progress = self._progress.get()
+        if progress.has_workers or self._worker() is not None:
+            raise ConfigError(
+                "The position within this epoch is unknown, because the workers of a DataLoader read ahead in their "
+                "own processes. Pass num_workers=0 and use the iterator's prefetch and collate, or save the state "
+                "between set_epoch() and the loop."
+            )
+        whole = self._source.whole
+        if self._position is not None:
+            plan, steps = self._position
+            remaining = whole.part(plan.remaining_after(steps))
+        else:
+            remaining = self._resumed_offsets if progress.is_resumed else whole
+        state = {"format": _STATE_FORMAT, "epoch": self.epoch, "whole": whole.to_dict(), "left": remaining.to_dict()}
+        return state | {"stored_batch_records": self._source.stored_batch_records} if self._batching.shuffle else state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Resumes from the result of `state_dict`, even with a different number of workers or batch size.
+        """Makes the next loop continue from the result of `state_dict`, even with other ranks or another batch size.
 
         The range in the state replaces the iterator's range, so the batches have the columns that the topic had when
         that range was created.
@@ -310,6 +389,7 @@ class TrainIterator:
         Raises:
             ConfigError: The state is invalid or belongs to a different topic.
         """
+        source = self._source
         try:
             if state["format"] != _STATE_FORMAT:
                 raise ConfigError(
@@ -321,231 +401,63 @@ class TrainIterator:
             epoch = int(state["epoch"])
         except (KeyError, TypeError) as error:
             raise ConfigError(f"The value is not a result of TrainIterator.state_dict(): {error!r}") from error
-        if (whole.topic, whole.topic_id) != (self._whole.topic, self._whole.topic_id):
-            raise ConfigError(f"The state belongs to {whole!r}, not to {self._whole!r}.")
-        self._seek(whole, remaining, epoch)
+        if (whole.topic, whole.topic_id) != (source.whole.topic, source.whole.topic_id):
+            raise ConfigError(f"The state belongs to {whole!r}, not to {source.whole!r}.")
+        if whole.to_dict() != source.whole.to_dict():
+            source = source.look_up(source.connection, source.info, whole, source.on_missing, self._batching.shuffle)
+        # The saved size keeps the order of a shuffle, even if the topic has been tiered since. Release 0.7 saved none.
+        batch_records = state.get("stored_batch_records", source.stored_batch_records)
+        self._source = replace(source, stored_batch_records=positive_int(batch_records, "stored_batch_records"))
+        self._naming_pid = None  # All ranks now have the range of the state.
+        self._seek(epoch, remaining)
+
+    # The object
 
     def close(self) -> None:
-        """Stops the prefetch thread and closes its connections. A new loop starts them again."""
-        prefetcher, self._prefetcher = self._prefetcher, None
-        if prefetcher is not None:
+        """Stops the prefetch threads and closes their connections. A loop starts its thread again when it continues."""
+        for prefetcher in list(self._prefetchers):
             prefetcher.close()
 
-    def __enter__(self) -> TrainIterator:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
     def __repr__(self) -> str:
-        return f"<TrainIterator over {self._whole!r}, epoch {self.epoch}, {len(self)} batches left>"
+        return f"<TrainIterator over {self._source.whole!r}, epoch {self.epoch}>"
 
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("A TrainIterator cannot be pickled. Create one in each worker from the same TopicRange.")
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The class that `isinstance` sees. It follows an import of PyTorch, even one after the object's creation."""
+        data = sys.modules.get("torch.utils.data")
+        return type(self) if data is None else _dataset_class(data.IterableDataset)
 
-
-# Planning
-
-
-class TrainingPlan:
-    """Divides offsets into shards, and each shard into batches.
-
-    The plan counts offsets instead of records, so compaction does not change it. Batches then have fewer records.
-
-    Args:
-        slices: The offsets that have not been consumed, in the order in which they will be read.
-        ranks: The number of ranks.
-        shards_per_rank: The number of shards that each rank reads.
-        batch_size: The number of offsets that each shard contributes to a batch.
-        drop_last: Whether to omit incomplete batches.
-        gaps: Offsets without records, which `slices` omits. The results include a gap where it joins two slices.
-
-    Attributes:
-        steps: The number of batches of every rank. None of them is empty. The offsets that remain afterwards are fewer
-            than the ranks, or with `drop_last` fewer than a full batch for every rank.
-    """
-
-    def __init__(
-        self,
-        slices: Iterable[Slice],
-        ranks: int,
-        shards_per_rank: int,
-        batch_size: int,
-        drop_last: bool = False,
-        gaps: Iterable[Slice] = (),
-    ) -> None:
-        self._slices = list(slices)
-        self._gaps = set(gaps)
-        self._slice_ends = list(accumulate(end - start for _, start, end in self._slices))
-        self._ranks = ranks
-        self._shards = ranks * shards_per_rank
-        self.drop_last = drop_last
-        self._batch_size = batch_size
-        # The first `_longer_shards` shards have one more offset than the others.
-        self._shard_length, self._longer_shards = divmod(self._slice_ends[-1] if self._slices else 0, self._shards)
-        if drop_last:
-            self.steps = self._shard_length // batch_size
-        else:
-            # The additional offsets can form a step of their own if every rank has one of them.
-            self.steps = -(-(self._shard_length + (self._longer_shards >= ranks)) // batch_size)
-
-    def shards_of(self, rank: int) -> range:
-        """Returns the shards of a rank. The ranks take turns, so that the longer shards are spread evenly."""
-        return range(rank, self._shards, self._ranks)
-
-    def shard(self, shard: int) -> list[Slice]:
-        """Returns the offsets of all batches of a shard, in order."""
-        start, end = self._bounds(shard)
-        return self._select(start, min(end, start + self.steps * self._batch_size))
-
-    def batch(self, shard: int, step: int) -> list[Slice]:
-        """Returns the offsets that a shard contributes to a step. Steps are numbered from 0."""
-        start, end = self._bounds(shard)
-        return self._select(start + step * self._batch_size, min(end, start + (step + 1) * self._batch_size))
-
-    def remaining_after(self, steps: int) -> list[Slice]:
-        """Returns the offsets of all shards that have not been consumed after a number of steps."""
-        bounds = map(self._bounds, range(self._shards))
-        return [part for start, end in bounds for part in self._select(start + steps * self._batch_size, end)]
-
-    def _bounds(self, shard: int) -> Interval:
-        start = shard * self._shard_length + min(shard, self._longer_shards)
-        return start, start + self._shard_length + (shard < self._longer_shards)
-
-    def _select(self, start: int, end: int) -> list[Slice]:
-        """Returns the offsets between two indexes into the concatenation of the slices."""
-        selected: list[Slice] = []
-        number = bisect_right(self._slice_ends, start)
-        while start < end:
-            partition, _, end_offset = self._slices[number]
-            index_to_offset = end_offset - self._slice_ends[number]
-            stop = min(end, self._slice_ends[number])
-            first = start + index_to_offset
-            if selected and selected[-1].partition == partition and (partition, selected[-1].end, first) in self._gaps:
-                first = selected.pop().start
-            selected.append(Slice(partition, first, stop + index_to_offset))
-            start = stop
-            number += 1
-        return selected
+    def __reduce__(self) -> tuple[Any, ...]:
+        rank = self._sender_rank
+        # A launcher can set only some of its variables at first. The copy then finds its rank when it is used.
+        with suppress(ConfigError):
+            rank = self._given_rank or find_rank() or rank
+        self._check_range_is_common(rank or ALONE)
+        return _restore_iterator, (vars(self) | {"_sender_rank": rank, "_naming_pid": None, "_prefetchers": None},)
 
 
-def shuffle_blocks(remaining: TopicRange, whole: TopicRange, seed: int, epoch: int) -> list[Slice]:
-    """Returns the remaining offsets as blocks, in an order that depends only on `whole`, `seed` and `epoch`."""
-    total = whole.offsets
-    size = max(1, min(_SHUFFLE_BLOCK_RECORDS, total // _MIN_SHUFFLE_BLOCKS), -(-total // _MAX_SHUFFLE_BLOCKS))
-    blocks = [
-        Slice(partition, max(start, number * size), min(end, (number + 1) * size))
-        for partition, start, end in remaining
-        for number in range(start // size, -(-end // size))
-    ]
-
-    def sort_key(block: Slice) -> tuple[bytes, int]:
-        name = f"{seed} {epoch} {block.partition} {block.start // size}"
-        return blake2b(name.encode(), digest_size=8).digest(), block.start
-
-    return sorted(blocks, key=sort_key)
+def _restore_iterator(attributes: dict[str, Any]) -> TrainIterator:
+    iterator = object.__new__(TrainIterator)
+    vars(iterator).update(attributes, _prefetchers=weakref.WeakSet())
+    return iterator
 
 
-def shards_per_rank(batch_size: int) -> int:
-    """Returns the number of shards that a rank reads when it shuffles. The number divides the batch size."""
-    return next(count for count in range(min(_MAX_SHARDS_PER_RANK, batch_size), 0, -1) if batch_size % count == 0)
-
-
-# Reading
-
-
-def _read_batches(
-    reader: RangeReader,
-    whole: TopicRange,
-    plan: TrainingPlan,
-    shards: Sequence[int],
-    schema: pa.Schema,
-    names: MetadataColumns,
-) -> Iterator[pa.Table]:
-    """Yields one table for each step of the plan, with the records of the given shards."""
-    positions = (names.partition, names.offset)
-    columns = [*(name for name in schema.names if name not in positions), *positions]
-    cursors = {
-        shard: _ShardCursor(_read_slices(reader, whole, plan.shard(shard), columns, shared=len(shards) > 1))
-        for shard in shards
-    }
-    for step in range(plan.steps):
-        tables = [
-            table.select(schema.names)
-            for shard, cursor in cursors.items()
-            for part in plan.batch(shard, step)
-            for table in cursor.take(part)
-        ]
-        yield copy_unsafe_slices(concat_tables(tables)) if tables else pa.Table.from_batches([], schema)
-
-
-def _read_slices(
-    reader: RangeReader, whole: TopicRange, slices: Iterable[Slice], columns: Sequence[str], *, shared: bool
-) -> Iterator[pa.Table]:
-    """Yields the records of the slices. The last of `columns` is the offset.
-
-    If other shards share the reader, this function starts a new read for each table.
-    """
-    for partition, start, end in slices:
-        while start < end:
-            tables = reader.read(whole.part([Slice(partition, start, end)]), columns)
-            if not shared:
-                yield from tables
-                break
-            table = next(tables, None)
-            tables.close()
-            if table is None:  # Compaction has removed the rest of the slice.
-                break
-            start = table[columns[-1]][-1].as_py() + 1
-            yield table
-
-
-class _ShardCursor:
-    """Divides the tables of a shard at the boundaries of its batches.
-
-    Args:
-        tables: The shard's records in order. The last two columns are the partition and the offset. No table spans
-            two slices.
-    """
-
-    def __init__(self, tables: Iterator[pa.Table]) -> None:
-        self._tables = tables
-        self._table: Any = None
-        self._next_row = 0
-        self._partition = -1
-        self._offsets: npt.NDArray[np.int64] = np.empty(0, np.int64)
-
-    def take(self, part: Slice) -> Iterator[pa.Table]:
-        """Yields the records of the next part of the shard. There may be none if the topic is compacted."""
-        partition, start, end = part
-        while self._table is not None or self._advance():
-            table = self._table
-            row = self._next_row
-            offsets = self._offsets
-            if self._partition != partition or not start <= offsets[row] < end:
-                return  # The next record belongs to a later part.
-            stop = int(np.searchsorted(offsets, end))
-            self._table = None if stop == len(offsets) else table
-            self._next_row = stop
-            yield table.slice(row, stop - row)
-            if self._table is not None or offsets[-1] == end - 1:
-                return
-
-    def _advance(self) -> bool:
-        self._table = next(self._tables, None)
-        self._next_row = 0
-        if self._table is None:
-            return False
-        self._partition = self._table.column(-2)[0].as_py()
-        self._offsets = self._table.column(-1).to_numpy()
-        return True
+@cache
+def _dataset_class(iterable_dataset: type) -> type:
+    return type(iterable_dataset)("TrainIterator", (TrainIterator, iterable_dataset), {})  # type: ignore[no-any-return]
 
 
 class Prefetcher:
     """Runs an iterator on a background thread.
 
     The thread stops when this object is closed or garbage-collected, and when the process exits. For that reason the
-    thread must not hold a reference to this object.
+    thread must not hold a reference to this object. A forked child does not inherit the thread.
 
     Args:
         items: The iterator.
@@ -561,6 +473,7 @@ class Prefetcher:
         results: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
         self._results = results
         closed = threading.Event()
+        pid = self._pid = os.getpid()
 
         def run() -> None:
             try:
@@ -573,6 +486,8 @@ class Prefetcher:
                 cleanup()
 
         def stop() -> None:
+            if os.getpid() != pid:
+                return  # The parent's thread may have held one of the locks during the fork.
             closed.set()
             free_slots.release()
             interrupt()
@@ -583,6 +498,11 @@ class Prefetcher:
         thread = threading.Thread(target=run, name="rayqueue-prefetch", daemon=True)
         self._stop = weakref.finalize(self, stop)
         thread.start()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether this process has the thread, and has not closed it."""
+        return self._stop.alive and os.getpid() == self._pid
 
     def take(self) -> Any:
         """Waits for the next item, or raises the exception that ended the iterator. Do not call it after that."""
@@ -595,3 +515,9 @@ class Prefetcher:
     def close(self) -> None:
         """Stops the thread, and waits a limited time for it to end."""
         self._stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

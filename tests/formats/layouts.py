@@ -42,6 +42,7 @@ from rayqueue.config.topic import TopicConfig
 from rayqueue.data.stream import StartedDataset
 from rayqueue.data.topic_range import TopicRange
 from rayqueue.data.train import TrainIterator
+from rayqueue.data.train_source import TrainingSource
 from rayqueue.data.transaction import TransactionPlan
 from rayqueue.data.writer import STRIPE_ROWS, task_producer_id
 from rayqueue.format import backup, batch_header, ipc
@@ -278,8 +279,12 @@ def _progress() -> Layouts:
     for version in (1, 2):
         offsets = TopicRange("topic", {0: [(1, 2), (5, 8)]}, "ab", version)
         yield f"saved range with schema version {version}", f"{json.dumps(offsets.to_dict())}, digest {offsets.digest}"
-    plan = SimpleNamespace(remaining_after=lambda step: [(0, 6, 8)])
-    yield "state of a training iterator", json.dumps(TrainIterator(offsets, lambda *_: plan, None).state_dict())
+    source = TrainingSource({}, None, offsets, "error", {}, offsets.part([]), stored_batch_records=5)
+    for title, shuffle in (("state of a training iterator", False), ("state of a shuffling training iterator", True)):
+        batches = TrainIterator(source, SimpleNamespace(shuffle=shuffle), None, is_named=False)
+        left = offsets.part([(0, 6, 8)]).to_dict()
+        batches.load_state_dict({"format": 1, "epoch": 0, "whole": offsets.to_dict(), "left": left})
+        yield title, json.dumps(batches.state_dict())
 
 
 def _queues_and_tasks() -> Layouts:

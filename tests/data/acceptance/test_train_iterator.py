@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import itertools
 import json
-import pickle
 import signal
 import threading
 from typing import Any
@@ -110,21 +109,23 @@ def test_range_without_a_topic_id_does_not_continue_in_a_recreated_topic(env: En
         list(batches)
 
 
-def test_epochs_and_early_exit(env: Env) -> None:
-    _, whole = filled(env, 100)
-    (batches,) = workers(env, whole, 1, 30)
-    with batches:
-        first = [places(batch) for batch in batches]
-        assert [len(batch) for batch in first] == [30, 30, 30, 10] and batches.epoch == 1
-        for batch in batches:
-            assert places(batch) == first[0]
-            break
-        assert len(batches) == 3
-        state = batches.state_dict()
-        assert [places(batch) for batch in batches] == first[1:] and batches.epoch == 2
+def test_checkpoint_of_release_0_7_resumes_without_a_gap_or_a_repeat(env: Env) -> None:
+    _, whole = filled(env, 300)
+    # Release 0.7.0 has returned these offsets in the second epoch with seed 7, and has then saved this state.
+    seen = [40, 11, 114, 133, 41, 288, 115, 134, 42, 289, 188, 135, 43, 290, 189, 92, 64, 291, 190, 93]
+    left = [[0, 11], [12, 40], [44, 64], [65, 92], [94, 114], [116, 133], [136, 188], [191, 288], [292, 300]]
+    saved = {"format": 1, "topic": whole.topic, "topic_id": whole.topic_id}
+    state = {
+        "format": 1,
+        "epoch": 1,
+        "whole": saved | {"intervals": {"0": [[0, 300]]}},
+        "left": saved | {"intervals": {"0": left}},
+    }
+    for batches in workers(env, whole, 2, 4, shuffle=True, seed=7):
         batches.load_state_dict(state)
-        assert (batches.epoch, len(batches)) == (1, 3)
-        assert [places(batch) for batch in batches] == first[1:]
+        seen += [offset for batch in batches for _, offset in places(batch)]
+        assert batches.epoch == 2
+    assert sorted(seen) == list(range(300))
 
 
 @pytest.mark.slow
@@ -138,7 +139,8 @@ def test_prefetched_batches_are_not_in_the_state(env: Env) -> None:
 
     (batches,) = workers(env, whole, 1, 10, collate=collate, prefetch=4)
     with batches:
-        next(iter(batches))
+        cursor = iter(batches)
+        next(cursor)
         for _ in range(5):
             assert made.acquire(timeout=TIMEOUT)
         assert TopicRange.from_dict(batches.state_dict()["left"]).offsets == 90
@@ -217,7 +219,7 @@ def test_iteration_continues_after_an_error(env: Env, caplog: pytest.LogCaptureF
 
 
 @pytest.mark.slow
-def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:
+def test_prefetch_thread_ends_with_its_loop(env: Env) -> None:
     def readers() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "rayqueue-prefetch"} - others
 
@@ -225,9 +227,10 @@ def test_prefetch_thread_ends_with_the_iterator(env: Env) -> None:
     others = readers()
     _, whole = filled(env, 100)
     (batches,) = workers(env, whole, 1, 10)
-    next(iter(batches))
+    cursor = iter(batches)
+    next(cursor)
     assert len(readers()) == 1
-    del batches
+    del cursor
     gc.collect()
     assert readers() == set()
     beyond = TopicRange(whole.topic, {0: [(0, 200)]}, whole.topic_id)
@@ -258,8 +261,6 @@ def test_invalid_arguments_are_rejected(env: Env, monkeypatch: pytest.MonkeyPatc
         workers(env, whole, 1, columns=["valeu"])
     other, _ = filled(env, 10)
     (batches,) = workers(env, whole, 1)
-    with pytest.raises(TypeError):
-        pickle.dumps(batches)
     for state in ({}, {"format": 2}, workers(env, other, 1)[0].state_dict()):
         with pytest.raises(ConfigError):
             batches.load_state_dict(state)

@@ -17,19 +17,15 @@ from hypothesis import given, strategies as st
 
 from rayqueue.client.conversion.batch_formats import optional_converter
 from rayqueue.data.topic_range import Slice, TopicRange
-from rayqueue.data.train import (
-    Prefetcher,
-    TrainingPlan,
-    TrainIterator,
-    find_rank,
-    shards_per_rank,
-    shuffle_blocks,
-)
+from rayqueue.data.train import Prefetcher, TrainIterator
+from rayqueue.data.train_plan import SHUFFLE_SHARDS, BlockShuffle, TrainingPlan
+from rayqueue.data.train_processes import find_rank, parse_rank
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from tests.data.acceptance.test_train_iterator import Place, filled, places, workers
+from tests.data.acceptance.test_train_iterator import filled, places, workers
 from tests.support.column_samples import TENSORS
 from tests.support.env import Env
 from tests.support.interrupting import Interrupter, codes_of
+from tests.support.pytorch import imitate_pytorch
 
 # Planning
 
@@ -45,14 +41,26 @@ def records(result: Iterable[Slice]) -> list[Record]:
     return [(partition, offset) for partition, start, end in result for offset in range(start, end)]
 
 
-def ordered(remaining: TopicRange, whole: TopicRange, seed: int | None) -> list[Slice]:
-    return list(remaining) if seed is None else shuffle_blocks(remaining, whole, seed, 0)
+def shuffled(remaining: TopicRange, whole: TopicRange, seed: int, epoch: int = 0) -> list[Slice]:
+    return BlockShuffle(whole, stored_batch_records=5).order(remaining, seed, epoch)
 
 
-def shard_batches(plan: TrainingPlan, shard: int) -> list[list[Record]]:
-    result = [records(plan.batch(shard, step)) for step in range(plan.steps)]
-    assert [record for batch in result for record in batch] == records(plan.shard(shard))
-    return result
+def plan_of(
+    remaining: TopicRange, whole: TopicRange, seed: int | None, ranks: int, batch_size: int, drop_last: bool = False
+) -> TrainingPlan:
+    if seed is None:
+        return TrainingPlan(remaining, ranks, 1, batch_size, drop_last)
+    return TrainingPlan(shuffled(remaining, whole, seed), ranks, SHUFFLE_SHARDS, batch_size, drop_last)
+
+
+def batches_of(plan: TrainingPlan, rank: int) -> list[list[Record]]:
+    batches: list[list[Record]] = [[] for _ in range(plan.steps)]
+    for shard in range(plan.shards):
+        parts = [records(plan.offsets(rank, shard, step, step + 1)) for step in range(plan.steps)]
+        assert list(itertools.chain(*parts)) == records(plan.offsets(rank, shard, 0, plan.steps))
+        for batch, part in zip(batches, parts, strict=True):
+            batch += part
+    return batches
 
 
 @pytest.mark.slow
@@ -62,71 +70,75 @@ def test_each_record_is_yielded_once_across_resumes(
 ) -> None:
     seen: Counter[Record] = Counter()
     remaining = whole
-    for shards, batch_size, stop, drop_last in [*runs, (1, 7, 10**9, False)]:
-        plan = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
+    for ranks, batch_size, stop, drop_last in [*runs, (1, 7, 10**9, False)]:
+        plan = plan_of(remaining, whole, seed, ranks, batch_size, drop_last)
         steps = min(stop, plan.steps)
-        for shard in range(shards):
-            taken = shard_batches(plan, shard)
-            assert len(taken) == plan.steps and all(0 < len(batch) <= batch_size for batch in taken)
-            assert not drop_last or all(len(batch) == batch_size for batch in taken)
+        for rank in range(ranks):
+            taken = batches_of(plan, rank)
+            assert all(0 < len(batch) <= batch_size for batch in taken)
+            assert all(len(batch) == batch_size for batch in (taken if drop_last else taken[:-1]))
             seen.update(record for batch in taken[:steps] for record in batch)
         remaining = whole.part(plan.remaining_after(steps))
         assert set(records(remaining)) == set(records(whole)) - set(seen)
         if stop >= plan.steps:
-            assert remaining.offsets < shards * (batch_size if drop_last else 1)
+            assert remaining.offsets < ranks * (batch_size if drop_last else 1)
     assert seen == Counter(records(whole))
 
 
 @pytest.mark.slow
 @given(ranges, st.integers(1, 9), st.integers(1, 40), st.integers(0, 12), st.booleans(), seeds)
 def test_resumed_run_has_the_same_batches(
-    whole: TopicRange, shards: int, batch_size: int, stop: int, drop_last: bool, seed: int | None
+    whole: TopicRange, ranks: int, batch_size: int, stop: int, drop_last: bool, seed: int | None
 ) -> None:
-    plan = TrainingPlan(ordered(whole, whole, seed), shards, 1, batch_size, drop_last)
+    plan = plan_of(whole, whole, seed, ranks, batch_size, drop_last)
     steps = min(stop, plan.steps)
-    remaining = whole.part(plan.remaining_after(steps))
-    resumed = TrainingPlan(ordered(remaining, whole, seed), shards, 1, batch_size, drop_last)
-    for shard in range(shards):
-        assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
+    resumed = plan_of(whole.part(plan.remaining_after(steps)), whole, seed, ranks, batch_size, drop_last)
+    for rank in range(ranks):
+        assert batches_of(resumed, rank) == batches_of(plan, rank)[steps:]
 
 
-@pytest.mark.slow
-@given(ranges, st.integers(1, 5), st.integers(1, 16), st.integers(1, 4), st.integers(0, 12))
-def test_ranks_with_several_shards_omit_fewer_records_than_there_are_ranks(
-    whole: TopicRange, ranks: int, shards: int, batch_size: int, stop: int
-) -> None:
-    plan = TrainingPlan(whole, ranks, shards, batch_size)
-    for rank, step in itertools.product(range(ranks), range(plan.steps)):
-        assert any(plan.batch(shard, step) for shard in plan.shards_of(rank))
-    assert whole.part(plan.remaining_after(plan.steps)).offsets < ranks
-    steps = min(stop, plan.steps)
-    resumed = TrainingPlan(plan.remaining_after(steps), ranks, shards, batch_size)
-    for shard in range(ranks * shards):
-        assert shard_batches(resumed, shard) == shard_batches(plan, shard)[steps:]
+def test_shards_take_turns() -> None:
+    plan = TrainingPlan([Slice(0, 0, 7)], ranks=1, shards=3, batch_size=2)
+    batches = ["".join("abcdefg"[offset] for _, offset in batch) for batch in batches_of(plan, 0)]
+    assert batches == ["af", "bd", "eg", "c"]
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 7, 16, 17, 31, 64])
+def test_shuffle_mixes_sorted_labels_at_any_batch_size(batch_size: int) -> None:
+    whole = TopicRange("t", {0: [(0, 1800)]})
+    offsets = [offset for batch in batches_of(plan_of(whole, whole, 0, 1, batch_size), 0) for _, offset in batch]
+    size = batch_size if batch_size >= 16 else 32  # Small batches are mixed over several steps.
+    labels = [len({offset // 180 for offset in offsets[start : start + size]}) for start in range(0, 1700, size)]
+    assert np.mean(labels) > 7
 
 
 def test_order_depends_on_seed_and_epoch() -> None:
     whole = TopicRange("t", {0: [(5, 500)], 3: [(0, 300)]})
-    orders = [shuffle_blocks(whole, whole, seed, epoch) for seed, epoch in ((0, 0), (0, 1), (1, 0))]
+    orders = [shuffled(whole, whole, seed, epoch) for seed, epoch in ((0, 0), (0, 1), (1, 0))]
     assert len({tuple(order) for order in orders}) == 3
     for order in orders:
-        assert order == shuffle_blocks(whole, whole, 0, 0) or order != sorted(order)
+        assert order != sorted(order)
         assert sorted(records(order)) == records(whole)
 
 
 def test_small_range_is_shuffled() -> None:
     whole = TopicRange("t", {0: [(0, 16)]})
-    assert len({tuple(records(shuffle_blocks(whole, whole, 0, epoch))) for epoch in range(3)}) == 3
+    assert len({tuple(records(shuffled(whole, whole, 0, epoch))) for epoch in range(3)}) == 3
+
+
+def test_blocks_of_a_region_stay_together() -> None:
+    whole = TopicRange("t", {0: [(0, 10**6)], 1: [(0, 10**6)]})
+    shuffle = BlockShuffle(whole, stored_batch_records=10_000)
+    regions = [(partition, start // shuffle.region_size) for partition, start, _ in shuffle.order(whole, 0, 0)]
+    runs = [region for region, _ in itertools.groupby(regions)]
+    assert 40_000 <= shuffle.region_size < 45_000
+    assert len(runs) == len(set(runs)) and runs != sorted(runs)
 
 
 def test_unshuffled_state_can_be_shuffled() -> None:
     whole = TopicRange("t", {0: [(0, 500)]})
     remaining = whole.part(TrainingPlan(whole, 16, 1, 2).remaining_after(5))
-    assert sorted(records(shuffle_blocks(remaining, whole, 0, 0))) == records(remaining)
-
-
-def test_shards_divide_the_batch_size() -> None:
-    assert [shards_per_rank(size) for size in (1, 7, 12, 256, 100, 17, 34)] == [1, 7, 12, 16, 10, 1, 2]
+    assert sorted(records(shuffled(remaining, whole, 0))) == records(remaining)
 
 
 @pytest.mark.slow
@@ -135,7 +147,7 @@ def test_plan_for_a_huge_range() -> None:
     plan = TrainingPlan(whole, 1024, 1, 256)
     assert plan.steps == -(-(10**14 // 1024) // 256)
     assert whole.part(plan.remaining_after(10**6)).offsets == 10**14 - 1024 * 256 * 10**6
-    assert 2**16 <= len(shuffle_blocks(whole, whole, 0, 0)) <= 2**16 + 200
+    assert 2**16 <= len(shuffled(whole, whole, 0)) <= 2**16 + 200
 
 
 # Ranks
@@ -148,38 +160,36 @@ def no_training_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "ray.train", raising=False)
 
 
-def test_rank_comes_from_arguments_or_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert find_rank(None, None) == (0, 1)
+def test_rank_comes_from_ray_train_then_the_process_group_then_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert find_rank() is None
     monkeypatch.setenv("RANK", "2")
     monkeypatch.setenv("WORLD_SIZE", "4")
-    assert find_rank(None, None) == (2, 4)
-    assert find_rank(0, 3) == (0, 3)
-
-
-def test_ray_train_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RANK", "0")
-    monkeypatch.setenv("WORLD_SIZE", "1")
+    assert find_rank() == (2, 4)
+    torch = imitate_pytorch(monkeypatch)
+    assert find_rank() == (2, 4)
+    torch.group = (1, 3)
+    assert find_rank() == (1, 3)
     context = SimpleNamespace(get_world_rank=lambda: 5, get_world_size=lambda: 6)
     monkeypatch.setitem(sys.modules, "ray.train", SimpleNamespace(get_context=lambda: context))
-    assert find_rank(None, None) == (5, 6)
+    assert find_rank() == (5, 6)
 
     def outside_of_a_worker() -> Any:
         raise RuntimeError("only in a training function")
 
     monkeypatch.setitem(sys.modules, "ray.train", SimpleNamespace(get_context=outside_of_a_worker))
-    assert find_rank(None, None) == (0, 1)
+    assert find_rank() == (1, 3)
 
 
 @pytest.mark.parametrize("arguments", [(1, 1), (-1, 2), (0, None), (None, 2), ("0", 2)])
 def test_invalid_rank_is_rejected(arguments: tuple[Any, Any]) -> None:
     with pytest.raises(ConfigError):
-        find_rank(*arguments)
+        parse_rank(*arguments)
 
 
 def test_world_size_without_rank_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORLD_SIZE", "2")
     with pytest.raises(ConfigError):
-        find_rank(None, None)
+        find_rank()
 
 
 # Prefetching
@@ -196,24 +206,21 @@ def test_closed_prefetcher_raises_instead_of_blocking() -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_loses_no_batch(env: Env) -> None:
+def test_loop_after_ctrl_c_has_a_whole_epoch(env: Env) -> None:
     _, whole = filled(env, 60)
     codes = codes_of(TrainIterator, Prefetcher)
     interrupted_at = set()
     for moment in itertools.count(1):
         (batches,) = workers(env, whole, 1, 20)
         interrupter = Interrupter(codes, moment)
-        seen: list[Place] = []
         with batches:
             try:
                 with interrupter.armed():
-                    for batch in batches:
-                        seen += places(batch)
+                    for _ in batches:
+                        pass
             except KeyboardInterrupt:
                 interrupted_at.add(interrupter.place)
-            if batches.epoch == 0:
-                for batch in batches:
-                    seen += places(batch)
+            seen = [place for batch in batches for place in places(batch)]
         assert seen == [(0, n) for n in range(60)], interrupter.place
         if not interrupter.place:
             break

@@ -1,0 +1,158 @@
+"""The plan of an epoch, which divides a range among the ranks of data-parallel training, and each share into batches.
+
+Every rank computes the same plan, so the ranks do not communicate. The plan concatenates the remaining offsets and
+divides them into shares whose lengths differ by at most one. In each step, a rank takes the next batch of its share::
+
+    remaining   0 ................................................ N
+    shares      | rank 0 -> ......... | rank 1 -> ........ | ...
+
+The ranks take their steps together. After k steps, every rank therefore knows that each share lacks its first k
+batches. The remainder is the saved state, and it can be divided again for any number of ranks. For the same number of
+ranks the shares are the same, so a resumed run receives the same batches as an uninterrupted one.
+
+To shuffle, the plan divides the range into *blocks* and sorts them by a hash. The order of the remaining blocks does
+not depend on those that were consumed, so the properties above still hold. Consecutive records tend to be similar, so
+each rank then divides its share into *shards*, which provide its records in turn.
+
+A leader sends only whole stored batches, and one of them can contain many blocks. Neighbouring blocks therefore form a
+*region* of several stored batches. The shuffle keeps the blocks of a region together, so that one read serves them.
+
+Transactions leave *gaps*, which are the offsets of markers and aborted records. Every rank asks the leaders for the
+gaps, and plans only the other offsets. The reads and the saved state span the gaps, so a range of many small
+transactions needs no further seeks and no larger state.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from hashlib import blake2b
+from itertools import accumulate
+
+from rayqueue.data.topic_range import Slice, TopicRange
+
+# The number of shards of each rank in a shuffled epoch.
+SHUFFLE_SHARDS = 16
+
+# Seeking to a block takes a few milliseconds, which is about the time to read this many records.
+_BLOCK_RECORDS = 4096
+# A small range has smaller blocks, so that there are enough of them to shuffle.
+_MIN_BLOCKS = 64
+# A large range has larger blocks, which limits the saved state to about 2 MB of JSON.
+_MAX_BLOCKS = 1 << 16
+# The read of a region includes parts of its neighbours, which add up to one stored batch on average.
+_STORED_BATCHES_PER_REGION = 4
+# A smaller range is shuffled without regard to its regions. Each rank then reads all of it, but mixes all of it too.
+_MIN_REGIONS = 4
+
+
+class TrainingPlan:
+    """Divides offsets among ranks, each rank's share into shards, and each shard among the steps.
+
+    The plan counts offsets instead of records, so compaction does not change it. Batches then have fewer records.
+
+    The turn of a shard depends only on the number of offsets that the rank has left, so it survives a resume. For
+    example, a share of 7 offsets with 3 shards and a batch size of 2 is read as follows::
+
+        shards   | a b c | d e | f g |
+        batches  a f,  b d,  e g,  c
+
+    Args:
+        slices: The offsets that have not been consumed, in the order in which they will be read.
+        ranks: The number of ranks.
+        shards: The number of shards of each rank.
+        batch_size: The number of offsets in a batch of one rank.
+        drop_last: Whether to omit incomplete batches.
+        gaps: Offsets without records, which `slices` omits. The results include a gap where it joins two slices.
+
+    Attributes:
+        steps: The number of batches of every rank. None of them is empty. The offsets that remain afterwards are fewer
+            than the ranks, or with `drop_last` fewer than a full batch for every rank.
+    """
+
+    def __init__(
+        self,
+        slices: Iterable[Slice],
+        ranks: int,
+        shards: int,
+        batch_size: int,
+        drop_last: bool = False,
+        gaps: Iterable[Slice] = (),
+    ) -> None:
+        self._slices = list(slices)
+        self._gaps = set(gaps)
+        self._slice_ends = list(accumulate(end - start for _, start, end in self._slices))
+        self._ranks = ranks
+        self.shards = shards
+        self._batch_size = batch_size
+        # The first `_longer_shares` ranks have one more offset than the others.
+        self._share_length, self._longer_shares = divmod(self._slice_ends[-1] if self._slices else 0, ranks)
+        self.steps = self._share_length // batch_size if drop_last else -(-self._share_length // batch_size)
+
+    def offsets(self, rank: int, shard: int, first_step: int, end_step: int) -> list[Slice]:
+        """Returns the offsets that a shard contributes from one step (inclusive) to another (exclusive), in order."""
+        return self._select(self._index(rank, shard, first_step), self._index(rank, shard, end_step))
+
+    def remaining_after(self, steps: int) -> list[Slice]:
+        """Returns the offsets of all ranks that have not been consumed after a number of steps."""
+        end = self.steps + 1  # One more step would take the offsets that the epoch omits.
+        shards = [(rank, shard) for rank in range(self._ranks) for shard in range(self.shards)]
+        return [part for rank, shard in shards for part in self.offsets(rank, shard, steps, end)]
+
+    def _index(self, rank: int, shard: int, step: int) -> int:
+        """Returns the position of a shard before a step, as an index into the concatenation of the slices."""
+        share_start = rank * self._share_length + min(rank, self._longer_shares)
+        share_length = self._share_length + (rank < self._longer_shares)
+        shard_length, longer_shards = divmod(share_length, self.shards)
+        shard_end = share_start + (shard + 1) * shard_length + min(shard + 1, longer_shards)
+        left_in_share = max(0, share_length - step * self._batch_size)
+        return shard_end - len(range(shard, left_in_share, self.shards))
+
+    def _select(self, start: int, end: int) -> list[Slice]:
+        """Returns the offsets between two indexes into the concatenation of the slices."""
+        selected: list[Slice] = []
+        number = bisect_right(self._slice_ends, start)
+        while start < end:
+            partition, _, end_offset = self._slices[number]
+            index_to_offset = end_offset - self._slice_ends[number]
+            stop = min(end, self._slice_ends[number])
+            first = start + index_to_offset
+            if selected and selected[-1].partition == partition and (partition, selected[-1].end, first) in self._gaps:
+                first = selected.pop().start
+            selected.append(Slice(partition, first, stop + index_to_offset))
+            start = stop
+            number += 1
+        return selected
+
+
+class BlockShuffle:
+    """Divides a range into blocks and regions. Both start at the multiples of their size in each partition.
+
+    Args:
+        whole: The range.
+        stored_batch_records: The typical number of records in a stored batch. It must be the same on all ranks.
+
+    Attributes:
+        region_size: The number of offsets in a region, which is a multiple of that in a block.
+    """
+
+    def __init__(self, whole: TopicRange, stored_batch_records: int) -> None:
+        total = whole.offsets
+        self._block_size = max(1, min(_BLOCK_RECORDS, total // _MIN_BLOCKS), -(-total // _MAX_BLOCKS))
+        blocks_per_region = -(-stored_batch_records * _STORED_BATCHES_PER_REGION // self._block_size)
+        self.region_size = self._block_size * blocks_per_region
+        self._group_size = self.region_size if total > _MIN_REGIONS * self.region_size else self._block_size
+
+    def order(self, remaining: TopicRange, seed: int, epoch: int) -> list[Slice]:
+        """Returns some offsets of the range as blocks. The order of two blocks does not depend on the others."""
+        size = self._block_size
+        blocks = [
+            Slice(partition, max(start, number * size), min(end, (number + 1) * size))
+            for partition, start, end in remaining
+            for number in range(start // size, -(-end // size))
+        ]
+
+        def hash_of(block: Slice, unit: int) -> bytes:
+            return blake2b(f"{seed} {epoch} {block.partition} {block.start // unit}".encode(), digest_size=8).digest()
+
+        return sorted(blocks, key=lambda block: (hash_of(block, self._group_size), hash_of(block, size), block.start))

@@ -1,0 +1,241 @@
+"""Looks up what the plan of an epoch needs from the cluster, and reads the batches of that plan."""
+
+# Decision: The shuffle follows the typical size of the stored batches, and not their exact boundaries. It asks the
+#   leaders for that size only if the stored batches cannot change, and assumes one otherwise.
+# Reason: All ranks must compute the same plan. Replicas have the same batches, but they compact on their own, and
+#   retention and tiering can change a log between the lookups of two ranks.
+# Cost: An epoch downloads about a quarter more than its range. A compacted or tiered topic with large batches takes
+#   more than that, unless its range fits into the cache.
+# Rejected: Listing all boundaries, which takes a response for every few thousand batches on every rank.
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from rayqueue.client.conversion.tables import TopicLayout, concat_tables
+from rayqueue.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.data.connection import MetadataClient, connect
+from rayqueue.data.reader import RangeReader, resolve_layout
+from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, find_gaps, measure
+from rayqueue.data.train_plan import BlockShuffle, TrainingPlan
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
+from rayqueue.protocol.controller import TopicInfo
+
+_SAMPLED_BATCHES = 16
+_ASSUMED_BATCH_RECORDS = 4096
+# The cache has room for a page of each shard.
+_PAGE_BYTES = 8 << 20
+_CACHE_BYTES = 128 << 20
+_CACHE_PAGES = 128
+
+
+@dataclass(frozen=True)
+class TrainingSource:
+    """A range with the results of all lookups about it. It has no connection, so it survives a fork and a pickle.
+
+    Attributes:
+        connection: The consumer settings.
+        info: The topic.
+        whole: The range.
+        on_missing: What to do if retention has deleted part of the range.
+        reader_settings: The consumer settings with the columns into which values are decoded.
+        gaps: The offsets of markers and aborted records.
+        stored_batch_records: The typical number of records in a stored batch.
+    """
+
+    connection: Mapping[str, Any]
+    info: TopicInfo
+    whole: TopicRange
+    on_missing: OnMissing
+    reader_settings: Mapping[str, Any]
+    gaps: TopicRange
+    stored_batch_records: int
+
+    @classmethod
+    def look_up(
+        cls, connection: Mapping[str, Any], info: TopicInfo, whole: TopicRange, on_missing: OnMissing, shuffle: bool
+    ) -> TrainingSource:
+        """Asks the leaders about a range. Every rank receives the same result."""
+        _, reader_settings = resolve_layout(connection, info, whole, on_missing)
+        gaps = whole.part([])
+        stored_batch_records = _ASSUMED_BATCH_RECORDS
+        # The log could otherwise change between the lookups of two ranks, whose plans would then differ.
+        if on_missing == "error" and "compact" not in info.configs.get("cleanup.policy", ""):
+            read_committed = ConsumerConfig.parse(connection).read_committed
+            with connect({name: value for name, value in connection.items() if AdminConfig.find(name)}) as (client, _):
+                gaps = find_gaps(client, info, whole, read_committed)
+                if shuffle and not info.remote_uri:
+                    stored_batch_records = _measure_stored_batches(client, whole)
+        return cls(connection, info, whole, on_missing, reader_settings, gaps, stored_batch_records)
+
+    def layout(self) -> TopicLayout:
+        """Returns the columns of the range."""
+        return resolve_layout(self.reader_settings, self.info, self.whole, self.on_missing)[0]
+
+    def block_shuffle(self) -> BlockShuffle:
+        """Returns the blocks and regions of the range."""
+        return BlockShuffle(self.whole, self.stored_batch_records)
+
+    def read_batches(
+        self, reader: RangeReader, plan: TrainingPlan, rank: int, steps: range, names: Sequence[str] | None
+    ) -> Iterator[pa.Table]:
+        """Yields a rank's table for each of some consecutive steps, with the named columns or the default ones."""
+        layout = self.layout()
+        schema = layout.project(names).schema
+        positions = (layout.metadata_columns.partition, layout.metadata_columns.offset)
+        columns = [*(name for name in schema.names if name not in positions), *positions]
+        shards = [plan.offsets(rank, shard, steps.start, steps.stop) for shard in range(plan.shards)]
+        if len(shards) == 1:
+            cursors = [_ShardCursor(reader.read(self.whole.part(shards[0]), columns))]
+        else:
+            # After a resume, retention may have deleted the records below those that are still needed.
+            needed = self.whole.part(part for shard in shards for part in shard)
+            unneeded = needed.part(Slice(number, 0, pairs[0][0]) for number, pairs in needed.intervals.items())
+            cache = _PageCache(reader, self.whole - unneeded, columns, self.block_shuffle().region_size)
+            cursors = [_ShardCursor(cache.read(shard)) for shard in shards]
+        for step in steps:
+            tables = [
+                table.select(schema.names)
+                for shard, cursor in enumerate(cursors)
+                for part in plan.offsets(rank, shard, step, step + 1)
+                for table in cursor.take(part)
+            ]
+            yield copy_unsafe_slices(concat_tables(tables)) if tables else pa.Table.from_batches([], schema)
+
+
+def _measure_stored_batches(client: MetadataClient, whole: TopicRange) -> int:
+    """Estimates the number of records in the stored batch of a typical record.
+
+    The estimate uses only the sizes of batches, which are equal on all replicas and do not depend on their segments.
+    """
+    spans = whole.part(Slice(number, pairs[0][0], pairs[-1][1]) for number, pairs in whole.intervals.items())
+    total_bytes = sum(result.sizes[-1] for result in client.run(measure(client.metadata, spans, 1, False)))
+    if not total_bytes:
+        return 1
+    # The first records of the shares of a plan are evenly spaced. Each query returns the size of one whole batch.
+    plan = TrainingPlan(whole, _SAMPLED_BATCHES, shards=1, batch_size=1)
+    samples = whole.part(part for rank in range(_SAMPLED_BATCHES) for part in plan.offsets(rank, 0, 0, 1))
+    sizes = [result.sizes[-1] for result in client.run(measure(client.metadata, samples, 1, False))]
+    return max(1, sum(sizes) * spans.offsets // (len(sizes) * total_bytes))
+
+
+class _Page(NamedTuple):
+    """The records of a slice in memory. `table` is None if the slice has none."""
+
+    bounds: Slice
+    table: pa.Table | None
+    offsets: npt.NDArray[np.int64]
+    size: int
+
+
+class _PageCache:
+    """Lets the shards of a shuffled epoch share one reader, and keeps what it has read for the neighbouring blocks.
+
+    Each read returns one page. A page is a whole region, unless the records are too large for that.
+
+    Args:
+        reader: The reader.
+        readable: The offsets that the pages may contain.
+        columns: The columns to read. The last one is the offset.
+        region_size: The number of offsets in a region.
+    """
+
+    def __init__(self, reader: RangeReader, readable: TopicRange, columns: Sequence[str], region_size: int) -> None:
+        self._reader = reader
+        self._readable = readable
+        self._columns = columns
+        self._region_size = self._page_size = region_size
+        self._pages: dict[Slice, _Page] = {}  # The least recently used page is the first.
+
+    def read(self, slices: Iterable[Slice]) -> Iterator[pa.Table]:
+        """Yields the records of the slices. No table spans two slices."""
+        for partition, start, end in slices:
+            while start < end:
+                page = self._page_at(partition, start)
+                first, stop = np.searchsorted(page.offsets, [start, end]).tolist()
+                if page.table is not None and first < stop:
+                    yield page.table.slice(first, stop - first)
+                start = page.bounds.end
+
+    def _page_at(self, partition: int, offset: int) -> _Page:
+        pages = self._pages
+        bounds = next((one for one in pages if one.partition == partition and one.start <= offset < one.end), None)
+        page = None if bounds is None else pages.pop(bounds)
+        while page is None:
+            page = self._read_page(partition, offset)
+        while len(pages) >= _CACHE_PAGES or sum(one.size for one in pages.values()) > _CACHE_BYTES:
+            del pages[next(iter(pages))]
+        pages[page.bounds] = page
+        return page
+
+    def _read_page(self, partition: int, offset: int) -> _Page | None:
+        """Reads the page around an offset. If it is too large, this method reduces the page size and returns None."""
+        region_start = offset - offset % self._region_size
+        start = offset - (offset - region_start) % self._page_size
+        bounds = Slice(partition, start, min(start + self._page_size, region_start + self._region_size))
+        whole_page = self._readable.part([bounds])
+        offsets = whole_page - (whole_page - self._readable)
+        tables: list[pa.Table] = []
+        size = 0
+        with closing(self._reader.read(offsets, self._columns)) as reading:
+            for table in reading:
+                if size > _PAGE_BYTES:
+                    self._page_size = max(1, sum(map(len, tables)) * _PAGE_BYTES // (2 * size))
+                    return None
+                tables.append(table)
+                size += table.nbytes
+        full_page_bytes = size * self._page_size // max(1, offsets.offsets)
+        if full_page_bytes < _PAGE_BYTES // 4:
+            self._page_size = min(2 * self._page_size, self._region_size)
+        if not tables:  # Compaction has removed the records, or they were aborted.
+            return _Page(bounds, None, np.empty(0, np.int64), 0)
+        table = concat_tables(tables)
+        return _Page(bounds, table, table.column(-1).to_numpy(), size)
+
+
+class _ShardCursor:
+    """Divides the tables of a shard at the boundaries of its batches.
+
+    Args:
+        tables: The shard's records in order. The last two columns are the partition and the offset. No table spans
+            two slices.
+    """
+
+    def __init__(self, tables: Iterator[pa.Table]) -> None:
+        self._tables = tables
+        self._table: Any = None
+        self._next_row = 0
+        self._partition = -1
+        self._offsets: npt.NDArray[np.int64] = np.empty(0, np.int64)
+
+    def take(self, part: Slice) -> Iterator[pa.Table]:
+        """Yields the records of the next part of the shard. There may be none if the topic is compacted."""
+        partition, start, end = part
+        while self._table is not None or self._advance():
+            table = self._table
+            row = self._next_row
+            offsets = self._offsets
+            if self._partition != partition or not start <= offsets[row] < end:
+                return  # The next record belongs to a later part.
+            stop = int(np.searchsorted(offsets, end))
+            self._table = None if stop == len(offsets) else table
+            self._next_row = stop
+            yield table.slice(row, stop - row)
+            if self._table is not None or offsets[-1] == end - 1:
+                return
+
+    def _advance(self) -> bool:
+        self._table = next(self._tables, None)
+        self._next_row = 0
+        if self._table is None:
+            return False
+        self._partition = self._table.column(-2)[0].as_py()
+        self._offsets = self._table.column(-1).to_numpy()
+        return True

@@ -1,0 +1,358 @@
+"""`train_iterator` as PyTorch's tools call it. `tests/compat/test_pytorch.py` runs the real ones."""
+
+from __future__ import annotations
+
+import copy
+import json
+import multiprocessing
+import pickle
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+import pyarrow as pa
+import pytest
+from hypothesis import HealthCheck, given, settings, strategies as st
+
+import rayqueue
+from rayqueue import TopicRange
+from rayqueue.errors import ConfigError
+from tests.support.env import TIMEOUT, Env, logged_warnings
+from tests.support.pytorch import DataLoader, PyTorch, imitate_pytorch
+
+RECORDS = 100
+ALL = list(range(RECORDS))
+
+Create = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def torch(monkeypatch: pytest.MonkeyPatch) -> PyTorch:
+    for name in ("RANK", "WORLD_SIZE"):
+        monkeypatch.delenv(name, raising=False)
+    return imitate_pytorch(monkeypatch)
+
+
+@pytest.fixture
+def samples(env: Env) -> TopicRange:
+    topic = env.topic(partitions=2, schema={"id": int})
+    for start in range(0, RECORDS, 20):
+        env.write_table(topic, pa.table({"id": range(start, start + 20)}), partition=int(start >= 60))
+    return rayqueue.topic_range(topic, bootstrap_servers=env.servers)
+
+
+@pytest.fixture
+def create(env: Env, samples: TopicRange) -> Create:
+    def create(source: Any = samples, batch_size: int = 10, **options: Any) -> Any:
+        return rayqueue.train_iterator(source, batch_size, columns=["id"], bootstrap_servers=env.servers, **options)
+
+    return create
+
+
+def ids(batches: Iterable[pa.Table]) -> list[int]:
+    return [number for batch in batches for number in batch["id"].to_pylist()]
+
+
+def state_after(batches: Any, steps: int) -> tuple[list[int], dict[str, Any]]:
+    return ids(islice(batches, steps)), json.loads(json.dumps(batches.state_dict()))
+
+
+def in_child(function: Callable[[], Any]) -> Any:
+    """Returns the result of a function in a forked child."""
+    context = multiprocessing.get_context("fork")
+    ours, theirs = context.Pipe()
+    process = context.Process(target=lambda: theirs.send(function()))
+    process.start()
+    try:
+        assert ours.poll(TIMEOUT), "The child hangs or has failed."
+        return ours.recv()
+    finally:
+        process.kill()
+        process.join()
+
+
+# Loops and epochs
+
+
+def test_trainer_that_trusts_the_length_trains_every_epoch(create: Create) -> None:
+    batches = create(batch_size=30, shuffle=True)
+    epochs = [ids(islice(batches, len(batches))) for _ in range(3)]
+    assert [sorted(epoch) for epoch in epochs] == [ALL] * 3
+    assert epochs[0] != epochs[1] and batches.epoch == 3
+
+
+def test_look_at_a_batch_changes_nothing(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create()
+    assert ids(islice(batches, 1)) == ALL[:10]
+    assert (len(batches), batches.epoch) == (10, 0)
+    assert ids(batches) == ALL
+    assert not logged_warnings(caplog)
+
+
+def test_loops_that_are_left_early_repeat_and_warn_once(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create()
+    assert [ids(islice(batches, 2)) for _ in range(4)] == [ALL[:20]] * 4
+    assert len(logged_warnings(caplog)) == 1
+
+
+def test_sampler_moves_limited_loops_to_the_next_epoch(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create(shuffle=True)
+    epochs = []
+    for epoch in range(4):
+        cursor = iter(batches)  # Lightning creates the cursor before it sets the epoch.
+        batches.sampler.set_epoch(epoch)
+        epochs.append(ids(islice(cursor, 2)))
+    unlimited = create(shuffle=True)
+    assert epochs == [ids(unlimited)[:20] for _ in range(4)]
+    assert not logged_warnings(caplog)
+
+
+def test_each_loop_has_its_own_cursor(create: Create) -> None:
+    batches = create()
+    cursor = iter(batches)
+    first = ids(islice(cursor, 3))
+    assert ids(islice(batches, 1)) == ALL[:10]
+    second = ids(islice(cursor, 2))
+    assert TopicRange.from_dict(batches.state_dict()["left"]).offsets == 50
+    batches.close()
+    assert first + second + ids(cursor) == ALL and batches.epoch == 1
+
+
+def test_loop_of_an_earlier_epoch_does_not_move_the_position(create: Create, samples: TopicRange) -> None:
+    batches = create()
+    cursor = iter(batches)
+    next(cursor)
+    batches.set_epoch(5)
+    assert ids(cursor) == ALL[10:]
+    assert (batches.epoch, batches.state_dict()["left"]) == (5, samples.to_dict())
+
+
+def test_only_the_first_loop_continues_from_a_state(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    _, state = state_after(create(), 4)
+    batches = create()
+    batches.load_state_dict(state)
+    batches.set_epoch(0)
+    assert len(batches) == 10 and batches.state_dict() == state
+    assert [ids(batches), ids(batches)] == [ALL[40:], ALL]
+    assert not logged_warnings(caplog)
+
+    batches.load_state_dict(state)
+    assert [ids(islice(batches, 1)), ids(batches)] == [ALL[40:50], ALL]
+    assert len(logged_warnings(caplog)) == 1
+
+    batches.load_state_dict(state)
+    batches.set_epoch(1)
+    assert ids(batches) == ALL
+
+
+def test_state_after_the_last_batch_is_the_next_epoch(create: Create, samples: TopicRange) -> None:
+    _, state = state_after(create(), 10)
+    assert (state["epoch"], state["left"]) == (1, samples.to_dict())
+    # Release 0.7 has saved the end of the previous epoch instead.
+    batches = create()
+    batches.load_state_dict(state | {"epoch": 0, "left": samples.part([]).to_dict()})
+    assert [ids(batches), batches.epoch, ids(batches)] == [[], 1, ALL]
+
+
+@pytest.mark.parametrize("epoch", [-1, 1.5, None])
+def test_invalid_epoch_is_rejected(create: Create, epoch: Any) -> None:
+    with pytest.raises(ConfigError):
+        create().set_epoch(epoch)
+
+
+# Ranks
+
+
+def test_rank_is_found_at_each_use(create: Create, torch: PyTorch, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")  # Lightning's launcher sets no RANK.
+    batches = copy.deepcopy(create())
+    with pytest.raises(ConfigError):
+        len(batches)
+    torch.group = 1, 2
+    assert (len(batches), ids(batches)) == (5, ALL[50:])
+    assert ids(create(rank=0, world_size=1)) == ALL
+
+
+def test_pickle_keeps_the_rank_unless_the_receiver_has_one(create: Create, torch: PyTorch) -> None:
+    batches = create()
+    torch.group = 1, 2
+    pickled = pickle.dumps(batches)
+    torch.group = None
+    assert ids(pickle.loads(pickled)) == ALL[50:]
+    torch.group = 0, 2
+    assert ids(pickle.loads(pickled)) == ALL[:50]
+
+
+def test_ranks_cannot_each_resolve_a_topic_name(create: Create, samples: TopicRange, torch: PyTorch) -> None:
+    batches = create(samples.topic)
+    from_driver = pickle.loads(pickle.dumps(batches))
+    torch.group = 1, 2
+    for use in (len, list, pickle.dumps, lambda batches: list(DataLoader(batches, 1))):
+        with pytest.raises(ConfigError):
+            use(batches)
+    assert ids(from_driver) == in_child(lambda: ids(batches)) == ALL[50:]
+
+
+# Copies
+
+
+def test_iterator_is_a_dataset_once_pytorch_is_imported(create: Create, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    batches = create()
+    assert not isinstance(batches, PyTorch.IterableDataset)
+    imitate_pytorch(monkeypatch)
+    assert isinstance(batches, PyTorch.IterableDataset)
+    assert isinstance(pickle.loads(pickle.dumps(batches)), PyTorch.IterableDataset)
+
+
+def test_copies_in_the_middle_of_a_loop_are_independent(create: Create) -> None:
+    batches = create()
+    batches.set_epoch(3)
+    cursor = iter(batches)
+    next(cursor)
+    state = batches.state_dict()
+    assert in_child(lambda: (ids(cursor), batches.epoch, ids(batches), batches.close())) == (ALL[10:], 4, ALL, None)
+    pickled = pickle.loads(pickle.dumps(batches))
+    assert pickled.state_dict() == state and ids(pickled) == ALL
+    assert batches.state_dict() == state and ids(cursor) == ALL[10:]
+
+
+# The workers of a DataLoader
+
+
+@pytest.mark.parametrize(
+    ("start_method", "persistent"),
+    [("fork", False), ("fork", True), pytest.param("spawn", True, marks=pytest.mark.slow)],
+)
+def test_workers_divide_each_epoch_of_a_rank(
+    create: Create, torch: PyTorch, start_method: str, persistent: bool
+) -> None:
+    torch.group = 1, 2
+    batches, reference = create(shuffle=True), create(shuffle=True)
+    with DataLoader(batches, 2, start_method, persistent) as loader:
+        for epoch in range(2):
+            batches.set_epoch(epoch)
+            assert sorted(ids([batch]) for batch in loader) == sorted(ids([batch]) for batch in reference)
+
+
+@pytest.mark.parametrize("persistent", [False, True])
+def test_workers_apply_a_state_to_one_loop(create: Create, persistent: bool) -> None:
+    batches = create()
+    batches.load_state_dict(state_after(create(), 4)[1])
+    with DataLoader(batches, 2, persistent=persistent) as loader:
+        assert [sorted(ids(loader)) for _ in range(2)] == [ALL[40:], ALL]
+
+
+def test_state_that_workers_have_used_does_not_apply_to_other_workers(create: Create) -> None:
+    batches = create()
+    batches.load_state_dict(state_after(create(), 4)[1])
+    assert [sorted(ids(DataLoader(batches, workers))) for workers in (1, 2)] == [ALL[40:], ALL]
+
+
+def test_persistent_workers_reject_a_later_state(create: Create) -> None:
+    batches = create()
+    with DataLoader(batches, 1, persistent=True) as loader:
+        list(loader)
+        batches.load_state_dict(state_after(create(), 4)[1])
+        with pytest.raises(ConfigError):
+            list(loader)
+
+
+def test_persistent_workers_of_a_forked_rank_follow_that_rank(create: Create) -> None:
+    batches, reference = create(shuffle=True), create(shuffle=True)
+    reference.set_epoch(7)
+
+    def train() -> list[int]:
+        with DataLoader(batches, 1, persistent=True) as loader:
+            list(loader)
+            batches.set_epoch(7)
+            return ids(loader)
+
+    assert in_child(train) == ids(reference) and batches.epoch == 0
+
+
+def test_position_of_workers_is_not_reported(create: Create, torch: PyTorch, samples: TopicRange) -> None:
+    batches = create()
+    list(DataLoader(batches, 1))
+    with pytest.raises(ConfigError):
+        batches.state_dict()
+    batches.set_epoch(1)
+    assert batches.state_dict()["left"] == samples.to_dict()
+    torch.worker = 0, 2
+    with pytest.raises(ConfigError):
+        batches.state_dict()
+
+
+def test_workers_warn_if_the_order_repeats(create: Create, torch: PyTorch, caplog: pytest.LogCaptureFixture) -> None:
+    torch.worker = 0, 2
+    for shuffle, warnings in ((False, 0), (True, 1)):
+        batches = create(shuffle=shuffle)
+        assert len({tuple(ids(batches)) for _ in range(4)}) == 1
+        assert len(logged_warnings(caplog)) == warnings
+
+
+def test_iterator_that_a_worker_creates(create: Create, torch: PyTorch, samples: TopicRange) -> None:
+    outside = create(rank=1, world_size=2)
+    torch.worker = 1, 2
+    assert ids(create()) == ids(create(rank=1, world_size=2)) == ALL[50:]
+    assert ids(outside) == ALL[70:]
+    with pytest.raises(ConfigError):
+        list(create(samples.topic))
+
+
+@pytest.mark.slow
+@settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    ranks=st.integers(1, 4),
+    workers=st.integers(0, 3),
+    batch_size=st.integers(1, 40),
+    shuffle=st.booleans(),
+    drop_last=st.booleans(),
+    earlier_ranks=st.integers(1, 3),
+    earlier_steps=st.integers(0, 10),
+)
+def test_each_epoch_has_each_record_once(
+    create: Create,
+    torch: PyTorch,
+    ranks: int,
+    workers: int,
+    batch_size: int,
+    shuffle: bool,
+    drop_last: bool,
+    earlier_ranks: int,
+    earlier_steps: int,
+) -> None:
+    options = {"batch_size": batch_size, "shuffle": shuffle, "drop_last": drop_last}
+    epochs: list[list[int]] = [[], []]
+    states = []
+    for rank in range(earlier_ranks):
+        torch.group = rank, earlier_ranks
+        batches = create(**options)
+        seen, state = state_after(batches, max(0, min(earlier_steps, len(batches) - 1)))
+        epochs[0] += seen
+        states.append(state)
+    assert all(state == states[0] for state in states)
+
+    def loop(batches: Any) -> Iterator[pa.Table]:
+        if not workers:
+            yield from batches
+        for worker in range(workers):
+            torch.worker = worker, workers
+            yield from batches
+        torch.worker = None
+
+    steps = set()
+    for rank in range(ranks):
+        torch.group = rank, ranks
+        batches = create(**options)
+        batches.load_state_dict(states[0])
+        taken = []
+        for epoch, seen in enumerate(epochs):
+            batches.set_epoch(epoch)
+            taken.append(list(loop(batches)))
+            seen += ids(taken[-1])
+        assert len(taken[1]) == len(batches)
+        steps.add(tuple(map(len, taken)))
+    assert len(steps) == 1
+    for seen in epochs:
+        assert RECORDS - ranks * (batch_size if drop_last else 1) < len(set(seen)) == len(seen)
