@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
-from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
+from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run, run_async
 from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
 from rayqueue.operations.dead_letters import resend_dead_letters
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
-__all__ = ["Empty", "Full", "Queue", "Task"]
+__all__ = ["Empty", "Full", "Queue", "Task", "TaskBatch"]
 
 
 class Queue:
@@ -202,6 +202,37 @@ class Queue:
     async def receive_async(self, block: bool = True, timeout: Duration | None = None) -> Task:
         """Works like `receive`, without blocking the event loop. Use the task in an `async with` block."""
         return await run_async(self._handle.receive(block, timeout))
+
+    def receive_batch(self, max_items: int, block: bool = True, timeout: Duration | None = None) -> TaskBatch:
+        """Locks up to `max_items` of the oldest items, for a model that processes them together.
+
+        ```python
+        with queue.receive_batch(32, timeout=5) as tasks:
+            save(model([task.value for task in tasks]))
+        ```
+
+        The call waits only for the first item. An exception in the block fails the delivery of all tasks that have no
+        outcome. Each of their items is then delivered alone, so one bad item does not take the others to the dead
+        letters. For the same reason, a queue with `max_deliveries=1` returns one item at a time. A batch also ends
+        at the brokers' `fetch.max.bytes`, which is 4 MiB by default.
+
+        Args:
+            max_items: The maximum number of tasks, at least 1.
+            block: Whether to wait while the queue is empty.
+            timeout: The maximum time to wait for the first item, in seconds. `None` waits indefinitely.
+
+        Raises:
+            Empty: No item was available in time.
+            SerializationError: An item cannot be deserialized. See `get`. The other items stay in the queue.
+            ValueError: `max_items` is below 1, or the timeout is negative.
+        """
+        return run(self._handle.receive_batch(max_items, block, timeout))
+
+    async def receive_batch_async(
+        self, max_items: int, block: bool = True, timeout: Duration | None = None
+    ) -> TaskBatch:
+        """Works like `receive_batch`, without blocking the event loop. Use the batch in an `async with` block."""
+        return await run_async(self._handle.receive_batch(max_items, block, timeout))
 
     def resend_dead_letters(self, limit: int | None = None) -> int:
         """Moves the current dead letters to the end of this queue, and returns their number.

@@ -78,6 +78,7 @@ WORKLOADS: list[Workload] = [
     decoding.AVRO,
     decoding.PROTOBUF,
     queues.THROUGHPUT,
+    queues.RECEIVE_BATCH,
     queues.DELAYED,
     share_groups.WORKLOAD,
     transactions.THROUGHPUT,

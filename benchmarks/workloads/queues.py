@@ -32,6 +32,9 @@ ITEM_RATE = Metric("queue_items", "`Queue`, put and get of 1 KB", "items/s", hig
 BATCH_RATE = Metric("queue_batches", "`Queue`, put and get of 1 KB, 100 at a time", "items/s", higher_is_better=True)
 REDIS_ITEM_RATE = replace(ITEM_RATE, key="queue_items_redis")
 REDIS_BATCH_RATE = replace(BATCH_RATE, key="queue_batches_redis")
+RECEIVE_BATCH_RATE = Metric(
+    "queue_receive_batch", "`Queue`, `receive_batch(32)` of 1 KB from a backlog", "items/s", higher_is_better=True
+)
 DELAYED_RATE = Metric(
     "queue_delayed",
     "`Queue`, put and get of 1 KB with 100,000 delayed items present",
@@ -43,6 +46,9 @@ ITEM_BYTES = 1024
 BATCH_ITEMS = 100
 RATE_ROUND_S = 1.5
 
+RECEIVED_BATCH_ITEMS = 32
+RECEIVING_CALLS = 500
+
 DELAYED_ITEMS = 100_000
 DELAY_S = 3600.0
 DELAYING_THREADS = 8
@@ -50,6 +56,7 @@ DELAYED_ROUND_S = 4.0  # A round includes the leader's periodic cleanup.
 
 _PEER = "ray.util.queue"
 _WITHOUT_DELAYS = "without them"
+_ONE_AT_A_TIME = "`receive`"
 
 AnyQueue = rayqueue.Queue | ray.util.queue.Queue | RedisQueue
 
@@ -117,6 +124,43 @@ def run_throughput(session: Session) -> dict[Metric, Figure]:
     return figures
 
 
+def _received_per_second(queue: rayqueue.Queue, max_items: int, calls: int) -> float:
+    """Puts a backlog, and measures only its processing. With `max_items=1`, it calls `receive`."""
+    items = random_values(max_items, ITEM_BYTES) * calls
+    for start in range(0, len(items), 1000):
+        queue.put_nowait_batch(items[start : start + 1000])
+    received: list[bytes] = []
+    started = time.perf_counter()
+    while len(received) < len(items):
+        if max_items == 1:
+            with queue.receive() as task:
+                received.append(task.value)
+        else:
+            with queue.receive_batch(max_items) as tasks:
+                received += [task.value for task in tasks]
+    seconds = time.perf_counter() - started
+    if received != items:
+        raise AssertionError("The items that were received are not the items that were sent.")
+    return len(items) / seconds
+
+
+def run_receive_batch(session: Session) -> dict[Metric, Figure]:
+    """Compares `receive_batch` with `receive`."""
+    system, calls = session.rayqueue(brokers=1), max(10, int(session.scaled(RECEIVING_CALLS)))
+    queue = rayqueue.Queue(**system.connection)
+    with contextlib.ExitStack() as stack:
+        stack.callback(queue.shutdown)
+        worker = session.worker(session.node_apart_from(system.leader_node(queue.name)))
+
+        def measure(max_items: int) -> float:
+            session.prepare_page_cache(100_000_000)
+            return worker.run(_received_per_second, queue, max_items, calls)
+
+        sizes = {RAYQUEUE: RECEIVED_BATCH_ITEMS, _ONE_AT_A_TIME: 1}
+        rates = session.alternate({name: functools.partial(measure, size) for name, size in sizes.items()})
+    return {RECEIVE_BATCH_RATE: Figure(rates[RAYQUEUE], _ONE_AT_A_TIME, rates[_ONE_AT_A_TIME])}
+
+
 def _put_delayed(queue: rayqueue.Queue, count: int) -> None:
     """Puts each item with a separate call and a different due time, so that the queue cannot combine their states."""
     value = random_values(1, ITEM_BYTES)[0]
@@ -154,3 +198,4 @@ def run_delayed(session: Session) -> dict[Metric, Figure]:
 
 THROUGHPUT = Workload("queue", [ITEM_RATE, REDIS_ITEM_RATE, BATCH_RATE, REDIS_BATCH_RATE], run_throughput)
 DELAYED = Workload("queue-delayed", [DELAYED_RATE], run_delayed)
+RECEIVE_BATCH = Workload("queue-receive-batch", [RECEIVE_BATCH_RATE], run_receive_batch)

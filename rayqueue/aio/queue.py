@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
-from typing import Any, Literal
+from typing import Any, Generic, Literal, TypeVar
 
 from rayqueue._internal.stable_names import reduce_by_stable_name
-from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run_async
+from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run_async
 from rayqueue.client.queue.optional_ray import is_object_ref
 from rayqueue.operations.dead_letters import resend_dead_letters
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
+
+Received = TypeVar("Received", Task, TaskBatch)
 
 
 class Queue:
@@ -98,7 +100,7 @@ class Queue:
         """Removes and returns exactly `num_items` items, or raises `Empty` and removes none."""
         return await run_async(self._handle.get(item_count(num_items), False, None))
 
-    def receive(self, block: bool = True, timeout: Duration | None = None) -> _Receiving:
+    def receive(self, block: bool = True, timeout: Duration | None = None) -> _Receiving[Task]:
         """Locks the oldest item. See `rayqueue.Queue.receive`. Await the result, or use it in an `async with` block.
 
         ```python
@@ -107,6 +109,12 @@ class Queue:
         ```
         """
         return _Receiving(run_async(self._handle.receive(block, timeout)))
+
+    def receive_batch(
+        self, max_items: int, block: bool = True, timeout: Duration | None = None
+    ) -> _Receiving[TaskBatch]:
+        """Locks up to `max_items` items. See `rayqueue.Queue.receive_batch`. Use the result as that of `receive`."""
+        return _Receiving(run_async(self._handle.receive_batch(max_items, block, timeout)))
 
     async def resend_dead_letters(self, limit: int | None = None) -> int:
         """Moves the current dead letters to the end of this queue. See `rayqueue.Queue.resend_dead_letters`."""
@@ -135,22 +143,22 @@ class Queue:
         await run_async(self._handle.delete())
 
 
-class _Receiving:
-    """A call of `receive` that can be awaited or entered."""
+class _Receiving(Generic[Received]):
+    """A call of `receive` or `receive_batch` that can be awaited or entered."""
 
-    _task: Task
+    _received: Received
 
-    def __init__(self, call: Coroutine[Any, Any, Task]) -> None:
-        self._call = call
+    def __init__(self, call: Coroutine[Any, Any, Received]) -> None:
+        self._call: Coroutine[Any, Any, Received] = call
 
-    def __await__(self) -> Generator[Any, None, Task]:
+    def __await__(self) -> Generator[Any, None, Received]:
         return self._call.__await__()
 
-    async def __aenter__(self) -> Task:
-        self._task = await self._call
-        return self._task
+    async def __aenter__(self) -> Received:
+        self._received = await self._call
+        return self._received
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._task.__aexit__(kind, error, trace)
+        await self._received.__aexit__(kind, error, trace)

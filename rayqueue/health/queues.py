@@ -43,6 +43,10 @@ _TEXTS = {
         "is full and blocks its producers, and no worker takes its items.",
         "Start the workers if items are ready. Otherwise raise the limit with {set_size}, or run {purge}.",
     ),
+    health.BROKEN_WORKER: (
+        "has a worker that fails all of its tasks while others succeed.",
+        "Repair or stop that worker. Until then, the queue slows it down and gives its failed items to the others.",
+    ),
 }
 
 

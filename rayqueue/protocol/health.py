@@ -61,10 +61,11 @@ LOCK_LIMIT = "lock_limit"
 STATE_LIMIT = "state_limit"
 DELAY_LIMIT = "delay_limit"
 QUEUE_FULL = "queue_full"
+BROKEN_WORKER = "broken_worker"
 
 
 class ShareProblem(FrozenApiMessage, frozen=True):
-    """A reason why the records of a queue or a share group cannot move in one partition.
+    """A reason why the records of a queue or a share group cannot move in one partition, or keep failing there.
 
     Attributes:
         leader_epoch: The epoch of the leader that reports it.

@@ -21,7 +21,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -165,10 +165,10 @@ class ItemRequest(Demand):
 
 @dataclass
 class Completion:
-    """The progress of the acknowledgement that ends a task. `outcome` is None until it has been queued."""
+    """The progress of the acknowledgements that end some tasks. `outcomes` is empty until they have been queued."""
 
-    acknowledgement: Acknowledgement
-    outcome: Future[None] | None = None
+    acknowledgements: list[Acknowledgement]
+    outcomes: list[Future[None]] = field(default_factory=list)
 
 
 class QueueCore:
@@ -582,15 +582,22 @@ class QueueCore:
 
     def direct_finish(self, completion: Completion) -> DirectCall | None:
         def on_queued(outcome: Future[None]) -> None:
-            completion.outcome = outcome
+            completion.outcomes = [outcome]
 
-        return self._fetcher.acknowledgements.direct_call(self._partition, [completion.acknowledgement], on_queued)
+        if len(completion.acknowledgements) > 1:
+            return None
+        return self._fetcher.acknowledgements.direct_call(self._partition, completion.acknowledgements, on_queued)
 
     async def finish(self, completion: Completion) -> None:
-        """Sends the outcome of an item that `receive` has returned, and waits until it has been stored."""
-        if completion.outcome is None:
-            completion.outcome = self._fetcher.acknowledgements.send(self._partition, [completion.acknowledgement])
-        await self._bounded(_result_of(completion.outcome), None)
+        """Sends the outcomes of tasks in one request, and waits until they have been stored.
+
+        Each outcome takes effect even if the lock of another task has ended. The method raises one of the errors.
+        """
+        if not completion.outcomes:
+            calls = [[one] for one in completion.acknowledgements]
+            completion.outcomes = self._fetcher.acknowledgements.send_each(self._partition, calls)
+        # The outcomes arrive in order, so all of them are known before an error is raised.
+        await self._bounded(_result_of(*reversed(completion.outcomes)), None)
 
     async def abandon(self, wanted: ItemRequest) -> None:
         """Undoes a call that has failed or was cancelled, so that its items are not lost."""
@@ -644,5 +651,6 @@ def _acceptance_of(wanted: ItemRequest) -> list[Acknowledgement]:
     ]
 
 
-async def _result_of(future: Future[None]) -> None:
-    await future
+async def _result_of(*futures: Future[None]) -> None:
+    for future in futures:
+        await future

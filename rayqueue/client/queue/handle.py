@@ -16,10 +16,10 @@ import logging
 import math
 import uuid
 import weakref
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -327,15 +327,25 @@ class QueueHandle:
 
     def receive(self, block: bool, timeout: Duration | None) -> Steps[Task]:
         """Locks the next item."""
+        return (yield from self._receive(1, block, timeout))[0]
+
+    def receive_batch(self, max_items: int, block: bool, timeout: Duration | None) -> Steps[TaskBatch]:
+        """Locks the next items. The leader decides how many of them may share a batch."""
+        if not item_count(max_items):
+            raise ValueError("max_items must be at least 1, but is 0.")
+        return TaskBatch((yield from self._receive(min(max_items, INT32_MAX), block, timeout)))
+
+    def _receive(self, max_items: int, block: bool, timeout: Duration | None) -> Steps[list[Task]]:
         timeout = _checked_timeout(block, timeout)
         started = monotonic_s()
         session = yield from self.open(timeout)
-        wanted = ItemRequest(1, needs_response=timeout == 0)
+        wanted = ItemRequest(max_items, needs_response=timeout == 0, has_tasks=True)
         try:
-            (item,) = yield from self._acquire(session, wanted, timeout, started)
-            return Task(session, session.core.messages(wanted)[0], item, wanted)
+            items = yield from self._acquire(session, wanted, timeout, started)
+            messages = session.core.messages(wanted)
+            return [Task(session, message, item, wanted) for message, item in zip(messages, items, strict=True)]
         except ClusterRolledBack:
-            return (yield from self.receive(block, _remaining(timeout, started)))
+            return (yield from self._receive(max_items, block, _remaining(timeout, started)))
         except BaseException:
             session.driver.submit(session.core.abandon(wanted))
             raise
@@ -352,7 +362,7 @@ class QueueHandle:
             partial(session.core.direct_acquire, wanted, _remaining(timeout, started)),
         )
         if not has_items and not (yield session.driver, session.core.acquire(wanted, _remaining(timeout, started))):
-            count = wanted.max_records
+            count = wanted.min_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
         items = []
         for value in session.core.values(wanted):
@@ -374,7 +384,48 @@ class QueueHandle:
         return items
 
 
-class Task:
+class _Finishing:
+    """The `with` block of a task or a batch, which gives an outcome to each task that has none."""
+
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
+        run(self._exit(error))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
+    ) -> None:
+        await run_async(self._exit(error))
+
+    def _exit(self, error: BaseException | None) -> Steps[None]:
+        tasks = [task for task in self._tasks if task._finalizer.alive]
+        if not tasks:
+            return
+        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)) or is_exit_on_signal(error):
+            _finish_in_background(tasks[0]._session, _take_outcomes(tasks, AcknowledgeType.RETURN))
+            return
+        try:
+            yield from _finish(tasks, AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
+        except RayQueueError as failure:
+            if failure.retriable:  # An outage must not end the worker's loop.
+                log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
+            elif tasks[0].time_left == 0 and isinstance(failure, InvalidRecordState):
+                log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
+            elif error is None and not isinstance(failure, InvalidRecordState | ClusterRolledBack):
+                raise
+            else:
+                log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
+
+
+class Task(_Finishing):
     """An item that `Queue.receive` has locked. The lock is renewed until the task has an outcome.
 
     Use the task in a `with` or an `async with` block. The end of the block acknowledges the item. An exception releases
@@ -398,8 +449,8 @@ class Task:
         self.headers = message.headers
         self._session = session
         self._deadline = None if request.time_limit_ms < 0 else monotonic_s() + request.time_limit_ms / 1000
-        returned = self._acknowledgement(AcknowledgeType.RETURN, None)
-        self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion(returned))
+        returned = self._acknowledgement(AcknowledgeType.RETURN)
+        self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion([returned]))
         self._finalizer.atexit = False
 
     @property
@@ -430,7 +481,7 @@ class Task:
             InvalidRecordState: The task already has an outcome, it has exceeded its time limit, or its lock has ended
                 and the item has become a dead letter.
         """
-        run(self._finish(AcknowledgeType.ACCEPT))
+        run(_finish([self], AcknowledgeType.ACCEPT))
 
     def release(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Fails this delivery. The item is delivered again after a delay, or becomes a dead letter.
@@ -443,11 +494,11 @@ class Task:
             InvalidRecordState: The task already has an outcome, or its delivery has failed and another one has started.
             ConfigError: The delay is invalid. The task keeps its lock.
         """
-        run(self._finish(AcknowledgeType.RELEASE, error, delay))
+        run(_finish([self], AcknowledgeType.RELEASE, error, delay))
 
     def reject(self, error: str | BaseException | None = None) -> None:
         """Moves the item to the dead letters without another delivery. It raises the errors of `release`."""
-        run(self._finish(AcknowledgeType.REJECT, error))
+        run(_finish([self], AcknowledgeType.REJECT, error))
 
     def give_back(self, *, delay: Duration | None = None) -> None:
         """Returns the item to the queue without counting this delivery. It raises the errors of `release`.
@@ -455,37 +506,23 @@ class Task:
         Args:
             delay: The time until the next delivery, in seconds, up to a year. By default, there is no delay.
         """
-        run(self._finish(AcknowledgeType.RETURN, delay=delay))
+        run(_finish([self], AcknowledgeType.RETURN, delay=delay))
 
     async def acknowledge_async(self) -> None:
         """Works like `acknowledge`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.ACCEPT))
+        await run_async(_finish([self], AcknowledgeType.ACCEPT))
 
     async def release_async(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Works like `release`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RELEASE, error, delay))
+        await run_async(_finish([self], AcknowledgeType.RELEASE, error, delay))
 
     async def reject_async(self, error: str | BaseException | None = None) -> None:
         """Works like `reject`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.REJECT, error))
+        await run_async(_finish([self], AcknowledgeType.REJECT, error))
 
     async def give_back_async(self, *, delay: Duration | None = None) -> None:
         """Works like `give_back`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RETURN, delay=delay))
-
-    def __enter__(self) -> Task:
-        return self
-
-    def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
-        run(self._exit(error))
-
-    async def __aenter__(self) -> Task:
-        return self
-
-    async def __aexit__(
-        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
-    ) -> None:
-        await run_async(self._exit(error))
+        await run_async(_finish([self], AcknowledgeType.RETURN, delay=delay))
 
     def __repr__(self) -> str:
         return f"Task({self._session.core.name!r}, offset {self.offset}, delivery {self.delivery_count})"
@@ -493,44 +530,69 @@ class Task:
     def __reduce__(self) -> Any:
         raise TypeError("A Task cannot be pickled, because this process holds its lock. Pass task.value instead.")
 
-    def _exit(self, error: BaseException | None) -> Steps[None]:
-        if not self._finalizer.alive:
-            return
-        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)) or is_exit_on_signal(error):
-            self._finalizer()
-            return
-        try:
-            yield from self._finish(AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
-        except RayQueueError as failure:
-            if failure.retriable:  # An outage must not end the worker's loop.
-                log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
-            elif self.time_left == 0 and isinstance(failure, InvalidRecordState):
-                log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
-            elif error is None and not isinstance(failure, InvalidRecordState | ClusterRolledBack):
-                raise
-            else:
-                log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        return (self,)
 
-    def _finish(
-        self, kind: AcknowledgeType, error: str | BaseException | None = None, delay: Duration | None = None
-    ) -> Steps[None]:
-        delay_ms = RETRY_DELAY if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
-        session = self._session
-        completion = Completion(self._acknowledgement(kind, error, delay_ms))
-        if self._finalizer.detach() is None:  # A second outcome could end the lock of a later delivery.
-            raise InvalidRecordState(f"{self!r} already has an outcome.")
-        try:
-            if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
-                yield session.driver, session.core.finish(completion)
-        except BaseException:
-            if completion.outcome is None:  # The lock would otherwise be renewed forever.
-                _finish_in_background(session, completion)
-            raise
+    def _acknowledgement(self, kind: AcknowledgeType, report: str = "", delay_ms: int = RETRY_DELAY) -> Acknowledgement:
+        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, report, delay_ms)
 
-    def _acknowledgement(
-        self, kind: AcknowledgeType, error: str | BaseException | None, delay_ms: int = RETRY_DELAY
-    ) -> Acknowledgement:
-        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_report(error), delay_ms)
+
+class TaskBatch(_Finishing, Sequence[Task]):
+    """The tasks that `Queue.receive_batch` has locked, in the order of the queue. It has at least one.
+
+    Use the batch in a `with` or an `async with` block, which follows the rules of `Task`. The end of the block sends
+    the outcome of all tasks that have none, in one request. Call a method of a single task to give it another outcome.
+    """
+
+    def __init__(self, tasks: list[Task]) -> None:
+        self._members = tasks
+
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        return self._members
+
+    @overload
+    def __getitem__(self, index: int) -> Task: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Task]: ...
+    def __getitem__(self, index: int | slice) -> Task | list[Task]:
+        return self._members[index]
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    def __repr__(self) -> str:
+        return f"TaskBatch({len(self)} tasks from {self[0]!r} on)"
+
+
+def _take_outcomes(
+    tasks: Sequence[Task], kind: AcknowledgeType, report: str = "", delay_ms: int = RETRY_DELAY
+) -> Completion:
+    """Gives an outcome to the tasks that have none. A second outcome could end the lock of a later delivery."""
+    prepared = [(task, task._acknowledgement(kind, report, delay_ms)) for task in tasks]
+    return Completion([one for task, one in prepared if task._finalizer.detach() is not None])
+
+
+def _finish(
+    tasks: Sequence[Task],
+    kind: AcknowledgeType,
+    error: str | BaseException | None = None,
+    delay: Duration | None = None,
+) -> Steps[None]:
+    """Sends one outcome for tasks that were received together, and waits until it has been stored."""
+    delay_ms = RETRY_DELAY if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
+    session = tasks[0]._session
+    completion = _take_outcomes(tasks, kind, error_report(error), delay_ms)
+    if not completion.acknowledgements:
+        raise InvalidRecordState(f"{tasks[0]!r} already has an outcome.")
+    try:
+        if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
+            yield session.driver, session.core.finish(completion)
+    except BaseException:
+        if not completion.outcomes:  # The locks would otherwise be renewed forever.
+            _finish_in_background(session, completion)
+        raise
 
 
 def _finish_in_background(session: QueueSession, completion: Completion) -> None:

@@ -123,12 +123,16 @@ class AcknowledgementSender:
 
     def send(self, partition: GroupPartition, call: list[Acknowledgement]) -> Future[None]:
         """Queues acknowledgements that succeed or fail together. They are retried until they have an outcome."""
+        return self.send_each(partition, [call])[0]
+
+    def send_each(self, partition: GroupPartition, calls: list[list[Acknowledgement]]) -> list[Future[None]]:
+        """Works like `send` for several independent calls, which share a request."""
         locks = self._locks_of(partition)
-        outcome: Future[None] = Future()
-        self._update_leases(locks, call)
-        locks.calls.append((call, outcome))
+        outcomes: list[Future[None]] = [Future() for _ in calls]
+        self._update_leases(locks, [part for call in calls for part in call])
+        locks.calls.extend(zip(calls, outcomes, strict=True))
         self._start_sender(partition, locks)
-        return outcome
+        return outcomes
 
     def direct_call(
         self, partition: GroupPartition, call: list[Acknowledgement], on_queued: Callable[[Future[None]], None]

@@ -74,6 +74,7 @@ class Demand:
 
     Attributes:
         needs_response: Whether the fetch continues after its timeout until a leader has responded.
+        has_tasks: Whether each record gets its own outcome, which can still take effect after its lock has expired.
         acquired: The records, which all belong to one topic.
         values: The same records with decoded values, or None if `value.format` does not apply.
         time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
@@ -84,6 +85,7 @@ class Demand:
     min_records: int = 1
     provisional: bool = False
     needs_response: bool = False
+    has_tasks: bool = False
     acquired: list[AcquiredBatches] = field(default_factory=list)
     values: list[DecodedBatches] | None = None
     time_limit_ms: int = -1
@@ -459,9 +461,12 @@ class ShareFetcher:
             for part, data in zip(response.parts, buffers, strict=True):
                 batches = CompletedFetch(data, part.entries, part.decompressed_size, check_crcs=True)
                 acquired.append(one := AcquiredBatches(part.partition, batches, part.delivery_count))
-                self.acknowledgements.add_locks(
-                    one.partition, one.offsets, one.delivery_count, response.lock_duration_ms
-                )
+                # A leader restores an expired lock only if the member renews or reports that record by itself.
+                has_tasks = request.demand is not None and request.demand.has_tasks
+                for offsets in [range(offset, offset + 1) for offset in one.offsets] if has_tasks else [one.offsets]:
+                    self.acknowledgements.add_locks(
+                        one.partition, offsets, one.delivery_count, response.lock_duration_ms
+                    )
             if acquired and request.connection not in self._connections:
                 self._connections.add(request.connection)
                 request.connection.on_close(partial(self._connection_closed, request.connection))

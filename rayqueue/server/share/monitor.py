@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from heapq import nlargest
 
 from rayqueue.protocol import health
+from rayqueue.protocol.dead_letters import TRACEBACK_SEPARATOR
+from rayqueue.protocol.groups import process_of_member
 from rayqueue.protocol.health import QueueReport, ShareProblem
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.share.active_partition import ActiveSharePartition
@@ -22,6 +24,8 @@ CHECK_INTERVAL_S = 1.0
 # A failure or a standstill is reported after this time, so that an ordinary failover is not.
 PATIENCE_MS = 5_000
 MAX_REPORTED = 200  # For the problems and for the queues.
+MAX_NAMED_WORKERS = 3
+MAX_ERROR_CHARACTERS = 200
 
 
 class ShareMonitor:
@@ -50,8 +54,24 @@ class ShareMonitor:
                     problems.append(ShareProblem(share.group_id, share.key, epoch, kind, detail))
                 if queue is not None and share.is_serving:
                     queues.append(_describe_queue(share))
+                    if workers := self._describe_broken_workers(share):
+                        problems.append(ShareProblem(share.group_id, share.key, epoch, health.BROKEN_WORKER, workers))
             self.problems = problems[:MAX_REPORTED]
             self.queues = nlargest(MAX_REPORTED, filter(_item_count, queues), key=_item_count)
+
+    def _describe_broken_workers(self, share: ActiveSharePartition) -> str:
+        """Returns a sentence for each broken worker that is still connected, or "" if there is none."""
+        sentences = []
+        for member_id, failures in share.serving_machine().workers.broken_workers().items():
+            if (session := self._manager.find_session(share.group_id, member_id)) is not None:
+                pid = process_of_member(member_id)
+                worker = f"Member {member_id!r}" if pid is None else f"Process {pid}"
+                error = failures.last_error.partition(TRACEBACK_SEPARATOR)[0][:MAX_ERROR_CHARACTERS]
+                sentence = f"{worker} on {session.connection.host} has failed {failures.count} times in a row"
+                sentences.append(f"{sentence}, the last time with {error!r}." if error else f"{sentence}.")
+        if len(sentences) > MAX_NAMED_WORKERS:
+            sentences[MAX_NAMED_WORKERS:] = [f"The queue has {len(sentences)} such workers."]
+        return " ".join(sentences)
 
 
 def _find_problems(share: ActiveSharePartition, queue: QueueLeader | None) -> Iterator[tuple[str, str]]:

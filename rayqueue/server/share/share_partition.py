@@ -24,6 +24,9 @@ A queue adds two rules for a worker that is alive but could not renew its lock, 
 Each delivery after an abandoned one has a longer lock. A *late* acknowledgement still takes effect until the record
 is given up: the last holder gets its lock back if the record is available, and any former holder can accept it.
 
+A queue also keeps one fault from being charged to other items. Every delivery that follows a failure, and every last
+delivery, is the only one of its fetch. `WorkerHealth` limits what a worker receives if it fails while others do not.
+
 The caller passes the result of `take_change` to the share coordinator. It must not confirm an acknowledgement, or
 deliver a record that is not provisional, before that change has been stored.
 """
@@ -43,7 +46,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -62,6 +65,7 @@ from rayqueue.protocol.share import (
     ShareState,
     StateBatch,
 )
+from rayqueue.server.share.worker_health import UNRESTRICTED, Allowance, WorkerHealth
 
 AVAILABLE = RecordState.AVAILABLE
 ACQUIRED = RecordState.ACQUIRED
@@ -73,6 +77,8 @@ LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
 SENDING_TIME_MS = 10_000
 # The event loop ends the delays of at most this many batches at a time, and restores no more than that.
 BATCHES_PER_STEP = 2_000
+# A member that must leave some deliveries to others looks at this many available batches.
+MAX_PASSED_BATCHES = 256
 # These limits keep the whole state within one record of the coordinator's log, which can have 8 MiB.
 MAX_BATCHES = 150_000
 # Delayed puts leave room for the other records.
@@ -139,6 +145,7 @@ class InFlightBatch:
         inherited: Whether the lock is older than this leader or the member's connection. The member may not know of it.
         is_suspected: Whether the available records wait for a member that holds no others.
         abandoned_locks: The former holders in a queue, with the latest one last.
+        failed_by: The member of the last failed delivery, or "" if this leader does not know it.
     """
 
     first_offset: int
@@ -156,6 +163,7 @@ class InFlightBatch:
     inherited: bool = False
     is_suspected: bool = False
     abandoned_locks: tuple[AbandonedLock, ...] = ()
+    failed_by: str = ""
 
     @property
     def size(self) -> int:
@@ -197,6 +205,7 @@ class SharePartition:
         next_offset: The first offset that has never been acquired or delayed.
         dead_count: The number of records that the group has given up.
         in_flight_count: The number of records that are archiving, or that have a lock which is not provisional.
+        workers: The recent outcomes of a queue's workers. It stays empty for a share group.
     """
 
     def __init__(
@@ -238,12 +247,16 @@ class SharePartition:
         self._new_receipts: dict[str, Receipt] = {}
         self._stored_next_offset = state.next_offset
 
+        self.workers = WorkerHealth(self._locked)
+
         for stored in sorted(state.batches, key=attrgetter("first_offset")):
             self._restore(InFlightBatch(*astuple(stored)), now)
         for member_id, offsets in self._locked.items():
             batch = self._batches[next(iter(offsets))]
             if len(offsets) == 1 and batch.abandoned and self._is_isolated_delivery(batch.delivery_count, True):
                 self._isolate(member_id, now)
+            if is_queue:
+                self.workers.note_request(member_id, now.monotonic_ms)
         self._changed_offsets.clear()
 
     def _restore(self, batch: InFlightBatch, now: Now) -> None:
@@ -394,18 +407,33 @@ class SharePartition:
                 records cannot harm each other, and they do not count toward the limit for locks.
             has_other_records: Whether the fetch has already acquired records of another partition.
         """
+        if self._is_queue and min_records == 1:  # A member that waits for several records may never take one.
+            self.workers.note_request(member_id, now.monotonic_ms)
         if self.deliverable_count(high_watermark) < min_records:
             return Acquisition([])
+        new_count = self._new_count(high_watermark)
+        allowance = self._allowance(member_id, min_records, new_count, now)
+        if not allowance.highest_delivery:
+            return Acquisition([])
+        takes_suspected = not allowance.is_outlier
         if not provisional:
-            if self._suspected and member_id not in self._locked and not has_other_records:
+            is_idle = member_id not in self._locked and not has_other_records
+            if self._suspected and is_idle and takes_suspected:
                 return self._acquire_isolated(self._batches[self._suspected[0]], member_id, now)
-            self._pass_suspected(now)
+            if takes_suspected:
+                self._pass_suspected(now)
             if member_id in self._isolated_members:
                 return Acquisition([])
             max_records = min(max_records, self.config.share_partition_max_record_locks - self._locked_count)
         ranges: list[AcquiredRecords] = []
-        while max_records and (batch := self._oldest_deliverable(includes_suspected=provisional)):
-            if not provisional and self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned):
+        # A failed batch would use up the only delivery of all its items.
+        is_single = self._is_queue and self.config.share_delivery_count_limit == 1 and not provisional
+        max_records = 1 if is_single else max_records
+        includes_suspected = provisional and takes_suspected
+        while max_records and (batch := self._oldest_deliverable(allowance.highest_delivery, includes_suspected)):
+            is_retry_in_queue = self._is_queue and batch.delivery_count > 0
+            is_alone = is_retry_in_queue or self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
+            if is_alone and not provisional:
                 if ranges or has_other_records:
                     return Acquisition(ranges)
                 return self._acquire_isolated(batch, member_id, now)
@@ -420,8 +448,18 @@ class SharePartition:
             ranges.append(self._lock(new, member_id, provisional, now))
         return Acquisition(ranges)
 
-    def _oldest_deliverable(self, includes_suspected: bool) -> InFlightBatch | None:
-        offsets = self._deliverable[:1]
+    def _allowance(self, member_id: str, min_records: int, new_count: int, now: Now) -> Allowance:
+        if not self._is_queue:
+            return UNRESTRICTED
+        allowance = self.workers.allowance(member_id, new_count > 0, self.config, now.monotonic_ms)
+        # A fetch for several records takes all of them or none. It cannot pass some deliveries and still count on them.
+        if min_records > 1 and not allowance.is_outlier:
+            return UNRESTRICTED
+        return allowance._replace(highest_delivery=0) if min_records > max(1, new_count) else allowance
+
+    def _oldest_deliverable(self, highest_delivery: int, includes_suspected: bool) -> InFlightBatch | None:
+        candidates = islice(self._deliverable, MAX_PASSED_BATCHES)
+        offsets = list(islice((one for one in candidates if self._batches[one].delivery_count < highest_delivery), 1))
         if includes_suspected:
             offsets += self._suspected[:1]
         return self._batches[min(offsets)] if offsets else None
@@ -594,12 +632,26 @@ class SharePartition:
                 error = None
             errors.append(error)
         self._forget_if_idle(member_id)
+        if self._is_queue:
+            applied = [one for call, error in zip(calls, errors, strict=True) if error is None for one in call]
+            self._note_failure(member_id, applied, now)
         is_renewal = all(one.type is AcknowledgeType.RENEW for call in calls for one in call)
         if sequence != NO_SEQUENCE and not is_renewal:  # A renewal can simply be repeated.
             receipt = Receipt(member_id, sequence, [index for index, error in enumerate(errors) if error is not None])
             add_receipt(self._receipts, receipt)
             add_receipt(self._new_receipts, receipt)
         return errors
+
+    def _note_failure(self, member_id: str, applied: list[Acknowledgement], now: Now) -> None:
+        """Counts a request that only fails items as one failure, because they may belong to one batch."""
+        released = next((one for one in applied if one.type is AcknowledgeType.RELEASE), None)
+        if released is not None and not any(one.type is AcknowledgeType.ACCEPT for one in applied):
+            self.workers.note_failure(member_id, released.first_offset, released.error, now.monotonic_ms)
+
+    def _note_success(self, member_id: str, batch: InFlightBatch, now: Now) -> None:
+        if self._is_queue:
+            started_ms = now.monotonic_ms if batch.sent_ms is None else batch.sent_ms
+            self.workers.note_success(member_id, started_ms, batch.failed_by, now.monotonic_ms)
 
     def _check(self, member_id: str, call: Sequence[Acknowledgement]) -> RayQueueError | None:
         previous_end = 0
@@ -646,6 +698,7 @@ class SharePartition:
         for batch in reversed(self._take(first, end)):  # In this order, `_return` can lower `next_offset` repeatedly.
             if kind is AcknowledgeType.ACCEPT:
                 self._supersede(batch, batch.abandoned_locks)
+                self._note_success(batch.member_id, batch, now)
             elif kind is AcknowledgeType.RETURN and acknowledgement.delay_ms > 0:
                 self._postpone(batch, acknowledgement.delay_ms, now)
             elif kind is AcknowledgeType.RETURN:
@@ -673,6 +726,7 @@ class SharePartition:
             batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count, abandoned=abandoned
         )
         retry.abandoned_locks = batch.abandoned_locks
+        retry.failed_by = batch.member_id
         # `Queue.get` returns an item only if it is the one call that has removed it, so it has no late result.
         is_in_time = batch.limit_ms is None or now.monotonic_ms < batch.limit_ms
         if abandoned and is_in_time and self._is_queue and not batch.provisional and batch.size == 1:
@@ -728,6 +782,7 @@ class SharePartition:
             if batch.state is ACQUIRED and batch.is_sent and not batch.provisional:
                 holders.append(AbandonedLock(batch.member_id, batch.delivery_count))
             self._supersede(batch, holders)
+            self._note_success(member_id, batch, now)
             self._forget_if_idle(batch.member_id)
             return True
         if not self._restore_lock(batch, lock, now):
@@ -786,11 +841,13 @@ class SharePartition:
             return
         if self._isolated_members.get(member_id, math.inf) <= now.monotonic_ms:
             del self._isolated_members[member_id]
+        overdue_offset = None
         for batch in self._locks_of(member_id):
             assert batch.deadline_ms is not None
             if batch.limit_ms is not None and batch.limit_ms <= now.monotonic_ms:
                 self._remove(batch)
                 self._fail(batch, OVERDUE, now, abandoned=True)  # Another record may have frozen the member.
+                overdue_offset = batch.first_offset
             elif batch.deadline_ms > now.monotonic_ms:
                 self._note_lock_deadline(batch.deadline_ms)
                 self._note_lock_deadline(batch.limit_ms)
@@ -799,16 +856,22 @@ class SharePartition:
                 self._return(batch)
             else:
                 self._abandon_lock(batch, EXPIRED, now)
+        if self._is_queue and overdue_offset is not None:
+            self.workers.note_failure(member_id, overdue_offset, "The task exceeded its time limit.", now.monotonic_ms)
         self._forget_if_idle(member_id)
         self._note_lock_deadline(self._disconnected_members.get(member_id))
         self._note_lock_deadline(self._isolated_members.get(member_id))
 
     def _abandon_lock(self, batch: InFlightBatch, error: str, now: Now) -> None:
         self._remove(batch)
-        if batch.is_sent:
-            self._fail(batch, error, now, abandoned=True)
-        else:
+        has_late_results = self._is_queue and not batch.provisional and len(self._batches) < MAX_RECORD_LOCKS
+        if not batch.is_sent:
             self._return(batch)
+        elif has_late_results:  # Each task of a batch has its own outcome.
+            for offset in range(batch.first_offset, batch.end_offset):
+                self._fail(replace(batch, first_offset=offset, end_offset=offset + 1), error, now, abandoned=True)
+        else:
+            self._fail(batch, error, now, abandoned=True)
 
     def extend_locks(self, until_ms: int) -> None:
         """Lets no lock end before a monotonic time, because the members could not reach a working leader."""

@@ -190,7 +190,7 @@ class Worker(ABC):
 
 
 class QueueWorker(Worker):
-    """Takes items from the queue with `get` and with `receive`, which renews its lock automatically."""
+    """Takes items from the queue with `get`, `receive` and `receive_batch`. The queue renews the locks."""
 
     def __init__(self, args: argparse.Namespace, history: Recorder) -> None:
         super().__init__(args, history)
@@ -215,18 +215,22 @@ class QueueWorker(Worker):
     def _receive(self) -> bool:
         self._history.add("receive")
         try:
-            task = self._queue.receive(timeout=POLL_TIMEOUT_S)
+            if (count := self._random.choice((1, 1, 2, 5))) == 1:
+                tasks = [self._queue.receive(timeout=POLL_TIMEOUT_S)]
+            else:
+                tasks = list(self._queue.receive_batch(count, timeout=POLL_TIMEOUT_S))
         except Empty:
             self._history.add("received", values=[])
             return False
         except RayQueueError as error:
             self._record_error("receive-failed", error)
             return False
-        self._history.add("received", values=[task.value])
+        self._history.add("received", values=[task.value for task in tasks])
         pause(self._choose_duration())
-        outcome = self._choose_outcome(task.value)
-        send = {"accept": task.acknowledge, "release": task.release, "reject": task.reject}[outcome]
-        self._acknowledge(outcome, [task.value], send)
+        for task in tasks:
+            outcome = self._choose_outcome(task.value)
+            send = {"accept": task.acknowledge, "release": task.release, "reject": task.reject}[outcome]
+            self._acknowledge(outcome, [task.value], send)
         return True
 
     def _read_dead_letters(self) -> list[tuple[str, int]]:

@@ -208,6 +208,10 @@ class Checker:
         if self._tasks[task].dead_letter_us is None:
             self._tasks[task].dead_letter_us = self._scheduler.now_us
 
+    def dead_letters(self) -> dict[Task, int]:
+        """Returns the time of each dead letter."""
+        return {task: one.dead_letter_us for task, one in self._tasks.items() if one.dead_letter_us is not None}
+
     def check_finished(self, tasks: Iterable[Task]) -> None:
         """Checks records that the group will not deliver again."""
         for task in tasks:

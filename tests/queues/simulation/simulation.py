@@ -14,7 +14,7 @@ from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.errors import NotGroupCoordinator
 from tests.queues.simulation.checker import Checker, Task
 from tests.queues.simulation.cluster import BROKER_IDS, GROUP, Cluster, group_shard
-from tests.queues.simulation.worker import Worker
+from tests.queues.simulation.worker import BrokenWorker, Worker
 from tests.replication.simulation.transport import TcpNetwork
 from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, between, increase, problem_of
 
@@ -109,7 +109,8 @@ class Simulation:
         self._workers = [worker for worker in self._workers if worker.loop.alive]
         while len(self._workers) < self._worker_count:
             number = len(self._all_workers) + 1
-            self._all_workers.append(Worker(f"w{number}", cluster, provisional=number % 4 == 0))
+            kind = BrokenWorker if cluster.is_queue and number % 5 == 3 else Worker
+            self._all_workers.append(kind(f"w{number}", cluster, provisional=number % 4 == 0))
             self._workers.append(self._all_workers[-1])
         self._scheduler.after(random.randint(1, PRODUCE_GAP_US), self._keep_working)
 

@@ -27,7 +27,7 @@ LONG_TASK_PROBABILITY = 0.03
 class Worker:
     """A process with one to three threads, which fetch, process and acknowledge records until it is killed.
 
-    In a queue, a thread works like `Queue.receive`. Otherwise it works like a `ShareConsumer`, and takes batches.
+    In a queue, a thread works like `Queue.receive` or `Queue.receive_batch`. Otherwise it works like a `ShareConsumer`.
 
     Args:
         provisional: Whether it works like `Queue.get` instead, which acts on a record only after the confirmation.
@@ -72,8 +72,10 @@ class Worker:
 
     async def _fetch(self) -> list[Lock]:
         random, scheduler, fetcher = self._random, self._client.scheduler, self._client.fetcher
-        count = 1 if self._cluster.is_queue and not self._provisional else random.randint(1, 5)
-        demand = Demand(count, random.choice((1, 1, count)) if self._provisional else 1, self._provisional)
+        has_tasks = self._cluster.is_queue and not self._provisional
+        count = 1 if has_tasks and random.random() < 0.5 else random.randint(1, 5)
+        minimum = random.choice((1, 1, count)) if self._provisional else 1
+        demand = Demand(count, minimum, self._provisional, has_tasks=has_tasks)
         requested_us, timeout_s = self._cluster.scheduler.now_us, random.random() * MAX_FETCH_WAIT_S
         call = scheduler.start(fetcher.fetch(demand, timeout_s))
         # Some calls are cancelled early, and the others when their response is overdue.
@@ -123,20 +125,27 @@ class Worker:
                 locks = [lock for lock in locks if lock not in chosen]
 
     def _outcome(self, task: Task) -> AcknowledgeType:
-        if task.offset % FAILING_INTERVAL == FAILING_INTERVAL - 1:
+        if is_bad(task):
             return RELEASE
         return self._random.choices((ACCEPT, RELEASE, REJECT, RETURN), (16, 2, 1, 1))[0]
 
+    def _delay_ms(self, kind: AcknowledgeType) -> int:
+        chooses_delay = self._cluster.is_queue and kind in (RELEASE, RETURN) and self._random.random() < 0.3
+        return self._random.randint(0, 500) if chooses_delay else RETRY_DELAY
+
     async def _acknowledge(self, outcomes: dict[Lock, AcknowledgeType]) -> None:
         """Sends each acknowledgement as a call, and waits for the results."""
-        sent = []
+        calls: dict[int, dict[Lock, Acknowledgement]] = {}
         for lock, kind in outcomes.items():
             self._checker.acknowledging(lock, kind)
-            chooses_delay = self._cluster.is_queue and kind in (RELEASE, RETURN) and self._random.random() < 0.3
-            delay_ms = self._random.randint(0, 500) if chooses_delay else RETRY_DELAY
-            offset, key = lock.task.offset, GroupPartition(TOPIC_ID, lock.task.partition)
-            call = [Acknowledgement(offset, offset + 1, kind, lock.delivery_count, "", delay_ms)]
-            sent.append((lock, kind, self._client.fetcher.acknowledgements.send(key, call)))
+            offset = lock.task.offset
+            one = Acknowledgement(offset, offset + 1, kind, lock.delivery_count, "", self._delay_ms(kind))
+            calls.setdefault(lock.task.partition, {})[lock] = one
+        sent = []
+        for partition, by_lock in calls.items():
+            key = GroupPartition(TOPIC_ID, partition)
+            results = self._client.fetcher.acknowledgements.send_each(key, [[one] for one in by_lock.values()])
+            sent += [(lock, outcomes[lock], result) for lock, result in zip(by_lock, results, strict=True)]
         self.pending_acknowledgements += len(sent)
         for lock, kind, outcome in sent:
             await self._client.scheduler.wait(outcome, None)
@@ -150,3 +159,26 @@ class Worker:
             self._checker.refused(
                 lock, kind, must_keep_lock=self._auto_renew and has_no_limit and not self._provisional
             )
+
+
+class BatchWorker(Worker):
+    """A healthy worker of a queue, whose batch fails as a whole if it contains a bad item."""
+
+    async def _process(self, locks: list[Lock]) -> None:
+        await self._client.scheduler.sleep(self._random.uniform(0.05, 0.4))
+        await self._acknowledge(dict.fromkeys(locks, RELEASE if any(is_bad(lock.task) for lock in locks) else ACCEPT))
+
+
+class BrokenWorker(Worker):
+    """A worker that fails every batch at once."""
+
+    async def _process(self, locks: list[Lock]) -> None:
+        await self._acknowledge(dict.fromkeys(locks, RELEASE))
+
+    def _delay_ms(self, kind: AcknowledgeType) -> int:
+        return RETRY_DELAY
+
+
+def is_bad(task: Task) -> bool:
+    """Returns whether a record fails on every worker."""
+    return task.offset % FAILING_INTERVAL == FAILING_INTERVAL - 1
