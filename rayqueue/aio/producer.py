@@ -14,6 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.clock import monotonic_s
@@ -22,6 +23,7 @@ from rayqueue.client.arguments import (
     timeout_seconds,
 )
 from rayqueue.client.conversion.exports import is_pandas, open_stream
+from rayqueue.client.conversion.integrity import size_of_rows
 from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.serialization import Headers
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
@@ -38,7 +40,8 @@ log = logging.getLogger("rayqueue.producer")
 
 # Larger batches are converted and partitioned on the loop's executor.
 _MAX_INLINE_TABLE_BYTES = 512 * 1024
-_MAX_INLINE_ROWS = 100
+_MAX_INLINE_FRAME_ROWS = 100
+_MAX_INLINE_LIST_ROWS = 256
 # A task that produces without ever waiting yields to the loop after this many calls.
 _CALLS_PER_YIELD = 1000
 
@@ -89,11 +92,15 @@ class _LoopCallbacks:
 def _is_small(data: Any) -> bool:
     """Returns whether the data of `produce_batch` can be converted without blocking the loop."""
     if isinstance(data, (pa.Table, pa.RecordBatch)):
-        return bool(data.get_total_buffer_size() <= _MAX_INLINE_TABLE_BYTES)
+        return size_of_rows(data, _MAX_INLINE_TABLE_BYTES) <= _MAX_INLINE_TABLE_BYTES
     # The length of another library's DataFrame can require a query.
     if is_pandas(data) and type(data).__module__.startswith("pandas"):
-        return len(data) <= _MAX_INLINE_ROWS and estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
-    return isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_ROWS
+        return len(data) <= _MAX_INLINE_FRAME_ROWS and estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
+    if type(data) is dict and all(
+        type(column) is np.ndarray and column.dtype.kind in "biuf" for column in data.values()
+    ):
+        return sum(column.nbytes for column in data.values()) <= _MAX_INLINE_TABLE_BYTES
+    return isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_LIST_ROWS
 
 
 class Producer(BaseProducer[AsyncioDriver]):

@@ -33,7 +33,8 @@ def is_pandas(data: Any) -> bool:
 
 def is_exported_frame(data: Any) -> bool:
     """Returns whether the data is a DataFrame that is read through its export, such as one of Polars."""
-    return is_frame(data) and hasattr(data, "__arrow_c_stream__") and not is_pandas(data)
+    is_exported = hasattr(data, "__arrow_c_stream__") and not isinstance(data, (pa.Table, pa.RecordBatch))
+    return is_exported and is_frame(data) and not is_pandas(data)
 
 
 def comes_from(data: Any, package: str) -> bool:

@@ -10,16 +10,18 @@ anyway. It also reads all values of a nested column for each slice of that colum
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 import numpy as np
 import pyarrow as pa
 
 from rayqueue._internal.error_text import first_line
+from rayqueue.client.conversion.schema_cache import per_schema
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import ColumnType, children_of, offset_width, stored_offsets
 
 # Up to this size, one call of Arrow's full validation is faster than a check of each column in Python.
-_MAX_FULLY_VALIDATED_BYTES = 64 << 10
+_MAX_FULLY_VALIDATED_BYTES = 512 << 10
 _BYTE_ARRAYS = (pa.StringArray, pa.LargeStringArray, pa.BinaryArray, pa.LargeBinaryArray)
 _LIST_ARRAYS = (pa.ListArray, pa.LargeListArray, pa.FixedSizeListArray)  # A `MapArray` is also a `ListArray`.
 
@@ -36,9 +38,9 @@ def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: 
         SchemaMismatch: A column is corrupt.
     """
     schema = table.schema
-    is_small = table.get_total_buffer_size() <= _MAX_FULLY_VALIDATED_BYTES
-    is_covered = _is_flat if is_small else _has_fixed_width
-    suspects = [position for position, kind in enumerate(schema.types) if not is_covered(kind)]
+    nested, with_offsets = _columns_to_check(schema)
+    is_small = size_of_rows(table, _MAX_FULLY_VALIDATED_BYTES) <= _MAX_FULLY_VALIDATED_BYTES
+    suspects = nested if is_small else with_offsets
     try:
         table.validate(full=is_small)
     except pa.ArrowException:  # The loop finds the column, and ignores values that are invalid but safe to read.
@@ -56,6 +58,27 @@ def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: 
             ) from error
 
 
+@per_schema
+def _columns_to_check(schema: pa.Schema) -> tuple[list[int], list[int]]:
+    """Returns the positions of the columns that need a check after Arrow's full validation, and after its short one."""
+    kinds = list(enumerate(schema.types))
+    return [at for at, kind in kinds if not _is_flat(kind)], [at for at, kind in kinds if not _has_fixed_width(kind)]
+
+
+def size_of_rows(table: pa.Table | pa.RecordBatch, enough: int) -> int:
+    """Returns the bytes that the buffers of a table take. It is safe for a table that has not been checked.
+
+    If they exceed `enough`, and the table is a flat slice of a larger one, the result is the size of its own rows.
+    """
+    size: int = table.get_total_buffer_size()
+    if size > enough and not _columns_to_check(table.schema)[0]:
+        with suppress(pa.ArrowException):  # `check_table` reports the damage.
+            table.validate()
+            batches = table.to_batches() if isinstance(table, pa.Table) else [table]
+            size = pa.ipc.get_record_batch_size(batches[0]) if len(batches) == 1 else size
+    return size
+
+
 def check_column(column: pa.Array | pa.ChunkedArray, will_be_cast: bool = False) -> None:
     """Checks a column of a table, or an array that is one value of a row.
 
@@ -68,7 +91,7 @@ def check_column(column: pa.Array | pa.ChunkedArray, will_be_cast: bool = False)
 
 
 def _is_flat(kind: pa.DataType) -> bool:
-    return not kind.num_fields and not isinstance(kind, pa.BaseExtensionType)
+    return not kind.num_fields and not isinstance(kind, pa.BaseExtensionType | pa.DictionaryType)
 
 
 def _has_fixed_width(kind: pa.DataType) -> bool:

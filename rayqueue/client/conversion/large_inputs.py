@@ -20,6 +20,7 @@ from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.conversion.exports import export_table, is_exported_frame, is_pandas
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.rejections import UnfitValue
+from rayqueue.client.conversion.schema_cache import per_schema
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import is_text_or_bytes
 
@@ -111,7 +112,7 @@ def estimate_size(data: Any) -> tuple[int, float]:
         # Both bounds take much less time than the estimate. Each row, or else each chunk, can use the same buffers.
         size = data.get_total_buffer_size()
         bound = data.num_rows * size
-        if bound > MAX_PART_BYTES and not any(map(_can_share_values, data.schema.types)):
+        if bound > MAX_PART_BYTES and not _has_shared_values(data.schema):
             bound = size * len(data.to_batches()) if isinstance(data, pa.Table) else size
         return data.num_rows, bound if bound <= MAX_PART_BYTES else sum(map(_arrow_size, data.columns))
     if isinstance(data, (list, tuple)):
@@ -123,6 +124,11 @@ def estimate_size(data: Any) -> tuple[int, float]:
         if len(lengths) == 1:
             return lengths.pop(), sum(map(_numpy_size, data.values()))
     return 0, 0
+
+
+@per_schema
+def _has_shared_values(schema: pa.Schema) -> bool:
+    return any(map(_can_share_values, schema.types))
 
 
 def _can_share_values(kind: pa.DataType) -> bool:

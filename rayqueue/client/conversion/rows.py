@@ -1,4 +1,4 @@
-"""Validation of the single rows that `produce` receives for a typed topic."""
+"""Validation of the rows that `produce` receives for a typed topic, and of the lists that `produce_batch` receives."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.dataclass_values import unpack_dataclass
 from rayqueue.client.conversion.casts import check_values
 from rayqueue.client.conversion.fast_checks import fast_check
@@ -147,6 +148,45 @@ class RowValidator:
                 f"The key {key!r:.60} differs from the key column {name!r} of topic {self._topic!r}. Omit the key."
             )
         return TypedValue(self.schema, copy), size
+
+    def append_list(
+        self, records: codec.RecordBuffer, rows: Sequence[Any], key_name: str, max_size: int, requires_key: bool
+    ) -> bool:
+        """Adds the rows of a list to a buffer, as `produce` does with its usual arguments. The topic may be untyped.
+
+        The method never rejects a row. It returns False if one is not in its usual form, and `TableConverter` then
+        converts or rejects the whole list.
+
+        Args:
+            records: A buffer that no other thread uses.
+            rows: Dicts or instances of dataclasses, which can have the metadata columns for keys, headers and times.
+            key_name: The name of the column with the record's key.
+            max_size: The size of the largest record, in bytes.
+            requires_key: Whether each record needs a key.
+        """
+        schema, writer = self.schema, self.writer
+        metadata_names = (key_name, schema.names.headers, schema.names.timestamp)
+        now_ms = wall_ms()
+        for row in rows:
+            if type(row) is not dict and type(row := unpack_dataclass(row)) is not dict:
+                return False
+            key = headers = timestamp = None
+            if writer is None or (value := writer.encode(row)) is None:
+                columns = row.copy()
+                key, headers, timestamp = [columns.pop(name, None) for name in metadata_names]
+                if self._translated_names is not None:
+                    self._translated_names.update(row.keys() & metadata_names)
+                value = columns.pop("value", None) if writer is None else writer.encode(columns)
+                if writer is None and columns:
+                    return False
+            if requires_key and key is None and row.get(schema.key_column) is None:
+                return False
+            if (
+                records.append(value, key, None, headers, now_ms if timestamp is None else timestamp, None, max_size)
+                < 0
+            ):
+                return False
+        return True
 
     def stored_size(self, row: Any, value: TypedValue | EncodedRow, estimate: int, limit: int) -> int:
         """Returns the size with which the leader counts a row, or the estimate if the row cannot be within a limit.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import mmap
+import struct
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -23,25 +25,26 @@ from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_conflicts, explaining_rejections
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
 from rayqueue.errors import SchemaMismatch, SerializationError
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS, BatchLayout
 from rayqueue.format.schema.column_types import (
     ColumnType,
     is_text_or_bytes,
 )
-from rayqueue.format.schema.log_schema import LogSchema, key_bytes
+from rayqueue.format.schema.log_schema import LogSchema, key_bytes, used_columns
 from rayqueue.format.schema.row_sizes import null_size
 from rayqueue.format.schema.schemas import (
     DEFAULT_SCHEMA,
     TIMESTAMP_TYPE,
     declared_type,
     nulls,
-    timestamp_array,
 )
 
 log = logging.getLogger("rayqueue.client")
 
 _UNNAMED_INDEX_PREFIX = "__index_level_"
-_MAX_CACHED_NULL_ROWS = 64 * 1024
+_MAX_CACHED_ROWS = 64 * 1024
+# Below this average size of a column, copying a whole table costs less than choosing the columns to copy.
+_MIN_SHARED_COLUMN_BYTES = 32 * 1024
 
 
 def _wrong_columns(message: str) -> SchemaMismatch:
@@ -52,6 +55,22 @@ def _wrong_columns(message: str) -> SchemaMismatch:
 _MAX_WRITTEN_NULL_BYTES = 16 << 20
 
 
+class ConvertedTable(NamedTuple):
+    """Rows in their stored form, with what their conversion has already found out about them.
+
+    Attributes:
+        message_size: The size of the rows as an Arrow message, in bytes.
+        shares_memory: Whether the rows may share memory with the caller's data.
+        has_timestamps: Whether the data had timestamps. Otherwise all rows have the current time.
+    """
+
+    rows: pa.RecordBatch
+    layout: BatchLayout
+    message_size: int
+    shares_memory: bool
+    has_timestamps: bool
+
+
 class _Plan(NamedTuple):
     """The decisions that are the same for all tables with one schema and one `key_column`.
 
@@ -59,13 +78,21 @@ class _Plan(NamedTuple):
 
     Attributes:
         source: The schema and the `key_column`.
-        positions: The position of each column to write, by its name.
+        positions: The position of each column to write, by its name in the topic.
         unchanged: The columns for which `is_stored_unchanged` holds.
+        kept: The positions of the topic's own columns among those, in the topic's order. They are taken in one step.
+        required: The positions of the kept columns that allow no nulls.
+        others: The topic's other columns, by their positions in the topic. Each one is converted or filled with nulls.
+        system: The optional system columns of a typed topic that the table has.
     """
 
     source: tuple[pa.Schema, str | None]
     positions: dict[str, int]
     unchanged: set[str]
+    kept: list[int]
+    required: list[int]
+    others: dict[int, str]
+    system: set[str]
 
 
 class TableConverter:
@@ -101,18 +128,23 @@ class TableConverter:
         self._topic = topic
         self._reported_columns: set[str] = set()
         self._last_plan: _Plan | None = None
+        self._last_current_schema: pa.Schema | None = None
         self._key_serializer = None if schema.key_column else key_serializer
         self._value_serializer = None if schema.typed else value_serializer
 
-    def convert(
+    def convert(self, data: Any, now_ms: int, key_column: str | None = None) -> pa.RecordBatch:
+        """Returns only the rows of `convert_table`."""
+        return self.convert_table(data, now_ms, key_column).rows
+
+    def convert_table(
         self,
         data: Any,
         now_ms: int,
         key_column: str | None = None,
         inherited: pa.Table | None = None,
         allow_pickle: bool = False,
-    ) -> pa.RecordBatch:
-        """Returns the rows as one record batch, which can share memory with the data.
+    ) -> ConvertedTable:
+        """Returns the rows as one record batch.
 
         Args:
             data: Any data that `Producer.produce_batch` accepts.
@@ -136,52 +168,80 @@ class TableConverter:
                 self._check_serialized(table, key_column)
         check_table(table, self._types, self._topic)
         rows = table.num_rows
-        if self._former_names is not None:
-            with explaining_conflicts(self._topic):
-                fields, translated = self._former_names.translate_columns(
-                    list(table.schema), table.columns, self._translated_names
-                )
-            table = pa.Table.from_arrays(translated, schema=pa.schema(fields))
+        table = self._with_current_names(table)
         if inherited is not None and inherited.num_rows >= rows:
             table = self._with_inherited(table, inherited.slice(0, rows))
         plan = self._last_plan  # Another thread can replace it.
         if plan is None or plan.source != (table.schema, key_column):
             plan = self._last_plan = self._plan(table.schema, key_column)
-        columns = {name: table.column(position) for name, position in plan.positions.items()}
-        if not self.schema.typed and key_column is not None and key_column != "key":
-            self._move_key_column(columns, key_column)
-        self._check_names(columns)
-        timestamps = self._timestamps(columns.get(self._timestamp_column), rows, now_ms)
-        names = self.schema.names
         if rows and not isinstance(data, (list, tuple)):
-            self._check_has_key_column(columns)
-        is_partial = self.schema.typed and (names.tombstone in columns or names.rescued_error in columns)
+            self._check_has_key_column(plan.positions)
+        return self._apply(plan, table, now_ms, allow_pickle)
 
-        def convert(name: str, may_be_null: bool) -> pa.Array:
-            column = columns.get(name)
-            kind = self._types[name]
-            if may_be_null and not kind.field.nullable:
-                kind = _nullable(kind)
-            if column is not None:
-                if name in plan.unchanged and (kind.field.nullable or not column.null_count):
-                    return _combine_chunks(column)
-                # The key of an untyped topic can come from a column with another name.
-                given = table.field(name) if self.schema.typed else pa.field(name, column.type)
-                return _combine_chunks(cast_column(column, given, kind, self._topic, allow_pickle))
+    def _apply(self, plan: _Plan, table: pa.Table, now_ms: int, allow_pickle: bool) -> ConvertedTable:
+        """Converts the columns that need it, and checks the values. The other columns cost no step in Python."""
+        schema = self.schema
+        names = schema.names
+        is_partial = names.tombstone in plan.system or names.rescued_error in plan.system
+        position = plan.positions.get(self._timestamp_column)
+        timestamps = self._timestamps(None if position is None else table.column(position), table.num_rows, now_ms)
+        kept = _kept_columns(plan, table)
+        others = plan.others if kept is not None else dict(enumerate(schema.declared))
+        added = {at: self._column(plan, table, name, is_partial, allow_pickle) for at, name in others.items()}
+        added[len(schema.declared)] = timestamps
+        if not plan.system:
+            return _assemble(kept, added, schema, 0, has_timestamps=position is not None)
+
+        system = {name: self._column(plan, table, name, True, allow_pickle) for name in plan.system}
+        keys, tombstones = system.get(names.key), system.get(names.tombstone)
+        if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
+            own = key_bytes(self._column(plan, table, schema.key_column, is_partial, allow_pickle))
+            keys = pc.if_else(pc.fill_null(pc.equal(keys, own), False), pa.scalar(None, pa.binary()), keys)
+        optional, attributes = used_columns(
+            keys,
+            system.get(names.headers),
+            None if tombstones is None else tombstones.fill_null(False),
+            [system[names.rescued_value], system[names.rescued_error]] if names.rescued_error in system else None,
+        )
+        added.update(enumerate(optional, start=len(schema.declared) + 1))
+        converted = _assemble(kept, added, schema, attributes, has_timestamps=position is not None)
+        if is_partial or (schema.key_column and attributes & HAS_KEYS):
+            schema.check_rows(converted.rows)
+        return converted
+
+    def _column(self, plan: _Plan, table: pa.Table, name: str, may_be_null: bool, allow_pickle: bool) -> pa.Array:
+        """Returns a column in its stored type. A column that the table lacks consists of nulls."""
+        kind = self._types[name]
+        if may_be_null and not kind.field.nullable:
+            kind = _nullable(kind)
+        if (position := plan.positions.get(name)) is None:
             if not kind.field.nullable:
                 raise _wrong_columns(f"The table lacks column {name!r} ({kind.storage}) of topic {self._topic!r}.")
-            cached = not self.schema.typed and rows <= _MAX_CACHED_NULL_ROWS
-            return _cached_nulls(rows, name) if cached else _missing_column(rows, kind.storage)
-
-        arrays = [convert(name, is_partial) for name in self.schema.declared]
+            is_cached = not self.schema.typed and table.num_rows <= _MAX_CACHED_ROWS
+            return _cached_nulls(table.num_rows, name) if is_cached else _missing_column(table.num_rows, kind.storage)
+        column = table.column(position)
+        if name in plan.unchanged and (kind.field.nullable or not column.null_count):
+            return _combine_chunks(column)
+        given = table.field(position)
         if not self.schema.typed:
-            return pa.RecordBatch.from_arrays([*arrays, timestamps], schema=DEFAULT_SCHEMA)
-        given = columns.keys() - {*self.schema.declared, self._timestamp_column}
-        if not given:
-            return self.schema.build_batch(arrays, timestamps)
-        if given & {names.rescued_value, names.rescued_error}:
-            given |= {names.rescued_value, names.rescued_error}
-        return self._with_system_columns(arrays, timestamps, {name: convert(name, True) for name in given})
+            is_key_column = name == "key" and given.name != "key"
+            column = _as_keys(column) if is_key_column else column
+            given = pa.field(given.name, column.type)
+        return _combine_chunks(cast_column(column, given, kind, self._topic, allow_pickle))
+
+    def _with_current_names(self, table: pa.Table) -> pa.Table:
+        """Translates the former names of columns and of nested fields."""
+        known = self._last_current_schema
+        if self._former_names is None or (known is not None and known.equals(table.schema)):
+            return table
+        with explaining_conflicts(self._topic):
+            fields, columns = self._former_names.translate_columns(
+                list(table.schema), table.columns, self._translated_names
+            )
+        translated = pa.Table.from_arrays(columns, schema=pa.schema(fields))
+        if translated.schema.equals(table.schema):
+            self._last_current_schema = table.schema
+        return translated
 
     def _check_has_key_column(self, columns: Mapping[str, Any]) -> None:
         """Rejects a table without keys for a topic with a key column. Ray Data and Arrow can drop a pandas index."""
@@ -198,38 +258,15 @@ class TableConverter:
         if not self.schema.key_column:
             columns[names.key] = inherited["key"]
         for name, column in columns.items():
-            if name not in table.schema.names:
+            if not table.schema.get_all_field_indices(name):
                 table = table.append_column(name, column)
         return table
-
-    def _with_system_columns(
-        self, arrays: list[pa.Array], timestamps: pa.Array, system: dict[str, pa.Array]
-    ) -> pa.RecordBatch:
-        schema = self.schema
-        names = self.schema.names
-        keys = system.get(names.key)
-        tombstones = system.get(names.tombstone)
-        if keys is not None and schema.key_column:  # A key that equals the key column is not stored again.
-            own = key_bytes(arrays[list(schema.declared).index(schema.key_column)])
-            keys = pc.if_else(pc.fill_null(pc.equal(keys, own), False), pa.scalar(None, pa.binary()), keys)
-        batch = schema.build_batch(
-            arrays,
-            timestamps,
-            keys=keys,
-            headers=system.get(names.headers),
-            tombstones=None if tombstones is None else tombstones.fill_null(False),
-            rescued=(system[names.rescued_value], system[names.rescued_error])
-            if names.rescued_error in system
-            else None,
-        )
-        schema.check_rows(batch)
-        return batch
 
     def _from_columns(self, data: Any, key_column: str | None) -> pa.Table:
         if isinstance(data, (pa.Table, pa.RecordBatch)):
             self._check_range_index(data.schema)
             return data if isinstance(data, pa.Table) else pa.Table.from_batches([data])
-        if comes_from(data, "pandas") and hasattr(data, "columns"):
+        if hasattr(data, "columns") and comes_from(data, "pandas"):
             return self._from_pandas(data, key_column)
         if isinstance(data, Mapping) and data:
             for name, column in data.items():
@@ -260,7 +297,8 @@ class TableConverter:
 
         Arrow stores only the bounds of such an index. They cannot be used, because the table may have been sliced.
         """
-        for index in (schema.pandas_metadata or {}).get("index_columns", ()):
+        description = (schema.metadata or {}).get(b"pandas")
+        for index in () if description is None else _index_columns(description):
             if isinstance(index, dict):
                 name = index_column_name(index.get("name"), 0, schema.names)
                 if self._current_name(name) in self._fields and name not in schema.names:
@@ -370,19 +408,30 @@ class TableConverter:
                 )
 
     def _plan(self, schema: pa.Schema, key_column: str | None) -> _Plan:
-        plan = _Plan((schema, key_column), {}, set())
+        """Decides what to do with each column, and rejects a table with the wrong columns."""
         self._translated_names.update(name for name in schema.names if name in self.schema.names)
-        for position, (name, kind) in enumerate(zip(schema.names, schema.types, strict=True)):
+        positions: dict[str, int] = {}
+        types = schema.types
+        for position, (name, kind) in enumerate(zip(schema.names, types, strict=True)):
             is_label = self._is_position(name, kind) or name.startswith(_UNNAMED_INDEX_PREFIX)
             if is_label and name not in self._fields and name != key_column:
                 self._report_ignored_column(name, schema.names)
                 continue
-            if name in plan.positions:
+            if name in positions:
                 raise _wrong_columns(f"The table has two columns named {name!r}. Rename one of them.")
-            plan.positions[name] = position
-            if name in self._types and is_stored_unchanged(kind, self._types[name]):
-                plan.unchanged.add(name)
-        return plan
+            positions[name] = position
+        if not self.schema.typed and key_column is not None and key_column != "key":
+            _move_key_column(positions, key_column)
+        self._check_names(positions)
+        declared = self.schema.declared
+        unchanged = {name for name, at in positions.items() if is_stored_unchanged(types[at], self._types[name])}
+        kept = {name: positions[name] for name in declared if name in unchanged}
+        required = [position for name, position in kept.items() if not declared[name].field.nullable]
+        others = {position: name for position, name in enumerate(declared) if name not in kept}
+        system = positions.keys() - {*declared, self._timestamp_column}
+        rescued = {self.schema.names.rescued_value, self.schema.names.rescued_error}
+        system |= rescued if system & rescued else set()
+        return _Plan((schema, key_column), positions, unchanged, list(kept.values()), required, others, system)
 
     def _check_names(self, columns: Mapping[str, Any]) -> None:
         """Rejects a column that the topic does not have, and a table without values for an untyped topic."""
@@ -422,24 +471,9 @@ class TableConverter:
                 self._topic,
             )
 
-    def _move_key_column(self, columns: dict[str, pa.ChunkedArray], key_column: str) -> None:
-        if key_column not in columns:
-            raise SchemaMismatch(f"key_column={key_column!r} is not a column of the table ({', '.join(columns)}).")
-        if "key" in columns:
-            raise SchemaMismatch(
-                f"The table has a column named 'key', and key_column={key_column!r} is also given. Use only one of "
-                "them."
-            )
-        column = columns[key_column] if key_column == "value" else columns.pop(key_column)
-        if pa.types.is_dictionary(column.type):
-            column = decode_dictionary(column)
-        if pa.types.is_integer(column.type):
-            column = pa.chunked_array([_to_big_endian(chunk) for chunk in column.chunks], pa.binary())
-        columns["key"] = cast_column(column, pa.field(key_column, column.type), self._types["key"], self._topic)
-
     def _timestamps(self, column: pa.ChunkedArray | None, rows: int, now_ms: int) -> pa.Array:
         if column is None:
-            return timestamp_array(np.full(rows, now_ms, np.int64))
+            return (_cached_timestamps if rows <= _MAX_CACHED_ROWS else _equal_timestamps)(rows, now_ms)
         try:
             if pa.types.is_integer(column.type):
                 column = column.cast(pa.int64()).cast(TIMESTAMP_TYPE)
@@ -462,6 +496,74 @@ class TableConverter:
             for bound in pc.min_max(column.cast(pa.int64())).values():
                 check_timestamp(bound.as_py())
         return _combine_chunks(column)
+
+
+def _kept_columns(plan: _Plan, table: pa.Table) -> pa.RecordBatch | None:
+    """Returns the plan's kept columns as one batch, or None if each column of the table needs its own step."""
+    if len(plan.kept) <= len(plan.others):
+        return None  # Adding a column to a batch takes time in proportion to the columns that it already has.
+    if plan.required and table.select(plan.required).drop_null().num_rows != table.num_rows:
+        return None
+    selected = table if plan.kept == [*range(table.num_columns)] else table.select(plan.kept)
+    batches = selected.to_batches()
+    if len(batches) > 1:
+        batches = selected.combine_chunks().to_batches()
+    return batches[0] if len(batches) == 1 else None
+
+
+def _assemble(
+    kept: pa.RecordBatch | None, added: dict[int, pa.Array], schema: LogSchema, attributes: int, has_timestamps: bool
+) -> ConvertedTable:
+    """Builds a stored batch. `added` has the columns that `kept` lacks, by their positions in ascending order."""
+    stored = schema.stored(attributes)
+    if kept is None:
+        batch = pa.RecordBatch.from_arrays(list(added.values()), schema=stored)
+    else:
+        batch = kept
+        for position, array in added.items():
+            batch = batch.add_column(position, "", array)
+    # The size of the buffers is known at once, but those of a slice belong to a larger table.
+    size = batch.get_total_buffer_size()
+    size = size if size <= 2 * _MIN_SHARED_COLUMN_BYTES else pa.ipc.get_record_batch_size(batch)
+    is_small = size <= len(stored) * _MIN_SHARED_COLUMN_BYTES
+    if is_small:  # Two calls of Arrow give the batch its own memory and its schema, however many columns it has.
+        message = batch.serialize()
+        batch, size = pa.ipc.read_record_batch(message, stored), message.size
+    elif kept is not None:
+        batch = pa.RecordBatch.from_arrays(batch.columns, schema=stored)
+    return ConvertedTable(batch, BatchLayout(schema.version, attributes), size, not is_small, has_timestamps)
+
+
+def _move_key_column(positions: dict[str, int], key_column: str) -> None:
+    if key_column not in positions:
+        raise SchemaMismatch(f"key_column={key_column!r} is not a column of the table ({', '.join(positions)}).")
+    if "key" in positions:
+        raise SchemaMismatch(
+            f"The table has a column named 'key', and key_column={key_column!r} is also given. Use only one of them."
+        )
+    positions["key"] = positions[key_column] if key_column == "value" else positions.pop(key_column)
+
+
+def _as_keys(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Prepares the `key_column` of a table for its cast to bytes."""
+    if pa.types.is_dictionary(column.type):
+        column = decode_dictionary(column)
+    if pa.types.is_integer(column.type):
+        column = pa.chunked_array([_to_big_endian(chunk) for chunk in column.chunks], pa.binary())
+    return column
+
+
+@lru_cache(maxsize=16)
+def _index_columns(pandas_metadata: bytes) -> list[Any]:
+    return list((json.loads(pandas_metadata) or {}).get("index_columns", ()))
+
+
+def _equal_timestamps(rows: int, now_ms: int) -> pa.Array:
+    return pa.Array.from_buffers(TIMESTAMP_TYPE, rows, [None, pa.py_buffer(struct.pack("q", now_ms) * rows)])
+
+
+# Several small tables arrive within one millisecond.
+_cached_timestamps = lru_cache(maxsize=1)(_equal_timestamps)
 
 
 @lru_cache(maxsize=16)
@@ -517,7 +619,7 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
     if array.dtype.kind in "SUT":  # Arrow would end each string at its first zero byte.
         values = pa.array(flat.tolist(), pa.binary() if array.dtype.kind == "S" else pa.string())
     else:
-        native = flat.astype(flat.dtype.newbyteorder("="), copy=False)
+        native = flat if flat.dtype.isnative else flat.astype(flat.dtype.newbyteorder("="))
         if array.ndim == 1 and array.dtype.kind == "f" and _nan_is_null(column) and np.isnan(native).any():
             native = np.ma.masked_where(np.isnan(native), native)
         values = pa.array(native)

@@ -56,10 +56,11 @@ import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.commands import advised
+from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES
 from rayqueue.client.conversion.name_changes import convert_by_name, first_row_without_retyped_values, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
 from rayqueue.client.conversion.serialization import check_row_sizes, make_serializer, split_by_size
-from rayqueue.client.conversion.table_converter import TableConverter
+from rayqueue.client.conversion.table_converter import ConvertedTable, TableConverter
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.scheduler import Future
 from rayqueue.client.producer.expiry import age_limit_ms
@@ -122,8 +123,8 @@ DICT_SIZE_FACTOR = 32
 MIN_RESERVATION_BYTES = 16 * 1024
 # Tables are copied together up to this total size. The plain codec joins them first, and must stay in the CPU's cache.
 MAX_JOINED_TABLE_BYTES = 32 << 20 if CODEC_NAME == "compiled" else 8 << 20
-# Below this average size of a column, copying a whole table costs less than choosing the columns to copy.
-MIN_SHARED_COLUMN_BYTES = 32 * 1024
+# The copier takes a step for each column of a table. Below this average size, Arrow first joins the tables in one call.
+MIN_COPIED_TABLE_BYTES = 64 * 1024
 # The objects around the values of a small batch take more memory than the values. These sizes count in `buffer.memory`.
 TOPIC_BATCH_OVERHEAD = 768
 SLICE_OVERHEAD = 384
@@ -311,18 +312,48 @@ class ProducerTopic:
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
 
-    def convert_table(
+    def encode_list(self, rows: Sequence[Any], key_column: Any) -> RecordBuffer | None:
+        """Returns a sealed buffer with the rows of a list, or None if the list needs `convert_data`.
+
+        The result has passed all checks. This method does not need the lock.
+        """
+        validator = self.row_validator
+        schema = validator.schema
+        if self.typed:
+            key_name = schema.names.key
+            is_usual = validator.writer is not None and key_column in (None, schema.key_column or None)
+        else:
+            key_name = "key" if key_column is None else key_column
+            is_usual = type(key_name) is str and key_name not in ("value", "headers", "timestamp")
+        if not (rows and is_usual and self.accepts_arguments):
+            return None
+        records = RecordBuffer(MAX_PART_BYTES, self.typed)
+        self.limit_timestamps(records)
+        requires_key = self.requires_key or (key_column is not None and not self.typed)
+        if not validator.append_list(records, rows, key_name, self.max_record_size, requires_key):
+            return None
+        records.seal()
+        return records
+
+    def convert_data(
         self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None, allow_pickle: bool = False
-    ) -> pa.RecordBatch:
+    ) -> ConvertedTable:
         """Converts and validates the data of `Producer.produce_batch`. This method does not need the lock."""
         if self.typed and key_column is not None and not self._is_key_column(key_column):
             raise SchemaMismatch(
                 f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
                 f"{key_column!r}. Omit key_column."
             )
-        table = self._converter.convert(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
-        self.check_sizes(table)
+        table = self._converter.convert_table(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
+        if table.message_size > self.max_record_size:
+            self.check_sizes(table.rows)
         return table
+
+    def convert_table(
+        self, data: Any, key_column: str | None = None, inherited: pa.Table | None = None, allow_pickle: bool = False
+    ) -> pa.RecordBatch:
+        """Returns only the rows of `convert_data`."""
+        return self.convert_data(data, key_column, inherited, allow_pickle).rows
 
     def convert_parsed(self, table: pa.Table, schema: LogSchema) -> pa.RecordBatch:
         """Works like `convert_table` for rows that the caller has parsed with a version, which the result keeps.
@@ -343,6 +374,13 @@ class ProducerTopic:
         if not self.checks_records:
             return MIN_TIMESTAMP_MS, MAX_TIMESTAMP_MS
         return accepted_timestamps(self.record_settings, wall_ms())
+
+    def limit_timestamps(self, records: RecordBuffer) -> None:
+        """Makes a buffer accept only timestamps that stay valid until it is sent. The others need `check_record`."""
+        earliest, latest = self.accepted_timestamps()
+        earliest_at_send = earliest + math.ceil(self.config.linger_ms) + MAX_EXTRA_LINGER_MS
+        records.timestamps_start = max(USUAL_TIMESTAMPS.start, earliest_at_send)
+        records.timestamps_stop = latest + 1
 
     def check_record(self, lacks_key: bool, timestamp: int | None) -> None:
         """Raises the `InvalidRecord` with which the leader would reject a record of `produce`."""
@@ -436,7 +474,15 @@ class ProducerTopic:
         if name == schema.key_column and schema.attributes_of(table) & HAS_KEYS:
             return schema.record_keys(table)
         index = -1 if name is None else table.schema.get_field_index(name)
-        return table.column(index) if index >= 0 and table.column(index).null_count < table.num_rows else None
+        keys = None if index < 0 else table.column(index)
+        return keys if keys is not None and keys.null_count < len(keys) else None
+
+    def buffered_keys(self, records: RecordBuffer, version: int) -> list[bytes | None]:
+        """Returns the bytes whose hashes determine the partitions of records that the codec can write."""
+        if self.partition_field_id is None:
+            return records.keys()
+        ids = [column.id for column in self.schemas.version(version).root.children]
+        return records.keys(ids.index(self.partition_field_id))
 
     def size_of(self, table: pa.RecordBatch) -> int:
         """Returns the approximate size of a table's values in bytes. It is several times as fast as `nbytes`."""
@@ -455,6 +501,15 @@ class ProducerTopic:
     def copier(self, layout: BatchLayout) -> TableCopier:
         """Returns the copier for the tables with a layout."""
         return self.schemas.version(layout.schema_version).conversion(_create_copier, layout.attributes)
+
+    @property
+    def max_small_size(self) -> int:
+        """The size up to which records stay in their buffers until they are sent, in bytes."""
+        return min(self.max_slice_size, SMALL_BATCH_BYTES)
+
+    def stays_in_buffer(self, records: RecordBuffer, size: int) -> bool:
+        """Returns whether a sealed buffer needs no table. The codec encodes a few records much faster than Arrow."""
+        return size <= self.max_small_size and records.count <= SMALL_BATCH_RECORDS and self.codec_can_write(records)
 
     def codec_can_write(self, records: RecordBuffer) -> bool:
         """Returns whether `write_buffers` writes a sealed buffer in the current version of the schema."""
@@ -668,6 +723,20 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
             return [(0, range(self.count))]
         return topic.partitioner.assign(self.count, topic.keys_of(table), partitions)
 
+    def _buffer_slices(
+        self, records: RecordBuffer, assigned: list[tuple[int, Rows]], layout: BatchLayout
+    ) -> list[BatchSlice]:
+        """Returns one slice for each partition, whose records stay in a buffer."""
+        owner: weakref.ref[TopicBatch] = weakref.ref(self)
+        limit = self.topic.max_small_size
+        slices = []
+        for partition, rows in assigned:
+            # A copy lets the other records free their memory while this partition is stalled.
+            selected = records if len(rows) == self.count else records.select(rows)
+            size = self.size if selected is records else selected.size()
+            slices.append(BatchSlice(owner, partition, rows, size, limit, layout, selected, overhead=BUFFER_OVERHEAD))
+        return slices
+
     def _copy_slices(
         self, table: pa.RecordBatch, assigned: list[tuple[int, Rows]], limit: int, layout: BatchLayout
     ) -> list[BatchSlice]:
@@ -681,7 +750,8 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
         slices = []
         for partition, rows in assigned:
             start = 0
-            for part in split_by_size(copies[partition], limit):
+            copy = copies[partition]
+            for part in [copy] if copy is table and self.size <= limit else split_by_size(copy, limit):
                 end = start + part.num_rows
                 size = self.size if end - start == self.count else max(self._share(end - start), topic.size_of(part))
                 piece = BatchSlice(weakref.ref(self), partition, rows[start:end], size, max_joined_size, layout)
@@ -779,16 +849,10 @@ class CollectedBatch(TopicBatch):
     key_column: str | None = None
 
     def copy_rules(self) -> None:
-        """Copies the topic's rules to the open batch, where `produce` can apply them without a call or a clock.
-
-        The buffer then accepts only timestamps that stay valid until the batch is sent. The others need `check_record`.
-        """
+        """Copies the topic's rules to the open batch, where `produce` can apply them without a call or a clock."""
         topic = self.topic
-        earliest, latest = topic.accepted_timestamps()
         if (records := self.records) is not None:
-            earliest_at_send = earliest + math.ceil(topic.config.linger_ms) + MAX_EXTRA_LINGER_MS
-            records.timestamps_start = max(USUAL_TIMESTAMPS.start, earliest_at_send)
-            records.timestamps_stop = latest + 1
+            topic.limit_timestamps(records)
         self.requires_key = topic.requires_key
         self.key_column = topic.schema.key_column or None
 
@@ -796,26 +860,13 @@ class CollectedBatch(TopicBatch):
         topic = self.topic
         records = self.source
         self.partitions = chosen = records.partitions()
-        # The codec encodes a few records much faster than Arrow does.
-        small_size = min(topic.max_slice_size, SMALL_BATCH_BYTES)
-        is_small = self.size <= small_size and self.count <= SMALL_BATCH_RECORDS
-        if not is_small or (topic.typed and not topic.codec_can_write(records)):
+        if not topic.stays_in_buffer(records, self.size):
             return self._slice_table(topic.build_table(records))
         assigned: list[tuple[int, Rows]] = [(0, range(self.count))]
         if topic.partition_count > 1 or chosen is not None:
             keys = records.keys(topic.partition_position)
             assigned = topic.partitioner.assign_few(keys, chosen or [None] * self.count)
-        owner: weakref.ref[TopicBatch] = weakref.ref(self)
-        layout = topic.buffer_layout
-        slices = []
-        for partition, rows in assigned:
-            # A copy lets the other records free their memory while this partition is stalled.
-            selected = records if len(rows) == self.count else records.select(rows)
-            size = self.size if selected is records else selected.size()
-            slices.append(
-                BatchSlice(owner, partition, rows, size, small_size, layout, selected, overhead=BUFFER_OVERHEAD)
-            )
-        return slices
+        return self._buffer_slices(records, assigned, topic.buffer_layout)
 
     def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
         partitions = None
@@ -826,37 +877,59 @@ class CollectedBatch(TopicBatch):
 
 
 class TableBatch(TopicBatch):
-    """The rows of a table, or of a part of it. `source` is a result of `ProducerTopic.convert_table`.
+    """The rows of one call of `produce_batch`, or a part of them.
+
+    `source` is a record batch in its stored form. For a short list, it is a result of `ProducerTopic.encode_list`.
 
     Attributes:
+        layout: The layout of `source`, or None if it is not known yet.
         destination: The partition of all rows, the partition of each row, or None to use the keys.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
     """
 
+    layout: BatchLayout | None = None
     destination: int | Int64Array | None = None
     any_partition: bool = False
     shares_memory: bool = False
 
+    def keys(self) -> Any:
+        """Returns the keys whose hashes determine the partitions, as an array or a list, or None if no row has one."""
+        topic, layout = self.topic, self.layout
+        assert layout is not None
+        if not isinstance(self.source, RecordBuffer):
+            has_key_column = not topic.typed or topic.partition_column is not None or layout.attributes & HAS_KEYS
+            return topic.keys_of(self.source) if has_key_column else None
+        keys = topic.buffered_keys(self.source, layout.schema_version)
+        return keys if keys.count(None) < self.count else None
+
     def _slice_source(self) -> list[BatchSlice]:
+        source = self.source
+        if isinstance(source, RecordBuffer):
+            assert self.layout is not None
+            assigned = self._whole() or self.topic.partitioner.assign_few(self.keys(), [None] * self.count)
+            return self._buffer_slices(source, assigned, self.layout)
         # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
         if self.shares_memory:
-            self.source = _snapshot(self.source, self.size)
+            self.source = _snapshot(source, self.size)
             self.shares_memory = False
-        return self._slice_table(self.source)
+        return self._slice_table(self.source, self.layout)
 
-    def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
+    def _whole(self) -> list[tuple[int, Rows]]:
+        """Returns the assignment if all rows have one destination, and otherwise an empty list."""
+        destination = self.destination
+        if not isinstance(destination, int):
+            return []
+        return [(destination % self.topic.partition_count if self.any_partition else destination, range(self.count))]
+
+    def _slice_table(self, table: pa.RecordBatch, layout: BatchLayout | None = None) -> list[BatchSlice]:
         topic = self.topic
         count = self.count
-        destination = self.destination
         limit = topic.max_request_size
-        layout = topic.layout_of(table)
+        layout = self.layout = layout or topic.layout_of(table)
         self.source = table
         self.uncopied = ()
-        if isinstance(destination, int):
-            partition = destination % topic.partition_count if self.any_partition else destination
-            return self._copy_slices(table, [(partition, range(count))], limit, layout)
-        assigned = self._assign(table, destination)
+        assigned = self._whole() or self._assign(table, self.destination)  # type: ignore[arg-type]
         if self.size > limit or len(assigned) == 1:
             return self._copy_slices(table, assigned, limit, layout)
         # Small slices get their rows later, together with those of other tables. Until then they share this one.
@@ -885,9 +958,8 @@ def _create_copier(schema: LogSchema, attributes: int) -> TableCopier:
 
 def _snapshot(table: pa.RecordBatch, size: int) -> pa.RecordBatch:
     """Returns a table of `size` bytes that outlasts changes to the caller's arrays, and keeps no larger table alive."""
-    has_small_columns = size < table.num_columns * MIN_SHARED_COLUMN_BYTES
     # The buffers of a slice exceed its size. The margin is for bitmaps without nulls, which `size` omits.
-    if has_small_columns or table.get_total_buffer_size() > size + size // 8:
+    if table.get_total_buffer_size() > size + size // 8:
         return pa.concat_batches([table])
     columns = [column if _can_be_shared(column) else pa.concat_arrays([column]) for column in table.columns]
     return pa.RecordBatch.from_arrays(columns, schema=table.schema)
@@ -962,6 +1034,8 @@ def _encode_tables(
     topic: ProducerTopic, slices: list[BatchSlice], tables: list[pa.RecordBatch], layout: BatchLayout
 ) -> ProducerBatch:
     """Joins tables, and encodes them as one batch with the topic's compression."""
+    if len(tables) > 1 and sum(map(_size_of, slices)) < len(tables) * MIN_COPIED_TABLE_BYTES:
+        tables = [pa.concat_batches(tables)]
     table = tables[0]
     uncompressed = None
     if len(tables) > 1:

@@ -33,6 +33,7 @@ from rayqueue.client.conversion.serialization import (
     timestamp_ms,
     to_bytes,
 )
+from rayqueue.client.conversion.table_converter import ConvertedTable
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
@@ -64,7 +65,8 @@ from rayqueue.errors import (
     SerializationError,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER
+from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER, BatchLayout
+from rayqueue.format.codec import RecordBuffer
 from rayqueue.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD
 
 log = logging.getLogger("rayqueue.producer")
@@ -399,6 +401,8 @@ class ProducerCore:
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
         """
+        if isinstance(data, (list, tuple)) and (records := topic.encode_list(data, key_column)) is not None:
+            return self._route(self._batch_of_list(topic, records), partition, default_partition)
         rules = topic.rules
         try:
             tables = _convert_parts(topic, data, key_column)
@@ -406,13 +410,24 @@ class ProducerCore:
             self._check_for_newer_metadata(topic, rules, data, error)
             raise
         batches: list[TableBatch] = []
-        for table in tables:
-            if default_partition is None:
+        for rows, layout, message_size, shares_memory, _ in tables:
+            if batches and default_partition is None:
                 default_partition = partition_without_keys(batches)
-            batches += self.route_table(topic, table, partition, default_partition)
-        for batch in batches:
-            batch.shares_memory = True
+            size = max(1, message_size - topic.metadata_size)
+            whole = TableBatch(topic, self.context, rows, size, len(rows), layout=layout, shares_memory=shares_memory)
+            batches += self._route(whole, partition, default_partition)
         return batches
+
+    def _batch_of_list(self, topic: ProducerTopic, records: RecordBuffer) -> TableBatch:
+        size = records.size()
+        if topic.stays_in_buffer(records, size) and size <= self._config.buffer_memory:
+            # The topic's version can change at any time.
+            layout = BatchLayout(records.rows()[0].schema.version) if topic.typed else topic.buffer_layout
+            return TableBatch(topic, self.context, records, size, records.count, layout=layout)
+        return self._batch_of_table(topic, topic.build_table(records))
+
+    def _batch_of_table(self, topic: ProducerTopic, table: pa.RecordBatch) -> TableBatch:
+        return TableBatch(topic, self.context, table, topic.size_of(table), len(table), layout=topic.layout_of(table))
 
     def convert_table(
         self, topic: ProducerTopic, data: Any, key_column: str | None, inherited: pa.Table | None = None
@@ -425,50 +440,49 @@ class ProducerCore:
             self._check_for_newer_metadata(topic, rules, data, error)
             raise
 
-    def route_table(
-        self, topic: ProducerTopic, table: pa.RecordBatch, partition: int | None, default_partition: int | None = None
-    ) -> list[TableBatch]:
-        """Returns the topic batches of a table. If no row has a key, a `default_partition` replaces the partitioner."""
-        if partition is not None or not table.num_rows:
-            return self.split_table(topic, table, partition)
-        if topic.typed and topic.layout_of(table).attributes & HAS_TOMBSTONES:
-            topic.check_tombstone_is_routable()
-        keys = topic.keys_of(table)
-        if topic.partition_function is None:
-            by_key = keys is not None and topic.partitioner.uses_keys
-            if not by_key and default_partition is not None:
-                return self.split_table(topic, table, default_partition)
-            batches = self.split_table(topic, table, None if by_key else topic.partitioner.next_partition())
-            for batch in batches:
-                batch.any_partition = not by_key
-            return batches
-        if keys is None:
-            return self.split_table(topic, table, _call_partitioner(topic, None))
-        partitions = np.array([_call_partitioner(topic, key) for key in keys.to_pylist()], np.int64)
-        return self.split_table(topic, table, partitions)
+    def route_table(self, topic: ProducerTopic, table: pa.RecordBatch, partition: int | None) -> list[TableBatch]:
+        """Returns the topic batches of a result of `convert_table`. Without a partition, the partitioner chooses."""
+        return self._route(self._batch_of_table(topic, table), partition, None)
 
     def split_table(
         self, topic: ProducerTopic, table: pa.RecordBatch, destination: int | Int64Array | None
     ) -> list[TableBatch]:
-        """Returns one topic batch if the table fits into `buffer.memory`, and several otherwise.
+        """Works like `route_table` for a caller that has chosen the `TableBatch.destination`."""
+        return self._split(self._batch_of_table(topic, table), destination)
 
-        Args:
-            topic: The topic.
-            table: A result of `ProducerTopic.convert_table`.
-            destination: The partition of all rows, the partition of each row, or None to use the keys.
-        """
+    def _route(self, whole: TableBatch, partition: int | None, default_partition: int | None) -> list[TableBatch]:
+        """Chooses the destination of some rows. If no row has a key, a `default_partition` replaces the partitioner."""
+        topic = whole.topic
+        if partition is not None or not whole.count:
+            return self._split(whole, partition)
+        if whole.layout is not None and whole.layout.attributes & HAS_TOMBSTONES:
+            topic.check_tombstone_is_routable()
+        keys = whole.keys()
+        if topic.partition_function is not None:
+            if keys is None:
+                return self._split(whole, _call_partitioner(topic, None))
+            return self._split(whole, np.array([_call_partitioner(topic, key) for key in keys.to_pylist()], np.int64))
+        if keys is not None and topic.partitioner.uses_keys:
+            return self._split(whole, None)
+        whole.any_partition = default_partition is None
+        return self._split(whole, topic.partitioner.next_partition() if whole.any_partition else default_partition)
+
+    def _split(self, whole: TableBatch, destination: int | Int64Array | None) -> list[TableBatch]:
+        """Returns the batch with its destination if it fits into `buffer.memory`, and otherwise its parts."""
         memory = self._config.buffer_memory
-        size = topic.size_of(table)
-        if size <= memory:
-            whole = TableBatch(topic, self.context, table, size, table.num_rows, destination=destination)
-            return [whole] if table.num_rows else []
+        whole.destination = destination
+        if whole.size <= memory:
+            return [whole] if whole.count else []
         batches = []
         start = 0
-        for piece in split_by_size(table, memory // 4):
-            end = start + piece.num_rows
-            partitions = destination[start:end] if isinstance(destination, np.ndarray) else destination
-            size = min(topic.size_of(piece), memory)
-            batches.append(TableBatch(topic, self.context, piece, size, piece.num_rows, destination=partitions))
+        for rows in split_by_size(whole.source, memory // 4):
+            end = start + rows.num_rows
+            size = min(whole.topic.size_of(rows), memory)
+            part = TableBatch(whole.topic, self.context, rows, size, rows.num_rows, layout=whole.layout)
+            part.destination = destination[start:end] if isinstance(destination, np.ndarray) else destination
+            # A part that referred to the whole table would keep all of its memory.
+            part.any_partition, part.shares_memory = whole.any_partition, True
+            batches.append(part)
             start = end
         return batches
 
@@ -623,18 +637,19 @@ class ProducerCore:
         task.add_done_callback(self._abort)
 
 
-def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> list[pa.RecordBatch]:
+def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> list[ConvertedTable]:
     """Converts all parts of the data, so that an invalid row is rejected before any row is sent."""
-    tables: list[pa.RecordBatch] = []
+    tables: list[ConvertedTable] = []
     try:
         for part in divide(lists_as_arrays(data)):
-            table = topic.convert_table(part, key_column)
-            if topic.checks_records:
-                topic.check_rows(table)
+            table = topic.convert_data(part, key_column)
+            # The rules accept the current time, and otherwise concern only keys and optional columns.
+            if topic.checks_records and (table.has_timestamps or table.layout.attributes or topic.requires_key):
+                topic.check_rows(table.rows)
             tables.append(table)
     except _REJECTIONS as error:
         if tables:
-            first_row = sum(table.num_rows for table in tables)
+            first_row = sum(table.rows.num_rows for table in tables)
             error.args = (f"{error} (The error is in the part of the data that starts at row {first_row}.)",)
         raise
     except pa.ArrowException as error:

@@ -94,21 +94,22 @@ class SendPolicy:
     | Linger      | the open batch                   | `linger.ms` has passed       |                         | F M   |
     | Linger      | tables                           | `linger.ms` has passed       |                         | F M R |
     | Busy sender | the open batch, after its linger | `is_busy` is false           | 25 ms                   | F M   |
-    | Tight loop  | the open batch after a send      | 3 times that send's duration | 25 ms                   | F M R |
+    | Tight loop  | the open batch or tables         | 3 times a send's duration    | 25 ms                   | F M R |
     | Round       | all batches after a round        | the round is acknowledged    | 1 ms for each partition | N     |
     | Backlog     | those, with a half-full buffer   | the round is acknowledged    | 1 s                     | N R   |
     | Burst       | rapid tables after a round       | the tables pause             | 250 ms                  | N R   |
 
     The last column has the events that end a wait early:
 
-    * F: A batch is full.
+    * F: A batch is full. Tables in a tight loop wait until they fill a request.
     * M: A caller waits for memory.
     * R: A caller waits for the result of one of the topic's pending batches.
     * N: The pending batches fill the next round.
 
     The *open batch* is the one to which `produce` appends. It follows a send in a *tight loop* if the pause before it
-    was shorter than that send. A *round* is a send of at least 64 KiB to at least eight partitions. The batches of a
-    topic keep their order, so a batch that waits also holds the later ones.
+    was shorter than that send. For a table, the pause includes its conversion and may be three times as long. Each
+    further table lets the tables wait as long again as they already have. A *round* is a send of at least 64 KiB to at
+    least eight partitions. The batches of a topic keep their order, so a batch that waits also holds the later ones.
 
     A round is Nagle's algorithm (RFC 896) with a time limit, so that a slow partition does not stop the others.
 
@@ -135,6 +136,7 @@ class SendPolicy:
         self._send_durations = (0.0, 0.0)  # They are those of the last two sends.
         # These describe the pending batches of each topic.
         self._lingering_bytes: dict[ProducerTopic, Counter[int]] = {}  # The size of the tables in each partition.
+        self._full_at_bytes: dict[ProducerTopic, int] = {}  # The `accepted_bytes` at which the tables fill a request.
         self._tight_loop_ends: dict[ProducerTopic, float] = {}
         self._urgent: set[ProducerTopic] = set()  # Further records are not worth waiting for.
         self._flushed: set[ProducerTopic] = set()
@@ -150,7 +152,9 @@ class SendPolicy:
             return NO_WAIT
         first = topic.pending[0]
         until = self._topic_deadline(first)
-        return max(until, self._open_batch_deadline(first, now)) if first is topic.open_batch else until
+        if first is topic.open_batch:
+            return max(until, self._open_batch_deadline(first, now))
+        return max(until, self._tables_deadline(first))
 
     def release_due(self, topic: ProducerTopic, now: float) -> list[TopicBatch]:
         """Ends the wait of the leading pending batches that no rule holds, and returns them for `enqueue`."""
@@ -159,7 +163,8 @@ class SendPolicy:
         due = list(topic.pending)
         if len(due) > 1 and due[-1] is topic.open_batch and now < self._open_batch_deadline(due[-1], now):
             due.pop()
-        if topic in self._tight_loop_ends and sum(batch.undelivered for batch in due) == 1:
+        is_one_call = len(due) == 1 and (type(due[0]) is TableBatch or due[0].undelivered == 1)
+        if topic in self._tight_loop_ends and is_one_call:
             self._futile_waits[topic] = now
         self._end_wait(topic)
         return due
@@ -178,6 +183,12 @@ class SendPolicy:
         if self._accumulator.memory_waiters:
             return NO_WAIT  # A caller that waits for memory cannot fill the batch.
         return max(self.open_batch_linger_end(batch), self.busy_sender_end(batch, now), self.tight_loop_end(batch))
+
+    def _tables_deadline(self, first: TopicBatch) -> float:
+        """Lets the tables of a tight loop share a request, as the records of the open batch do."""
+        topic = first.topic
+        has_room = topic.accepted_bytes < self._full_at_bytes.get(topic, 0) and not self._accumulator.memory_waiters
+        return self.tight_loop_end(first) if has_room and topic not in self._flushed else NO_WAIT
 
     def _topic_deadline(self, first: TopicBatch) -> float:
         """Applies the rules for all pending batches of a topic, the oldest of which is `first`."""
@@ -210,7 +221,7 @@ class SendPolicy:
         return linger_end + MAX_GATHER_S if now >= linger_end and self.is_busy(now) else NO_WAIT
 
     def tight_loop_end(self, batch: TopicBatch) -> float:
-        """Holds an open batch that has followed a send immediately."""
+        """Holds an open batch or a table that has followed a send immediately."""
         return NO_WAIT if batch.topic in self._urgent else self._tight_loop_ends.get(batch.topic, NO_WAIT)
 
     def round_end(self, last_round: Round) -> float:
@@ -238,20 +249,32 @@ class SendPolicy:
         topic = batch.topic
         if type(batch) is TableBatch:
             self._on_table(batch)
-            return
-        if len(topic.pending) > 1:
+            if len(topic.pending) > 1:
+                self._extend_tight_loop(topic.pending[0], batch.created)
+                return
+        elif len(topic.pending) > 1:
             is_full = batch is not topic.open_batch
             follows_full_batch = type(topic.pending[-2]) is CollectedBatch  # `produce` would have appended to it.
             if is_full or follows_full_batch:
                 self._urgent.add(topic)  # A full batch must not wait behind a table that lingers.
         # The shorter of two durations ignores a send during which the process was paused.
         send_s = min(self._send_durations)
-        is_tight_loop = batch.created - self._send_ended_at < send_s
+        longest_pause_s = TIGHT_LOOP_FACTOR * send_s if type(batch) is TableBatch else send_s
+        is_tight_loop = batch.created - self._send_ended_at < longest_pause_s
         if is_tight_loop and batch.created - self._futile_waits.get(topic, -math.inf) > TIGHT_LOOP_RETRY_S:
             self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * send_s, MAX_GATHER_S)
 
+    def _extend_tight_loop(self, first: TopicBatch, now: float) -> None:
+        """Keeps waiting while tables keep arriving. A table takes too long for many to arrive during a few sends."""
+        if (end := self._tight_loop_ends.get(first.topic)) is not None and type(first) is TableBatch:
+            self._tight_loop_ends[first.topic] = max(end, min(2 * now - first.created, first.created + MAX_GATHER_S))
+
     def _on_table(self, batch: TopicBatch) -> None:
         topic = batch.topic
+        if topic not in self._full_at_bytes:
+            request_bytes = min(topic.max_joined_size(topic.max_request_size), self._config.buffer_memory // 4)
+            # The tables are sent as soon as another one of this size would not fit.
+            self._full_at_bytes[topic] = topic.accepted_bytes + request_bytes - 2 * batch.size
         if self._linger and batch.slices:
             sizes = self._lingering_bytes.setdefault(topic, Counter())
             for piece in batch.slices:
@@ -313,6 +336,7 @@ class SendPolicy:
 
     def _end_wait(self, topic: ProducerTopic) -> None:
         self._lingering_bytes.pop(topic, None)
+        self._full_at_bytes.pop(topic, None)
         self._tight_loop_ends.pop(topic, None)
         self._urgent.discard(topic)
         self._flushed.discard(topic)

@@ -258,21 +258,8 @@ class LogSchema:
             tombstones: The `tombstone` column, which must not have nulls.
             rescued: The columns `rescued_value` and `rescued_error`.
         """
-        arrays = [*columns, timestamps]
-        attributes = 0
-        if keys is not None and _has_values(keys):
-            arrays.append(keys)
-            attributes |= HAS_KEYS
-        if headers is not None and _has_values(headers) and len(headers.values):
-            arrays.append(headers)
-            attributes |= HAS_HEADERS
-        if tombstones is not None and boolean_values(tombstones).any():
-            arrays.append(tombstones)
-            attributes |= HAS_TOMBSTONES
-        if rescued is not None and any(map(_has_values, rescued)):
-            arrays += rescued
-            attributes |= HAS_RESCUED
-        return pa.RecordBatch.from_arrays(arrays, schema=self.stored(attributes))
+        optional, attributes = used_columns(keys, headers, tombstones, rescued)
+        return pa.RecordBatch.from_arrays([*columns, timestamps, *optional], schema=self.stored(attributes))
 
     # The content of stored batches. These methods accept a batch that has only the columns which they name.
 
@@ -361,6 +348,27 @@ class LogSchema:
             for name, column in self.declared.items()
             if any(not nested.field.nullable for child in column.children for nested in child.walk())
         ]
+
+
+def used_columns(
+    keys: pa.Array | None, headers: pa.Array | None, tombstones: pa.Array | None, rescued: Sequence[pa.Array] | None
+) -> tuple[list[pa.Array], int]:
+    """Returns the optional columns of `LogSchema.build_batch` that at least one row uses, and their bits."""
+    arrays = []
+    attributes = 0
+    if keys is not None and _has_values(keys):
+        arrays.append(keys)
+        attributes |= HAS_KEYS
+    if headers is not None and _has_values(headers) and len(headers.values):
+        arrays.append(headers)
+        attributes |= HAS_HEADERS
+    if tombstones is not None and boolean_values(tombstones).any():
+        arrays.append(tombstones)
+        attributes |= HAS_TOMBSTONES
+    if rescued is not None and any(map(_has_values, rescued)):
+        arrays += rescued
+        attributes |= HAS_RESCUED
+    return arrays, attributes
 
 
 class ReassignedName(NamedTuple):
