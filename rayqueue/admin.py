@@ -60,6 +60,7 @@ from rayqueue.health.stages import SourceFile, StageDescription, StageStatus
 from rayqueue.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
 from rayqueue.operations import dead_letters, ledgers, replay
 from rayqueue.operations.runner import OperationRunner
+from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.ledger import RetryRows
 from rayqueue.schema_registry.schemas import ResolvedSchema
 from rayqueue.security.acls import Acl
@@ -1159,3 +1160,8 @@ def with_transactions(status: ClusterStatus, settings: Mapping[str, Any]) -> Clu
         if one.age_s is not None and one.age_s >= LONG_TRANSACTION_S
     ]
     return dataclasses.replace(status, long_transactions=long_transactions)
+
+
+def find_topic(admin: AdminClient, name: str) -> TopicInfo | None:
+    """Returns a topic, or None if `list_topics` would omit it. This is for other modules of the package."""
+    return admin._run(AdminCore.existing_topics, [name]).get(name)

@@ -23,6 +23,7 @@ class Queue:
     A queue is thread-safe, and you can pass it to tasks and actors. While the cluster is unavailable, a call retries
     until its timeout. Without a timeout, `get`, `receive` and `join` keep waiting, and the other calls raise an error
     after two minutes. The methods raise `UnknownTopicOrPartition` if the queue has been deleted.
+    The queues of a process that have the same client settings share one thread and a pool of connections.
 
     Opening an existing queue changes the settings that you pass, and keeps the others.
 
@@ -164,7 +165,7 @@ class Queue:
             timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
 
         Raises:
-            Empty: No item was available in time.
+            Empty: No item was available in time. If the cluster was unavailable, `__cause__` is that error.
             SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
                 returns the next item.
             MissingDependency: The item needs Ray or pandas, which this light client lacks. It stays in the queue.

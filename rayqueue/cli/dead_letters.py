@@ -153,10 +153,12 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         rayqueue group resend models -n 10 --yes
         rayqueue stage resend embed
     """
+    from rayqueue.admin import find_topic
+
     resent = 0
     with connection.admin() as admin:
         owner = _owner(admin, name)
-        is_queue = owner in admin.list_queues()
+        is_queue = (topic := find_topic(admin, owner)) is not None and topic.is_queue
         stage = None if is_queue else _stage_with_letters(admin, owner)
         total = admin.describe_queue(owner).dead_letters if is_queue else None
         total = min((limit for limit in (total, count) if limit is not None), default=None)

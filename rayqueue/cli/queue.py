@@ -175,8 +175,10 @@ def create(
         rayqueue queue create thumbnails
         rayqueue queue create thumbnails --max-size 1000 --max-deliveries 3 --retry-delay 2s
     """
+    from rayqueue.admin import find_topic
+
     with connection.admin() as admin:
-        existed = exist_ok and name in admin.list_topics()
+        existed = exist_ok and find_topic(admin, name) is not None
         try:
             admin.create_queue(
                 name,

@@ -191,8 +191,10 @@ def create(
     if samples is not None and not as_json:
         print_columns(columns, key_column)
         output.write("")
+    from rayqueue.admin import find_topic
+
     with connection.admin() as admin:
-        existed = exist_ok and name in admin.list_topics()
+        existed = exist_ok and find_topic(admin, name) is not None
         try:
             admin.create_topic(name, partitions, replication_factor, config, columns, key_column, exist_ok)
         except TopicAlreadyExists:

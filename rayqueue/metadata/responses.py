@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from rayqueue.config.iceberg import catalog_location
 from rayqueue.config.topic import QUEUE_FORMAT
 from rayqueue.metadata.records import (
@@ -38,7 +40,13 @@ def describe_cluster(
         coordinator: The host and port of the active coordinator.
         coordinator_epoch: Its epoch.
     """
-    names = sorted(state.topics) if request.topics is None else dict.fromkeys(request.topics)
+    names: Iterable[str]
+    if request.topics is not None:
+        names = dict.fromkeys(request.topics)
+    elif (only := request.only) is not None:
+        names = sorted({*only.names, *(topic.name for topic in map(state.topics_by_id.get, only.topic_ids) if topic)})
+    else:
+        names = sorted(state.topics)
     brokers = [_describe_broker(state, broker) for broker in state.brokers_in_use()]
     topics = []
     for name in filter(state.topics.__contains__, names):

@@ -222,7 +222,7 @@ def _unfinished_letters(session: Session, group: GroupDescription, entry: StageE
         # The marker of the stage's last transaction can still be on its way, so the last stable offset is too low.
         yield _Unfinished(name, requested, found.high_watermark)
     # In the topics of earlier deployments, the stage processes only the letters that were already resent.
-    topics = run(session.admin.topics_by_id())
+    topics = run(session.admin.topics_by_id(letters.topic_id for letters in ranges.values()))
     for letters in ranges.values():
         if letters.topic_id in topics and letters.start < letters.end:
             yield _Unfinished(topics[letters.topic_id].name, letters, letters.end)

@@ -178,6 +178,13 @@ class TopicInfo(ApiMessage):
         return replace(self, configs=configs, overrides=[name for name in self.overrides if name in configs])
 
 
+class TopicFilter(ApiMessage):
+    """Selects the topics that have one of the names or one of the ids."""
+
+    names: LongList[Name]
+    topic_ids: LongList[TopicId]
+
+
 class MetadataRequest(ApiMessage):
     """Requests the brokers and some or all topics.
 
@@ -185,11 +192,14 @@ class MetadataRequest(ApiMessage):
         topics: The topic names, or `None` for all topics.
         min_index: The server waits briefly until it has replayed this many metadata records.
         auto_create: Whether to create missing topics, if `auto.create.topics.enable` is set.
+        only: Narrows a request for all topics. Unlike with `topics`, a missing or a forbidden topic does not count as a
+            rejected request. A server of release 0.7 returns all topics.
     """
 
     topics: LongList[Name] | None
     min_index: int = -1
     auto_create: bool = False
+    only: Annotated[TopicFilter | None, Since(7, ignorable=True)] = None
 
 
 class MetadataResponse(ApiMessage):

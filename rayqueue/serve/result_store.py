@@ -41,7 +41,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue._internal.clock import wall_ms
-from rayqueue.admin import AdminClient
+from rayqueue.admin import AdminClient, find_topic
 from rayqueue.client.consumer.message import Message
 from rayqueue.config.clients import AdminConfig
 from rayqueue.consumer import Consumer
@@ -346,7 +346,7 @@ def _create_topic(
         if ttl is not None and _differs(admin.describe_topic(name).configs, retention):
             admin.alter_topic_config(name, retention)
     except TopicAuthorizationFailed:  # A user of existing topics needs no permission to create them.
-        if name not in admin.list_topics():
+        if find_topic(admin, name) is None:
             raise
 
 

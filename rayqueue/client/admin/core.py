@@ -33,7 +33,7 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable
-from rayqueue.protocol.api import Api
+from rayqueue.protocol.api import MAX_LONG_LIST, Api
 from rayqueue.protocol.controller import (
     METADATA,
     BrokerInfo,
@@ -42,6 +42,7 @@ from rayqueue.protocol.controller import (
     MetadataRequest,
     MetadataResponse,
     NamedError,
+    TopicFilter,
     TopicInfo,
 )
 from rayqueue.protocol.groups import (
@@ -111,16 +112,30 @@ class AdminCore:
         return await self.bounded(self.metadata.refresh(topics, self.change_index))
 
     async def all_topics(self) -> dict[str, TopicInfo]:
-        """Returns all topics by name. A lookup of a name that does not exist would count as a rejected request."""
+        """Returns all topics by name."""
         return {topic.name: topic for topic in (await self.refresh()).topics}
+
+    async def existing_topics(self, names: Iterable[str], topic_ids: Iterable[bytes] = ()) -> dict[str, TopicInfo]:
+        """Returns the topics with some names or ids, by name. The result can have further topics.
+
+        As in `all_topics`, a topic that does not exist or that the user may not describe is omitted. That does not
+        count as a rejected request.
+        """
+        only = TopicFilter(list(filter(is_topic_name, names)), list(set(topic_ids)))
+        is_too_long = max(len(only.names), len(only.topic_ids)) > MAX_LONG_LIST
+        response = await self.bounded(
+            self.metadata.refresh(None, self.change_index, only=None if is_too_long else only)
+        )
+        return {topic.name: topic for topic in response.topics}
 
     async def check_visible(self, name: str) -> None:
         """Raises `TopicAuthorizationFailed` if a topic is missing from a list because the user may not describe it."""
         if is_topic_name(name):
             await self.refresh([name])
 
-    async def topics_by_id(self) -> dict[bytes, TopicInfo]:
-        return {topic.topic_id: topic for topic in (await self.refresh()).topics}
+    async def topics_by_id(self, topic_ids: Iterable[bytes]) -> dict[bytes, TopicInfo]:
+        """Works like `existing_topics`, but returns the topics by id."""
+        return {topic.topic_id: topic for topic in (await self.existing_topics((), topic_ids)).values()}
 
     async def topics(self, names: Iterable[str]) -> dict[str, TopicInfo]:
         """Returns the current metadata of topics by name, or raises `UnknownTopicOrPartition`."""

@@ -783,15 +783,21 @@ def describe_cluster(metadata: MetadataResponse) -> ClusterDescription:
     )
 
 
+def named_topics(group: DescribeGroupResponse) -> set[str]:
+    """Returns the names of the topics that the members or the stage of a group read."""
+    names = {name for member in group.members for name in member.topics}
+    names.update(topic.topic for member in group.members for topic in member.assigned + member.revoking)
+    if group.stage is not None:
+        names.add(group.stage.entry.deployment.source)
+    return names
+
+
 def group_topics(
     group: DescribeGroupResponse, by_name: Mapping[str, TopicInfo], by_id: Mapping[bytes, TopicInfo]
 ) -> list[TopicInfo]:
     """Returns the topics that a group subscribes to or has committed offsets in, sorted by name."""
-    names = {name for member in group.members for name in member.topics}
-    names.update(topic.topic for member in group.members for topic in member.assigned + member.revoking)
+    names = named_topics(group)
     names.update(by_id[offset.topic_id].name for offset in group.offsets if offset.topic_id in by_id)
-    if group.stage is not None:
-        names.add(group.stage.entry.deployment.source)
     return [by_name[name] for name in sorted(names) if name in by_name]
 
 

@@ -52,10 +52,10 @@ async def describe_group(core: AdminCore, group: str) -> GroupDescription:
     try:
         response, shares = await group_state(core, group)
     except GroupNotFound:
-        if (topic := (await core.all_topics()).get(group)) is not None and topic.is_queue:
+        if (topic := (await core.existing_topics([group])).get(group)) is not None and topic.is_queue:
             raise GroupNotFound(f"{group!r} is a queue. Run {advised('queue describe', group)}.") from None
         raise
-    known = await core.all_topics()
+    known = await core.existing_topics(descriptions.named_topics(response), (one.topic_id for one in response.offsets))
     topics = descriptions.group_topics(response, known, {topic.topic_id: topic for topic in known.values()})
     logs = await describe_logs(core, topics)
     timestamps = await find_timestamps(core, descriptions.first_unconsumed(response.offsets, topics, logs))

@@ -44,9 +44,9 @@ async def reset_group_offsets(
 ) -> list[OffsetReset]:
     if isinstance(to, Mapping) and topics is not None:
         raise ConfigError("reset_group_offsets does not accept topics together with explicit offsets.")
-    infos = await core.all_topics()
-    existing = await _empty_group(core, group, infos, must_exist=topics is None and not isinstance(to, Mapping))
+    existing = await _empty_group(core, group, must_exist=topics is None and not isinstance(to, Mapping))
     committed = existing.offsets if existing else []
+    infos = await core.existing_topics((), (one.topic_id for one in committed))
     names = {topic.topic_id: name for name, topic in infos.items()}
     before = {(names[c.topic_id], c.partition): c.offset for c in committed if c.topic_id in names}
 
@@ -82,11 +82,10 @@ async def reset_group_offsets(
     return [OffsetReset(*key, previous.get(key), offset) for key, offset in sorted(after.items())]
 
 
-async def _empty_group(
-    core: AdminCore, group: str, topics: Mapping[str, TopicInfo], must_exist: bool
-) -> DescribeGroupResponse | None:
+async def _empty_group(core: AdminCore, group: str, must_exist: bool) -> DescribeGroupResponse | None:
     """Returns a group whose offsets can be reset, or None if it does not exist."""
     response = None
+    topics = await core.existing_topics([group])
     names_queue = group in topics and topics[group].is_queue
     try:
         response, _ = await group_state(core, group)

@@ -348,7 +348,7 @@ def _time_limit_ms(seconds: Duration | None) -> int | None:
 
 
 async def create_queue(core: AdminCore, request: OpenQueueRequest, exist_ok: bool) -> None:
-    if not exist_ok and request.name in await core.all_topics():
+    if not exist_ok and request.name in await core.existing_topics([request.name]):
         raise TopicAlreadyExists(f"A queue or a topic with the name {request.name!r} already exists.")
     check_results((await core.change(OPEN_QUEUE, request)).results, "create")
 
@@ -385,7 +385,7 @@ async def locate_dead_letters(core: AdminCore, group: str) -> DeadLetterBacklog:
             raise
         return await locate_stage_letters(core, stage)
     topic = await core.topic(name)
-    source = (await core.all_topics()).get(group)
+    source = (await core.existing_topics([group])).get(group)
     reader_group = name if topic.is_queue else resend_group_name(group)
     shares = await share_progress(core, reader_group)
     logs = await describe_logs(core, [topic])
@@ -435,11 +435,12 @@ async def dead_letter_sources(core: AdminCore, backlog: DeadLetterBacklog) -> De
 
 
 async def _queues(core: AdminCore, names: Iterable[str] | None) -> tuple[list[TopicInfo], dict[str, TopicInfo]]:
-    """Returns the named queues or all of them, and all topics."""
-    topics = await core.all_topics()
+    """Returns the named queues or all of them, and topics that include these and their dead letters."""
     if names is None:
+        topics = await core.all_topics()
         return listed_queues(topics), topics
     names = topic_names(names)
+    topics = await core.existing_topics([*names, *map(dead_letter_queue_name, names)])
     for name in names:
         if name not in topics:
             await core.check_visible(name)

@@ -105,10 +105,9 @@ async def create_topics(core: AdminCore, topics: Sequence[NewTopic]) -> None:
 
 
 async def delete_topic(core: AdminCore, name: str) -> None:
-    names = await list_topics(core, internal=True)
-    if name not in names:
+    if name not in await core.existing_topics([name]):
         await core.check_visible(name)
-        similar = difflib.get_close_matches(str(name), names, n=1)
+        similar = difflib.get_close_matches(str(name), await list_topics(core, internal=True), n=1)
         hint = f"Did you mean {similar[0]!r}?" if similar else "Run `rayqueue topic list` to see all topics."
         raise UnknownTopicOrPartition(f"Cannot delete topic {name!r} because it does not exist. {hint}")
     response = await core.change(DELETE_TOPICS, DeleteTopicsRequest([name], CHANGE_TIMEOUT_MS))

@@ -150,12 +150,12 @@ async def list_transactions(core: AdminCore, include_idle: bool) -> list[Transac
         return hanging
 
     # The state topic is created for the first transactional producer.
-    topic = (await core.all_topics()).get(TRANSACTION_STATE_TOPIC)
+    topic = (await core.existing_topics([TRANSACTION_STATE_TOPIC])).get(TRANSACTION_STATE_TOPIC)
     shards = await core.look_up_each(list_shard, range(len(topic.partitions) if topic else 0))
     names = [one.transactional_id for shard in shards for one in shard]
     responses = filter(None, await core.look_up_each(describe, names))
     hanging = await core.bounded(core.network.retry(list_hanging)) if topic else []
-    topics = await core.topics_by_id()
+    topics = {one.topic_id: one for one in (await core.all_topics()).values()}
     found = [transaction_from_response(response, topics, wall_ms()) for response in responses]
     found += describe_hanging(hanging, topics, wall_ms())
     return sorted((one for one in found if include_idle or one.age_s is not None), key=oldest_first)
@@ -164,7 +164,9 @@ async def list_transactions(core: AdminCore, include_idle: bool) -> list[Transac
 async def describe_transaction(core: AdminCore, transactional_id: str) -> TransactionDescription:
     async def find_hanging() -> TransactionDescription | None:
         hanging, _ = await _ask_participants(core, rpc.LIST_HANGING, Empty())
-        described = describe_hanging(hanging, await core.topics_by_id(), wall_ms())
+        described = describe_hanging(
+            hanging, await core.topics_by_id(one.partition.topic_id for one in hanging), wall_ms()
+        )
         return next((found for found in described if found.transactional_id == transactional_id), None)
 
     await _check_transactional_id(core, transactional_id)
@@ -176,7 +178,8 @@ async def describe_transaction(core: AdminCore, transactional_id: str) -> Transa
         return hanging
     if response.started_ms < 0 and (hanging := await find_hanging()) is not None:
         return hanging
-    return transaction_from_response(response, await core.topics_by_id(), wall_ms())
+    topics = await core.topics_by_id(one.topic_id for one in response.partitions)
+    return transaction_from_response(response, topics, wall_ms())
 
 
 async def abort_transaction(
@@ -280,7 +283,7 @@ async def _check_transactional_id(core: AdminCore, name: str) -> None:
     """Rejects an id that cannot exist. A lookup of its coordinator would create the state topic."""
     if not check_text(name, "The transactional id"):
         raise ConfigError("The transactional id must be a non-empty string.")
-    if TRANSACTION_STATE_TOPIC not in await core.all_topics():
+    if TRANSACTION_STATE_TOPIC not in await core.existing_topics([TRANSACTION_STATE_TOPIC]):
         raise TransactionalIdNotFound(f"No producer has used the transactional id {name!r}.")
 
 

@@ -15,7 +15,7 @@ import logging
 import math
 import random
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
@@ -174,6 +174,7 @@ class NodeConnection:
     Attributes:
         endpoint: The server. If it has an incarnation, the handshake verifies that.
         channel: The purpose of the connection.
+        lane: Distinguishes several connections with the same endpoint and channel.
         ready: Whether the handshake has completed and the connection is still open.
         closed: Whether the connection has been closed.
         error: The reason why the connection was closed.
@@ -185,9 +186,10 @@ class NodeConnection:
         receive_buffer: The memory into which the transport must read next.
     """
 
-    def __init__(self, network: NetworkClient, endpoint: Endpoint, channel: Channel) -> None:
+    def __init__(self, network: NetworkClient, endpoint: Endpoint, channel: Channel, lane: Hashable = None) -> None:
         self.endpoint = endpoint
         self.channel = channel
+        self.lane = lane
         self.address = format_address(endpoint.host, endpoint.port)
         self.ready = False
         self.closed = False
@@ -435,6 +437,15 @@ class NodeConnection:
         """Whether only a part of a response has arrived."""
         return self._large_frame is not None or self._filled > 0
 
+    @property
+    def large_response_handler(self) -> ResponseHandler | None:
+        """The handler of the large response that is arriving, or None. All other responses wait behind that one."""
+        frame = self._large_frame
+        if frame is None or len(frame) - len(self.receive_buffer) < RESPONSE_HEADER_END:
+            return None
+        request = self.pending.get(RESPONSE_HEADER.unpack_from(frame, SIZE.size)[0])
+        return None if request is None else request.on_response
+
     def bytes_received(self, count: int) -> None:
         """Handles `count` new bytes at the start of `receive_buffer`.
 
@@ -536,7 +547,7 @@ class NodeConnection:
         self.ready = False
         self.error = error
         self.transport.close()
-        self._network.connections.pop((self.endpoint, self.channel), None)
+        self._network.connections.pop((self.endpoint, self.channel, self.lane), None)
         if self._timer is not None:
             self._timer.cancel()
         self._streams.clear()
@@ -613,7 +624,7 @@ class NetworkClient:
         self.security = security
         self.random = random.Random(seed)
         self.request_timeout = config.request_timeout_ms / 1000
-        self.connections: dict[tuple[Endpoint, Channel], NodeConnection] = {}
+        self.connections: dict[tuple[Endpoint, Channel, Hashable], NodeConnection] = {}
         self.reachability = Reachability(config.bootstrap_servers, scheduler.now, self._warn_about_retries)
         self.cluster_id = ""
         self.login_is_invalid = False
@@ -627,11 +638,13 @@ class NetworkClient:
             if connection.ready:
                 connection.check_cluster()
 
-    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> NodeConnection:
+    def connection(
+        self, endpoint: Endpoint, channel: Channel = Channel.CONTROL, lane: Hashable = None
+    ) -> NodeConnection:
         """Returns the open connection to a server, or starts a new one. Call it only on the scheduler."""
-        found = self.connections.get((endpoint, channel))
+        found = self.connections.get((endpoint, channel, lane))
         if found is None:
-            found = self.connections[endpoint, channel] = NodeConnection(self, endpoint, channel)
+            found = self.connections[endpoint, channel, lane] = NodeConnection(self, endpoint, channel, lane)
         return found
 
     async def call(

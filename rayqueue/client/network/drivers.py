@@ -76,9 +76,8 @@ class Driver(ABC):
             configured_security(config),
             run_blocking=self.run_blocking,
         )
-        self.metadata = ClusterMetadata(
-            self.network, lambda: self.scheduler.start(self._discover()), partial(latest_servers, config.cluster)
-        )
+        self._discovery: Future[tuple[str, Security]] | None = None
+        self.metadata = self.new_metadata()
         self.lock = threading.RLock()
         self.forked = False
         self.transports: set[SocketTransport] = set()
@@ -140,6 +139,29 @@ class Driver(ABC):
 
         self._start_blocking(work)
         return outcome
+
+    def new_metadata(self) -> ClusterMetadata:
+        """Returns an empty metadata cache that uses the driver's connections."""
+        return ClusterMetadata(self.network, self._discovered, partial(latest_servers, self.network.config.cluster))
+
+    async def discover_again(self) -> None:
+        """Looks up the cluster for the metadata caches that are created afterwards. Concurrent calls share a lookup."""
+        if self._discovery is not None and self._discovery.done:
+            self._discovery = None
+        await self._discovered()
+
+    @property
+    def has_former_cluster(self) -> bool:
+        """Whether the latest lookup in this process has found another cluster than the one that the driver uses."""
+        config, cluster_id = self.network.config, self.network.cluster_id
+        return (
+            config.bootstrap_servers == "auto" and bool(cluster_id) and not latest_servers(config.cluster, cluster_id)
+        )
+
+    def _discovered(self) -> Future[tuple[str, Security]]:
+        if self._discovery is None or self._discovery.error is not None:
+            self._discovery = self.scheduler.start(self._discover())
+        return self._discovery
 
     async def _discover(self) -> tuple[str, Security]:
         """Returns the bootstrap servers and the credentials, from an earlier lookup if its cluster still responds."""

@@ -21,6 +21,7 @@ from rayqueue.config.names import check_topic_name
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
+    ClientClosed,
     ClusterRolledBack,
     NotController,
     NotLeaderOrFollower,
@@ -39,6 +40,7 @@ from rayqueue.protocol.controller import (
     MetadataRequest,
     MetadataResponse,
     PartitionInfo,
+    TopicFilter,
     TopicInfo,
 )
 from rayqueue.protocol.replica import (
@@ -180,6 +182,12 @@ class ClusterMetadata:
         if self._refresh_task is None:
             self._refresh_task = self.scheduler.spawn(self._refresh_in_background())
 
+    def close(self) -> None:
+        """Ends the background refresh and sets `error`. Other caches can continue to use the network client."""
+        self.error = ClientClosed("The client is closed. Create a new one.")
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+
     def request_update(self) -> None:
         """Refreshes the tracked topics soon. Repeated requests are combined and backed off."""
         self._update_requested.set_result(None)
@@ -209,7 +217,11 @@ class ClusterMetadata:
             last_refresh = scheduler.now()
 
     async def refresh(
-        self, topics: list[str] | None = None, min_index: int = -1, auto_create: bool = False
+        self,
+        topics: list[str] | None = None,
+        min_index: int = -1,
+        auto_create: bool = False,
+        only: TopicFilter | None = None,
     ) -> MetadataResponse:
         """Fetches metadata from any broker and updates the cache.
 
@@ -217,6 +229,7 @@ class ClusterMetadata:
             topics: The topic names. None requests all topics, and an empty list requests only the brokers.
             min_index: The metadata index for which the broker should wait briefly.
             auto_create: Whether the broker should create missing topics if `auto.create.topics.enable` is set.
+            only: Narrows a request for all topics. The response can still have further ones.
 
         Raises:
             TopicAuthorizationFailed: The user may not describe one of the topics. The others have been updated.
@@ -225,14 +238,14 @@ class ClusterMetadata:
         def accept(response: MetadataResponse) -> None:
             self.check_rollback(response.rollback_epoch)
             if response.cluster_id != self.cluster_id or response.index >= self.index:
-                self._update(response, topics)
+                self._update(response, topics if only is None else only.names)
             elif topics != []:
                 raise BrokerNotAvailable(
                     "All reachable brokers have lost their connection to the coordinators. Run `rayqueue status` "
                     "for details."
                 )
 
-        request = MetadataRequest(topics, min_index if topics == [] else max(min_index, self.index), auto_create)
+        request = MetadataRequest(topics, min_index if topics == [] else max(min_index, self.index), auto_create, only)
         response = await self.call_broker(METADATA, request, accept=accept, slow=auto_create)
         if response.forbidden:
             sasl = self.network.security.sasl

@@ -38,6 +38,7 @@ from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.core import decode_acquired
 from rayqueue.client.share.fetcher import MAX_WAIT_S, Demand, ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
+from rayqueue.client.share.pool import ConnectionPool
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.errors import (
     DeliveryTimeout,
@@ -84,8 +85,9 @@ T = TypeVar("T")
 OUTAGE_TIMEOUT_S = 120.0
 # A call waits this much longer than its timeout for a response that is on its way.
 RESPONSE_MARGIN_S = 1.0
+# `pool.MAX_MEMBERS` depends on these limits. A `join` and a `put` that waits for room also ask for the size.
 MAX_CONCURRENT_PUTS = 8
-MAX_CONCURRENT_SIZE_REQUESTS = 8
+MAX_CONCURRENT_SIZE_REQUESTS = 7
 # The default of `socket.request.max.bytes` leaves room for this batch.
 MAX_BATCH_BYTES = 96 << 20
 # An item that was acknowledged for a cancelled `get` waits this long for the next one, and is then put back.
@@ -174,17 +176,22 @@ class Completion:
 class QueueCore:
     """The operations on one queue.
 
+    Queues that share a `pool` each have their own `metadata`. A refresh then asks only for the queue that needs it, and
+    the errors of one queue do not reach the others.
+
     Attributes:
         topic_id: The id of the queue's topic, or b"" until the queue has been opened.
     """
 
-    def __init__(self, metadata: ClusterMetadata, name: str, topic_id: bytes) -> None:
+    def __init__(
+        self, metadata: ClusterMetadata, name: str, topic_id: bytes, pool: ConnectionPool | None = None
+    ) -> None:
         self.name = name
         self.topic_id = topic_id
         self._metadata = metadata
         self._network = metadata.network
         self._scheduler = metadata.scheduler
-        self._leaders = LeaderClient(metadata)
+        self._leaders = LeaderClient(metadata, pool, self._holds_locks)
         self._fetcher = ShareFetcher(self._leaders, name, MAX_BATCH_BYTES, auto_renew=True)
         self._layout: TopicLayout | None = None
         self._idle_producers: list[_Producer] = []
@@ -196,10 +203,14 @@ class QueueCore:
         self._restored: deque[bytes | None] = deque()
         self._restorations: dict[Future[None], None] = {}
         self._is_closing = False
+        metadata.add_listener(self._release_if_deleted)
 
     @property
     def _partition(self) -> GroupPartition:
         return GroupPartition(self.topic_id, 0)
+
+    def _holds_locks(self) -> bool:
+        return self._fetcher.acknowledgements.holds_locks(self._partition)
 
     # Opening and deleting
 
@@ -282,6 +293,16 @@ class QueueCore:
 
         await self._scheduler.wait(self._scheduler.spawn(wait()), self._network.request_timeout)
 
+    async def close(self) -> None:
+        """Flushes the queue and leaves the pool. Its remaining background work fails at its next request."""
+        await self.flush()
+        self._leaders.release()
+        self._metadata.close()
+
+    def _release_if_deleted(self) -> None:
+        if self._layout is not None and self.topic_id not in self._leaders.topics:
+            self._leaders.release()
+
     async def give_back_all(self) -> None:
         """Stops taking items, and returns the unfinished ones without counting their deliveries."""
         await self._scheduler.wait(self._scheduler.spawn(self._fetcher.stop()), self._network.request_timeout)
@@ -297,7 +318,7 @@ class QueueCore:
 
     async def _request_size(self, room: int, wait: float, until_empty: bool = False) -> QueueSizeResponse:
         await self._ensure_open()
-        connection = await self._leaders.connect(self._partition)
+        connection = await self._leaders.connect(self._partition, Channel.CONTROL)
         request = QueueSizeRequest(self.topic_id, room, math.ceil(wait * 1000), until_empty)
         return await self._leaders.call(connection, self._partition, QUEUE_SIZE, request, wait)
 
@@ -312,7 +333,7 @@ class QueueCore:
         deadline = math.inf if timeout is None else now() + timeout
         while True:
             limit = None if timeout is None else max(0.0, deadline - now()) + RESPONSE_MARGIN_S
-            # One call at a time waits at the leader, because many requests would hold up the renewals of the locks.
+            # One call at a time waits at the leader, because many requests would hold up those of other queues.
             if not await self._join_order.acquire(self._scheduler, limit):
                 raise RequestTimeout(f"The queue {self.name!r} has not become empty in time.")
             try:
@@ -341,7 +362,7 @@ class QueueCore:
 
     async def _request_purge(self) -> int:
         await self._ensure_open()
-        connection = await self._leaders.connect(self._partition)
+        connection = await self._leaders.connect(self._partition, Channel.CONTROL)
         request = PurgeQueueRequest(self.topic_id)
         return (await self._leaders.call(connection, self._partition, PURGE_QUEUE, request)).count
 
@@ -524,6 +545,8 @@ class QueueCore:
         try:
             if await self._scheduler.wait(task, timeout + RESPONSE_MARGIN_S):
                 task.result()
+            else:
+                wanted.outage = task.last_error or RequestTimeout("The queue's leader has not responded in time.")
         finally:
             task.cancel()
         return bool(wanted.acquired)
@@ -634,7 +657,11 @@ class QueueCore:
         self._metadata.track([self.name, dead_letters.name])
         failure = Failure(self.name, self.name, 0, None, 0, NO_ROOM_ERROR)
         letter = build_dead_letter(failure, RecordContent(None, value, []))
-        await dead_letters.put(Put(encode_items([letter.value], headers=[letter.headers])), block=True, timeout=None)
+        try:
+            await dead_letters.put(Put(encode_items([letter.value], headers=[letter.headers])), True, timeout=None)
+        finally:
+            dead_letters._leaders.release()
+            self._metadata.track([self.name])
 
 
 def _acceptance_of(wanted: ItemRequest) -> list[Acknowledgement]:

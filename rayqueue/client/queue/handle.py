@@ -1,8 +1,10 @@
 """The connection and the calls that `rayqueue.Queue` and `rayqueue.aio.Queue` have in common.
 
-All handles of one queue in a process share a `QueueSession`. Its I/O thread renews the locks, also while the caller's
-thread or event loop is busy. A call is a generator that yields the operations for that thread. Between them, it
-converts the items on the caller's side. `run` and `run_async` drive such a generator.
+All handles of one queue in a process share a `QueueSession`. All sessions with the same settings share a
+`SharedClient`, whose I/O thread renews the locks, also while the caller's thread or event loop is busy.
+
+A call is a generator that yields the operations for that thread. Between them, it converts the items on the caller's
+side. `run` and `run_async` drive such a generator.
 
 Before an operation, the generator can yield a step for `DirectCalls` instead of the driver. Its result is whether the
 caller's thread has done the work of the operation.
@@ -14,6 +16,8 @@ import asyncio
 import atexit
 import logging
 import math
+import os
+import threading
 import uuid
 import weakref
 from collections.abc import Callable, Generator, Iterable, Mapping
@@ -32,10 +36,11 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.direct import DirectCalls
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.life_cycle import give_back_all
-from rayqueue.client.network.scheduler import Operation
+from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
+from rayqueue.client.share.pool import ConnectionPool
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
@@ -102,20 +107,78 @@ async def run_async(steps: Steps[T]) -> T:
         return value
 
 
+class SharedClient:
+    """The I/O thread and the connections of the queues with the same settings. It closes when it is garbage collected.
+
+    Attributes:
+        cores: The queues that have not been closed.
+    """
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        self.driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-queue")
+        self.pool = ConnectionPool(self.driver.network)
+        self.cores: dict[QueueCore, None] = {}
+        with self.driver.lock:
+            self.direct_calls = DirectCalls(self.driver)
+        for_each = partial(_run_for_each, self.driver.scheduler, self.cores)
+        flush = partial(for_each, QueueCore.flush)
+        self.driver.manage(self, flush, flush, partial(for_each, QueueCore.give_back_all))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether further queues may use this client."""
+        return not (self.driver.forked or self.driver.scheduler.stopped or self.driver.has_former_cluster)
+
+    def close_queue(self, core: QueueCore) -> None:
+        """Closes a queue in the background. It is safe in finalizers."""
+
+        async def close() -> None:
+            await core.close()
+            del self.cores[core]
+
+        self.driver.submit(close())
+
+
+async def _run_for_each(
+    scheduler: TaskScheduler, cores: dict[QueueCore, None], operation: Callable[[QueueCore], Operation[None]]
+) -> None:
+    await scheduler.gather(map(operation, list(cores)))
+
+
+_clients: weakref.WeakValueDictionary[str, SharedClient] = weakref.WeakValueDictionary()
+_clients_lock = threading.RLock()
+os.register_at_fork(after_in_child=_clients_lock._at_fork_reinit)  # type: ignore[attr-defined]
+
+
+def _shared_client(settings: Mapping[str, Any]) -> SharedClient:
+    key = _settings_key(settings)
+    with _clients_lock:
+        client = _clients.get(key)
+        if client is None or not client.is_usable:
+            client = _clients[key] = SharedClient(settings)
+        return client
+
+
+def _settings_key(settings: Mapping[str, Any]) -> str:
+    return repr(sorted(settings.items()))
+
+
 class QueueSession:
-    """The I/O thread and the core for one queue. It closes when it is garbage collected."""
+    """The core for one queue, on a `SharedClient`. It closes when it is garbage collected."""
 
     def __init__(self, settings: Mapping[str, Any], name: str, topic_id: bytes) -> None:
-        self.driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-queue")
-        with self.driver.lock:
-            self.core = QueueCore(self.driver.metadata, name, topic_id)
-            self.direct_calls = DirectCalls(self.driver)
-        self.driver.manage(self, self.core.flush, self.core.flush, self.core.give_back_all)
+        client = _shared_client(settings)
+        self.driver = client.driver
+        self.direct_calls = client.direct_calls
+        self._metadata = self.driver.new_metadata()
+        self.core = QueueCore(self._metadata, name, topic_id, client.pool)
+        client.cores[self.core] = None
+        weakref.finalize(self, client.close_queue, self.core).atexit = False
 
     @property
     def is_usable(self) -> bool:
         """Whether new calls may use the session. Its tasks stay with it, so none can finish an item of a new one."""
-        return not (self.driver.forked or self.driver.metadata.is_rolled_back)
+        return not (self.driver.forked or self._metadata.is_rolled_back)
 
     def linger(self) -> None:
         """Keeps the session open for `SESSION_LINGER_S`. The timer holds the reference."""
@@ -214,6 +277,12 @@ class QueueHandle:
         if session is not None and not session.driver.forked:
             log.warning("The queue %r was restored from a backup, which may lack its latest changes.", self.name)
         topic_id = self._topic_id  # Another thread can call `look_up_again`.
+        settings_key = _settings_key(self._settings)
+        client = _shared_client(self._settings)
+        shared = _sessions.get((topic_id, settings_key))
+        if client.driver.network.config.bootstrap_servers == "auto" and (shared is None or not shared.is_usable):
+            # Another cluster may have the name by now. A new session then gets another client.
+            yield client.driver, client.driver.discover_again()
         if not topic_id:
             session = QueueSession(self._settings, self.name, b"")
             request = self._request
@@ -226,7 +295,7 @@ class QueueHandle:
                 self._awaits_format = False
             self._topic_id, self.max_size, self._request = topic.topic_id, int(topic.configs["queue.max.size"]), None
             topic_id = topic.topic_id
-        key = topic_id, repr(sorted(self._settings.items()))
+        key = topic_id, settings_key
         shared = _sessions.get(key)
         if shared is None or not shared.is_usable or shared.driver.scheduler.stopped:
             if session is not None and session.is_usable:  # This call has just created the session.
@@ -352,6 +421,9 @@ class QueueHandle:
             partial(session.core.direct_acquire, wanted, _remaining(timeout, started)),
         )
         if not has_items and not (yield session.driver, session.core.acquire(wanted, _remaining(timeout, started))):
+            if (outage := wanted.outage) is not None:
+                message = f"The queue {self.name!r} may have items, but its leader was unavailable. {outage}"
+                raise Empty(message) from outage
             count = wanted.max_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
         items = []

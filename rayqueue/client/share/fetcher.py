@@ -16,15 +16,17 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
-from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, copy_error
+from rayqueue.client.network.client import DirectCall, NodeConnection, copy_error
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
+from rayqueue.client.share.pool import CROWDED_REQUESTS
 from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.protocol.controller import Endpoint
@@ -44,7 +46,7 @@ log = logging.getLogger("rayqueue.consumer")
 # The wait is short for two reasons. The member notices a frozen leader only when a request is overdue. The leader can
 # lock records for an unreachable member for as long as that member's request waits.
 MAX_WAIT_S = 2.0
-# A server stops reading at `max.in.flight.requests`, which would also hold up the acknowledgements.
+# These stay below `CROWDED_REQUESTS`, so a member that shares no connection never waits for room on it.
 MAX_CONCURRENT_FETCHES = 24
 MAX_WAITING_FETCHES = 16
 # While some leaders keep delivering, the others are asked for records at this interval.
@@ -78,6 +80,7 @@ class Demand:
         values: The same records with decoded values, or None if `value.format` does not apply.
         time_limit_ms: The time for which the member may process the records, or -1 if there is no limit.
         direct_request: The request of a direct call, until it has acquired records or `fetch` continues with it.
+        outage: The reason why no leader could be asked when the time ran out, or None.
     """
 
     max_records: int
@@ -88,6 +91,7 @@ class Demand:
     values: list[DecodedBatches] | None = None
     time_limit_ms: int = -1
     direct_request: _Request | None = None
+    outage: RayQueueError | None = None
 
 
 @dataclass(eq=False)
@@ -170,6 +174,7 @@ class ShareFetcher:
                 await self._acquire_from_any(partitions, demand, wait)
             has_responded = bool(partitions) and not self._failures
             if demand.acquired or (scheduler.now() >= deadline and (has_responded or not demand.needs_response)):
+                demand.outage = None if has_responded else self._last_error
                 return
 
     def arriving_request(self, demand: Demand) -> _Request | None:
@@ -342,21 +347,30 @@ class ShareFetcher:
         self._last_error = error
 
     async def _acquire(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand, wait: float) -> None:
-        deadline = self._scheduler.now() + wait
-        if wait and not await self._waiting_slots.acquire(self._scheduler, wait):
-            return
-        try:
-            await self._slots.acquire(self._scheduler)
-        except BaseException:
+        scheduler = self._scheduler
+        deadline = scheduler.now() + wait
+        with ExitStack() as slots:
             if wait:
-                self._waiting_slots.release()
-            raise
-        wanted = None if self._is_stopped else demand  # The fetcher may have stopped during the wait for a slot.
-        request = self._send(leader, partitions, wanted, max(0.0, deadline - self._scheduler.now()))
-        request.done.add_done_callback(self._slots.release)
-        if wait:
-            request.done.add_done_callback(self._waiting_slots.release)
+                if not await self._waiting_slots.acquire(scheduler, wait):
+                    return
+                slots.callback(self._waiting_slots.release)
+            await self._slots.acquire(scheduler)
+            slots.callback(self._slots.release)
+            while (earlier := self._request_to_await(leader, scheduler.now() < deadline)) is not None:
+                if not await scheduler.wait(earlier.done, deadline - scheduler.now() if wait else None):
+                    return
+            wanted = None if self._is_stopped else demand  # The fetcher may have stopped during the wait for a slot.
+            request = self._send(leader, partitions, wanted, max(0.0, deadline - scheduler.now()))
+            request.done.add_done_callback(slots.pop_all().close)
         await self._wait_for_response(request)
+
+    def _request_to_await(self, leader: Endpoint, may_wait: bool) -> _Request | None:
+        """Returns the fetch that must end first, because a crowded connection allows a member one of each kind."""
+        connection = self._leaders.connection(leader)
+        if len(connection.pending) < CROWDED_REQUESTS:
+            return None
+        own = (request for request in self._requests if request.connection is connection)
+        return next((request for request in own if bool(request.message.max_wait_ms) == may_wait), None)
 
     async def _wait_for_response(self, request: _Request) -> None:
         try:
@@ -417,7 +431,7 @@ class ShareFetcher:
 
     def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
         message = self._message(partitions, demand, wait)
-        request = _Request(self._metadata.network.connection(leader, Channel.SHARE), message, demand)
+        request = _Request(self._leaders.connection(leader), message, demand)
         # A response with records may have been lost, or the member would receive a record that it is still processing.
         if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
             # The leader takes back what the report omits, so no former leader may deliver those records afterwards.

@@ -105,7 +105,7 @@ class Resender:
         requested = waiting[0]
         letters: list[DeadLetter] = []
         # An earlier deployment can have had another dead-letter topic.
-        topic = self._member.driver.run(self._admin.topics_by_id()).get(requested.topic_id)
+        topic = self._member.driver.run(self._admin.topics_by_id([requested.topic_id])).get(requested.topic_id)
         if topic is None:
             log.warning("The stage %r skips resent letters whose topic has been deleted.", self._spec.label)
             end = requested.end

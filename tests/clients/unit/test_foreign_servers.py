@@ -187,7 +187,7 @@ def test_changed_password_is_raised_although_the_connections_to_the_brokers_stay
     with pytest.raises(BrokerNotAvailable):
         cluster.call_leader()
     cluster.advance(1)
-    assert Channel.LOGIN_CHECK not in {channel for _, channel in cluster.client.connections}
+    assert Channel.LOGIN_CHECK not in {channel for _, channel, _ in cluster.client.connections}
 
 
 def test_client_follows_a_cluster_that_has_replaced_its_own(cluster: Cluster, caplog):
