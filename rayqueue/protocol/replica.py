@@ -665,6 +665,16 @@ class LogDescription(ApiMessage):
         return self.size if self.disk_size is None else self.disk_size
 
 
+class DescribeLogsRequest(ApiMessage):
+    """Requests the logs of a process.
+
+    Attributes:
+        topic_ids: The topics to describe, or `None` for all. A process of release 0.7 describes all of them.
+    """
+
+    topic_ids: Annotated[ShortList[TopicId] | None, Since(7, ignorable=True)] = None
+
+
 class DescribeLogsResponse(ApiMessage):
     logs: list[LogDescription]
 
@@ -674,7 +684,7 @@ FETCH = Api(10_101, "Fetch", FetchRequest, FetchResponse)
 REPLICATE = Api(10_102, "Replicate", ReplicateRequest, ReplicateResponse, members_only=True)
 LIST_OFFSETS = Api(10_103, "ListOffsets", ListOffsetsRequest, ListOffsetsResponse)
 DELETE_RECORDS = Api(10_104, "DeleteRecords", DeleteRecordsRequest, ListOffsetsResponse)
-DESCRIBE_LOGS = Api(10_105, "DescribeLogs", Empty, DescribeLogsResponse)
+DESCRIBE_LOGS = Api(10_105, "DescribeLogs", DescribeLogsRequest, DescribeLogsResponse)
 DESCRIBE_PRODUCERS = Api(10_106, "DescribeProducers", DescribeProducersRequest, DescribeProducersResponse)
 MEASURE = Api(10_107, "Measure", MeasureRequest, MeasureResponse)
 FIND_WRITTEN = Api(10_108, "FindWritten", FindWrittenRequest, IntervalsResponse)

@@ -15,6 +15,7 @@ import rayqueue
 from rayqueue import Acl, errors
 from rayqueue.cli import output
 from rayqueue.client.network import discovery
+from rayqueue.client.share import pool
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.data.connection import connect as connect_connector
 from rayqueue.protocol import controller, replica
@@ -223,6 +224,25 @@ def test_hanging_transaction_is_visible_with_its_topic_and_aborted_by_its_owner(
 
 
 # Queues and dead letters
+
+
+def test_forbidden_queue_does_not_disturb_the_other_queues_of_a_process(env: SecureEnv, monkeypatch):
+    monkeypatch.setattr(pool, "MIN_LANES", 1)
+    names = unique_name("queue"), unique_name("queue")
+    user = env.user(*(f"all {kind} {name}" for kind in ("topic", "group") for name in names))
+    for name in names:
+        env.admin.create_queue(name)
+    with open_queue(name=names[0], **env.login(user)) as lost, open_queue(name=names[1], **env.login(user)) as kept:
+        for queue in (lost, kept):
+            queue.put_nowait_batch(range(3))
+            assert queue.get(timeout=TIMEOUT) == 0
+        task = kept.receive(timeout=TIMEOUT)
+        env.revoke(user, f"all topic {names[0]}")
+        with pytest.raises(errors.AuthorizationError):
+            lost.get(timeout=TIMEOUT)
+        assert kept.get(timeout=TIMEOUT) == 2
+        task.acknowledge()
+        assert (kept.size(), kept.in_flight()) == (0, 0)
 
 
 def test_worker_of_a_queue_needs_only_read(env: SecureEnv):

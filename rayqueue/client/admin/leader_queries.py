@@ -9,11 +9,11 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore, PartitionKey
 from rayqueue.client.network.metadata import PartitionQuery, SendQueries
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.api import Empty
 from rayqueue.protocol.controller import Endpoint, TopicInfo
 from rayqueue.protocol.replica import (
     DESCRIBE_LOGS,
     FIND_TIMESTAMPS,
+    DescribeLogsRequest,
     FindTimestampsRequest,
     LogDescription,
     OffsetResult,
@@ -43,7 +43,8 @@ async def describe_logs(core: AdminCore, topics: list[TopicInfo]) -> description
     """Returns the leader's description of each partition, or the reason why it is missing."""
 
     async def send(leader: Endpoint, batch: list[PartitionQuery]) -> list[_LogResult]:
-        response = await core.network.call(leader, DESCRIBE_LOGS, Empty())
+        request = DescribeLogsRequest(list({query.topic_id for query in batch}))
+        response = await core.network.call(leader, DESCRIBE_LOGS, request)
         hosted = {(entry.topic_id, entry.partition): _LogResult(entry) for entry in response.logs}
         missing = _LogResult(None, NotLeaderOrFollower.code, "The leader has not opened the partition yet.")
         return [hosted.get((query.topic_id, query.partition), missing) for query in batch]

@@ -412,11 +412,14 @@ class ReplicaApis:
 
         return rpc.ListOffsetsResponse(await _run_queries(request.queries, delete, rpc.OffsetResult))
 
-    async def _describe_logs(self, _: Empty) -> rpc.DescribeLogsResponse:
+    async def _describe_logs(self, request: rpc.DescribeLogsRequest) -> rpc.DescribeLogsResponse:
+        topic_ids = set(request.topic_ids or ())
+        hosted = self._manager.partitions.items()
+        partitions = [one for (topic_id, _), one in hosted if request.topic_ids is None or topic_id in topic_ids]
         return rpc.DescribeLogsResponse(
             [
                 partition.describe_log(log, partition.directory)
-                async for partition in in_steps(self._manager.partitions.values())
+                async for partition in in_steps(partitions)
                 if (log := partition.log) is not None
             ]
         )

@@ -23,7 +23,6 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.net.connection import Connector
 from rayqueue.protocol import controller, groups as rpc, replica, share
-from rayqueue.protocol.api import Empty
 from rayqueue.server.coordinator_runtime import log as shard_log, runtime
 from rayqueue.server.coordinator_runtime.log import GENERATIONS_PER_PRODUCER_ID, ShardLeader, ShardLog
 from rayqueue.server.coordinator_runtime.records import BARRIER, ShardOwner
@@ -86,7 +85,7 @@ class Groups:
         return encode_record((OffsetKey(group_id, self.topic_id, 0), OffsetAndMetadata(offset, -1, "", 2**50)))
 
     def log_end(self) -> int:
-        logs = call(self.cluster._replicas[0, 0], replica.DESCRIBE_LOGS, Empty(), None).logs
+        logs = call(self.cluster._replicas[0, 0], replica.DESCRIBE_LOGS, replica.DescribeLogsRequest(), None).logs
         key = self._topic(GROUPS_TOPIC).topic_id, SHARD
         return next(log.log_end for log in logs if (log.topic_id, log.partition) == key)
 
