@@ -26,7 +26,7 @@ import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.client.network.reachability import Reachability
-from rayqueue.client.network.scheduler import Future, Operation, TaskScheduler, Timer
+from rayqueue.client.network.scheduler import Future, Operation, Semaphore, TaskScheduler, Timer
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -77,6 +77,8 @@ SETUP_CORRELATION_ID = 1
 RETRY_WARNING_S = 3.0
 # A connection checks for progress this many times within a request's timeout.
 PROGRESS_CHECKS = 10
+# A request that waits behind many others makes a broker appear frozen, and is then sent again.
+MAX_CONCURRENT_LOOKUPS = 16
 # These errors can end a connection before its handshake although no server has rejected it.
 _NOT_REJECTIONS = (BrokerNotAvailable, RequestTimeout, ClientClosed, ConfigError)
 
@@ -602,6 +604,7 @@ class NetworkClient:
     Attributes:
         request_timeout: `request.timeout.ms` in seconds.
         reachability: Explains the failures to connect.
+        broker_turns: The time at which each broker was last asked, or a later one if it has failed.
         cluster_id: The cluster to which all servers must belong, or "" until `use_cluster` is called.
         login_is_invalid: Whether the brokers have rejected the credentials, and no server has accepted them since. A
             failed login then is an `AuthenticationError` at every address.
@@ -626,9 +629,11 @@ class NetworkClient:
         self.request_timeout = config.request_timeout_ms / 1000
         self.connections: dict[tuple[Endpoint, Channel, Hashable], NodeConnection] = {}
         self.reachability = Reachability(config.bootstrap_servers, scheduler.now, self._warn_about_retries)
+        self.broker_turns: dict[Endpoint, float] = {}
         self.cluster_id = ""
         self.login_is_invalid = False
         self.on_login_rejected: Callable[[], None] = lambda: None
+        self._lookup_slots = Semaphore(MAX_CONCURRENT_LOOKUPS)
         self._warned_about_retries = False
 
     def use_cluster(self, cluster_id: str) -> None:
@@ -655,6 +660,14 @@ class NetworkClient:
         `role` is the kind of process that the caller expects at an endpoint without an incarnation.
         """
         return await self.connection(endpoint).call(api, request, timeout or self.request_timeout, role)
+
+    async def in_turn(self, lookup: Callable[[], Operation[T]]) -> T:
+        """Runs requests to the brokers that many queues can need at the same moment. Only a few run concurrently."""
+        await self._lookup_slots.acquire(self.scheduler)
+        try:
+            return await lookup()
+        finally:
+            self._lookup_slots.release()
 
     def backoff(self, failures: int) -> float:
         """Returns the seconds to wait before a retry. The time doubles with each earlier failure (KIP-580)."""

@@ -150,7 +150,7 @@ class ClusterMetadata:
         self._discover = discover
         self._latest_servers = latest_servers if servers == "auto" else None
         self._discovery: Future[tuple[str, Security]] | None = None
-        self._broker_turns: dict[Endpoint, float] = {}
+        self._broker_turns = network.broker_turns
         self._broker_failures: Counter[Endpoint] = Counter()
         self._has_reached_broker = False
         self._login_check: ScheduledTask[None] | None = None
@@ -206,7 +206,7 @@ class ClusterMetadata:
             if self._tracked == []:
                 continue
             try:
-                await self.refresh(self._tracked)
+                await self.network.in_turn(lambda: self.refresh(self._tracked))
             except RayQueueError as error:
                 if self.error is None:
                     log.warning("Failed to refresh the metadata: %s", error)

@@ -191,8 +191,7 @@ class QueueCore:
         self._metadata = metadata
         self._network = metadata.network
         self._scheduler = metadata.scheduler
-        self._pool = pool or ConnectionPool(metadata.network)
-        self._leaders = LeaderClient(metadata, self._pool, self._holds_locks)
+        self._leaders = LeaderClient(metadata, pool, self._holds_locks)
         self._fetcher = ShareFetcher(self._leaders, name, MAX_BATCH_BYTES, auto_renew=True)
         self._layout: TopicLayout | None = None
         self._idle_producers: list[_Producer] = []
@@ -229,7 +228,7 @@ class QueueCore:
             return await self._bounded(self._network.retry(attempt) if request is None else attempt(), timeout or None)
 
     async def _open(self, request: OpenQueueRequest | None) -> TopicInfo:
-        return await self._pool.in_turn(partial(self._look_up, request))
+        return await self._network.in_turn(partial(self._look_up, request))
 
     async def _look_up(self, request: OpenQueueRequest | None) -> TopicInfo:
         metadata = self._metadata
@@ -494,7 +493,7 @@ class QueueCore:
     async def _take_producer(self) -> _Producer:
         if self._idle_producers:
             return self._idle_producers.pop()
-        response = await self._pool.in_turn(partial(self._metadata.call_broker, INIT_PRODUCER_ID, Empty()))
+        response = await self._network.in_turn(partial(self._metadata.call_broker, INIT_PRODUCER_ID, Empty()))
         return _Producer(response.producer_id)
 
     def _produce_request(self, items: EncodedItems, delay_ms: int, producer: _Producer) -> ProduceRequest:
@@ -657,7 +656,7 @@ class QueueCore:
                     await self._wait_for_room(1, self._scheduler.now() + RESTORE_DELAY_S)
 
     async def _put_dead_letter(self, value: bytes | None) -> None:
-        dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"", self._pool)
+        dead_letters = QueueCore(self._metadata, dead_letter_queue_name(self.name), b"")
         await dead_letters.open(None, None)
         self._metadata.track([self.name, dead_letters.name])
         failure = Failure(self.name, self.name, 0, None, 0, NO_ROOM_ERROR)

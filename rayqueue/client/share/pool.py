@@ -13,13 +13,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
 
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection
-from rayqueue.client.network.scheduler import Operation, Semaphore
 from rayqueue.protocol.controller import Endpoint
-
-T = TypeVar("T")
 
 # The leader's limit for the share sessions of one connection.
 MAX_SESSIONS = 16
@@ -31,8 +27,6 @@ CROWDED_REQUESTS = 26
 # Members begin to share when a leader has this many lanes of a channel. A few busy queues thus do not delay each other.
 MIN_LANES = 4
 CLOSE_CHECK_INTERVAL_S = 1.0
-# A request that waits behind many others makes a broker appear frozen, and is then sent again.
-MAX_CONCURRENT_SETUPS = 16
 
 
 @dataclass(eq=False)
@@ -63,17 +57,8 @@ class ConnectionPool:
     """The lanes of one network client. Call its methods under the driver's lock."""
 
     def __init__(self, network: NetworkClient) -> None:
-        self._setup_slots = Semaphore(MAX_CONCURRENT_SETUPS)
         self._network = network
         self._lanes: defaultdict[tuple[Endpoint, Channel], list[Lane]] = defaultdict(list)
-
-    async def in_turn(self, setup: Callable[[], Operation[T]]) -> T:
-        """Runs a member's first requests to the brokers. Only a few members do so at the same time."""
-        await self._setup_slots.acquire(self._network.scheduler)
-        try:
-            return await setup()
-        finally:
-            self._setup_slots.release()
 
     def lane_with_room(self, leader: Endpoint, channel: Channel) -> Lane:
         """Returns the lane that a new member should join."""
