@@ -33,7 +33,15 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.data.train_plan import SHUFFLE_SHARDS, TrainingPlan
-from rayqueue.data.train_processes import ALONE, Rank, SharedProgress, find_loader_worker, find_rank, parse_rank
+from rayqueue.data.train_processes import (
+    ALONE,
+    Rank,
+    SharedProgress,
+    find_loader_worker,
+    find_rank,
+    is_called_by_accelerate_divider,
+    parse_rank,
+)
 from rayqueue.data.train_source import TrainingSource
 from rayqueue.errors import ConfigError, RayQueueError
 
@@ -171,6 +179,9 @@ class TrainIterator:
     survives a fork, and it can be pickled if `collate` can.
     """
 
+    # Lightning reads this attribute of a validation loader that has a `sampler`.
+    batch_sampler = None
+
     def __init__(self, source: TrainingSource, batching: _Batching, rank: Rank | None, is_named: bool) -> None:
         self._source = source
         self._batching = batching
@@ -205,7 +216,7 @@ class TrainIterator:
     def set_epoch(self, epoch: int) -> None:
         """Selects the epoch of the next loop, as `DistributedSampler.set_epoch` does. Persistent workers see it too.
 
-        Setting the current epoch changes nothing, so it keeps a loaded position. Any other epoch discards it.
+        Setting the current epoch keeps a loaded position. Any other epoch discards it.
 
         Raises:
             ConfigError: The epoch is not a non-negative integer.
@@ -214,6 +225,9 @@ class TrainIterator:
             raise ConfigError(f"epoch must be a non-negative integer, not {epoch!r}.")
         if number != self.epoch:
             self._seek(number)
+        elif not (progress := self._progress.get()).is_resumed:
+            # The caller repeats the epoch on purpose, as Lightning does for each validation. That needs no warning.
+            progress.forget_loops()
 
     @property
     def sampler(self) -> Self:
@@ -329,6 +343,12 @@ class TrainIterator:
             raise ConfigError(
                 "load_state_dict was called after the persistent workers of the DataLoader had started, so they lack "
                 "that state. Create a new DataLoader after the call."
+            )
+        if rank.size > 1 and is_called_by_accelerate_divider():
+            raise ConfigError(
+                f"Accelerate would omit records, because the iterator has already divided them among {rank.size} "
+                "ranks. Do not pass its DataLoader to prepare(). With Hugging Face's Trainer, override "
+                "get_train_dataloader to return accelerate.data_loader.DataLoaderShard(iterator, batch_size=None)."
             )
         remaining = self._resumed_offsets if progress.is_resumed and is_first else self._source.whole
         return self._batching.plan(self._source, remaining, progress.epoch, rank.size)

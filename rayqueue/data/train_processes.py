@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import os
 import sys
+import traceback
 import weakref
 from multiprocessing.context import get_spawning_popen
 from multiprocessing.sharedctypes import RawValue
@@ -17,6 +18,8 @@ from rayqueue.client.arguments import as_int64
 from rayqueue.errors import ConfigError
 
 _MAX_LOADER_WORKERS = 1024
+# The classes with which Accelerate's `prepare` divides an `IterableDataset` among the ranks.
+_ACCELERATE_DIVIDERS = ("DataLoaderDispatcher.", "IterableDatasetShard.")
 
 
 class Rank(NamedTuple):
@@ -68,6 +71,19 @@ def find_loader_worker() -> Rank | None:
     return None if info is None else Rank(info.id, info.num_workers)
 
 
+def is_called_by_accelerate_divider() -> bool:
+    """Returns whether a caller is one of Accelerate's classes that divide a dataset among the ranks.
+
+    They leave no mark on the dataset, so only the stack shows them. A spawned worker lacks the frames of its parent,
+    and therefore misses a `DataLoaderDispatcher`.
+    """
+    return any(
+        frame.f_globals.get("__name__") == "accelerate.data_loader"
+        and frame.f_code.co_qualname.startswith(_ACCELERATE_DIVIDERS)
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+
+
 class EpochProgress(ctypes.Structure):
     """What the loops of one rank have in common, whichever process runs them.
 
@@ -87,8 +103,12 @@ class EpochProgress(ctypes.Structure):
     )
 
     def start_epoch(self, epoch: int, is_resumed: bool) -> None:
-        """Forgets the loops so far."""
+        """Starts an epoch that has had no loop."""
         self.epoch, self.is_resumed, self.has_workers = epoch, is_resumed, False
+        self.forget_loops()
+
+    def forget_loops(self) -> None:
+        """Makes the next loop count as the first one of this epoch."""
         self._loops[:] = [0] * _MAX_LOADER_WORKERS
 
     def count_loop(self, worker: Rank) -> int:

@@ -31,7 +31,7 @@ class Downloads:
 @pytest.fixture
 def downloads(monkeypatch: pytest.MonkeyPatch) -> Downloads:
     downloads = Downloads()
-    on_part, subscribe = Fetcher._on_part, FetchSessions.subscribe  # noqa: SLF001
+    on_part, subscribe = Fetcher._on_part, FetchSessions.subscribe
 
     def count(self: Any, subscription: Any, part: Any, data: Any) -> None:
         downloads.size += len(data)

@@ -56,6 +56,13 @@ def imitate_pytorch(monkeypatch: pytest.MonkeyPatch) -> PyTorch:
     return torch
 
 
+def accelerate_loader(name: str, dataset: Any) -> Iterator[Any]:
+    """Loops over a dataset in a method that seems to belong to one of Accelerate's classes."""
+    module: dict[str, Any] = {"__name__": "accelerate.data_loader", "dataset": dataset}
+    exec(f"class {name}:\n    def __iter__(self): yield from dataset", module)
+    return iter(module[name]())
+
+
 class DataLoader:
     """Loops over a dataset in worker processes, and returns their batches in turn. Use it as a context manager."""
 

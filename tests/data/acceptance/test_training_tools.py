@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue import TopicRange
 from rayqueue.errors import ConfigError
 from tests.support.env import TIMEOUT, Env, logged_warnings
-from tests.support.pytorch import DataLoader, PyTorch, imitate_pytorch
+from tests.support.pytorch import DataLoader, PyTorch, accelerate_loader, imitate_pytorch
 
 RECORDS = 100
 ALL = list(range(RECORDS))
@@ -107,6 +107,15 @@ def test_sampler_moves_limited_loops_to_the_next_epoch(create: Create, caplog: p
     assert not logged_warnings(caplog)
 
 
+def test_limited_validations_within_one_epoch_do_not_warn(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create()
+    assert batches.batch_sampler is None  # Lightning looks there to see whether the validation is shuffled.
+    for _ in range(4):
+        batches.sampler.set_epoch(0)
+        assert ids(islice(batches, 2)) == ALL[:20]
+    assert not logged_warnings(caplog)
+
+
 def test_each_loop_has_its_own_cursor(create: Create) -> None:
     batches = create()
     cursor = iter(batches)
@@ -137,7 +146,9 @@ def test_only_the_first_loop_continues_from_a_state(create: Create, caplog: pyte
     assert not logged_warnings(caplog)
 
     batches.load_state_dict(state)
-    assert [ids(islice(batches, 1)), ids(batches)] == [ALL[40:50], ALL]
+    assert ids(islice(batches, 1)) == ALL[40:50]
+    batches.set_epoch(0)
+    assert ids(batches) == ALL
     assert len(logged_warnings(caplog)) == 1
 
     batches.load_state_dict(state)
@@ -191,6 +202,15 @@ def test_ranks_cannot_each_resolve_a_topic_name(create: Create, samples: TopicRa
         with pytest.raises(ConfigError):
             use(batches)
     assert ids(from_driver) == in_child(lambda: ids(batches)) == ALL[50:]
+
+
+@pytest.mark.parametrize("divider", ["DataLoaderDispatcher", "IterableDatasetShard"])
+def test_accelerate_cannot_divide_the_share_of_a_rank_again(create: Create, torch: PyTorch, divider: str) -> None:
+    torch.group = 0, 2
+    with pytest.raises(ConfigError):
+        list(accelerate_loader(divider, create()))
+    assert ids(accelerate_loader(divider, create(rank=0, world_size=1))) == ALL
+    assert ids(accelerate_loader("DataLoaderShard", create())) == ALL[:50]
 
 
 # Copies
