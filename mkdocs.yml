@@ -82,7 +82,7 @@ nav:
           - guides/schema-evolution.md
           - guides/ml-data.md
           - guides/ray-data.md
-          - guides/ray-train.md
+          - guides/training.md
           - guides/tiered-storage.md
       - Connect other systems:
           - guides/kafka-clients.md

@@ -54,6 +54,8 @@ jobs:
         with: { go-version: stable, cache: false }
       - if: matrix.make == 'compat'
         uses: mamba-org/setup-micromamba@v2
+      - if: matrix.make == 'compat' # PyTorch takes 6 GB, and a runner guarantees only 14 GB.
+        run: sudo rm -rf /usr/local/lib/android
       - if: matrix.make == 'soak-tests' # Some tests of tensors need PyTorch, which is too large for an extra.
         run: make install && .venv/bin/python -m pip install --no-cache-dir torch
       - if: matrix.soak

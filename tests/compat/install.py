@@ -59,6 +59,7 @@ SQLITE_FOR_SPARK = "org.xerial:sqlite-jdbc:3.50.3.0"
 POLARS = "polars==2.2.0"
 PSYCOPG = "psycopg[binary]==3.3.11"
 QUIXSTREAMS = "quixstreams==3.28.1"
+PYTORCH = ("torch==2.16.0", "lightning==2.6.6", "accelerate==1.16.0", "transformers==5.27.1")
 # Confluent's registry client is not on Maven Central, but this library of Flink contains it.
 CONFLUENT_CLIENT = ("org.apache.flink:flink-sql-avro-confluent-registry:2.2.0", "org.slf4j:slf4j-api:1.7.36")
 
@@ -245,19 +246,26 @@ def polars() -> Path:
 
 
 def quixstreams() -> Path:
-    """Returns the interpreter of a virtual environment with quixstreams, which needs an older confluent-kafka.
+    """Returns the interpreter of a virtual environment with quixstreams, which needs an older confluent-kafka."""
+    return _extended_environment("quixstreams", [QUIXSTREAMS])
 
-    The interpreter finds all other packages, including rayqueue and Ray, in the environment of the tests.
-    """
+
+def pytorch() -> Path:
+    """Returns the interpreter of a virtual environment with PyTorch and its trainers. It takes 6 GB on Linux."""
+    return _extended_environment("pytorch", PYTORCH)
+
+
+def _extended_environment(name: str, requirements: Sequence[str]) -> Path:
+    """Returns an interpreter that finds all other packages, such as rayqueue and Ray, in the tests' environment."""
     packages = sysconfig.get_path("purelib")
 
     def install(directory: Path) -> None:
         _run([sys.executable, "-m", "venv", "."], directory)
-        _run(["bin/python", "-m", "pip", "install", QUIXSTREAMS], directory)
+        _run(["bin/python", "-m", "pip", "install", "--no-cache-dir", *requirements], directory)
         path_file = next(directory.glob("lib/*/site-packages")) / "tests.pth"
         path_file.write_text(f"import site; site.addsitedir({packages!r})\n")
 
-    return _cached("quixstreams", [QUIXSTREAMS, packages], install) / "bin/python"
+    return _cached(name, [*requirements, packages], install) / "bin/python"
 
 
 def confluent_client() -> list[str]:
