@@ -37,7 +37,8 @@ class ConfigError(RayQueueError, ValueError):
 class MissingDependency(RayQueueError, ModuleNotFoundError):
     """A feature needs a package that is missing or too old. The message names the extra, the host and a command.
 
-    This is a fault of the installation. No record was skipped, and no delivery was counted.
+    This is a fault of the installation. No record was skipped, and no delivery was counted. A queue also raises it for
+    an item with an `ObjectRef` if the process is not connected to Ray.
     """
 
     code = 1130

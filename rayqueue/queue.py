@@ -124,16 +124,19 @@ class Queue:
 
         Args:
             item: Any object that the queue's format supports, with up to 64 MiB. As in Ray, an `ObjectRef` is replaced
-                by its value. An item must not contain one.
+                by its value. An `ObjectRef` inside the item is stored with its object, and arrives as a new reference.
             block: Whether to wait while the queue is full.
-            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+            timeout: The maximum time to wait for room and for the objects inside the item, in seconds. `None` waits
+                indefinitely. A call that does not block, or has the timeout 0, still waits for the objects.
             delay: The time for which the item is not delivered, in seconds, up to a year. Other items pass it in the
                 meantime. It counts toward `maxsize`, and a queue holds up to 140,000 delayed items.
 
         Raises:
             Full: The queue had no room in time. The item was not added.
-            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef`.
-            RecordTooLarge: The item exceeds 64 MiB.
+            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef` whose object
+                is lost or whose task has failed.
+            RequestTimeout: The object of an `ObjectRef` inside the item was not ready in time. The item was not added.
+            RecordTooLarge: The item exceeds 64 MiB, including the objects of its references.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
             ConfigError: The delay is invalid.
             ValueError: The timeout is negative.
@@ -165,9 +168,10 @@ class Queue:
 
         Raises:
             Empty: No item was available in time.
-            SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
-                returns the next item.
-            MissingDependency: The item needs Ray or pandas, which this light client lacks. It stays in the queue.
+            SerializationError: The item cannot be deserialized. A corrupt item has moved to `dead_letters`. Any other
+                has failed one delivery, for example because this process lacks its module or its class.
+            MissingDependency: The item needs Ray or pandas, which this light client lacks. Or it contains an
+                `ObjectRef`, and this process is not connected to Ray. It stays in the queue.
             RequestTimeout: The cluster became unavailable before it confirmed the removal. If the item was removed,
                 this process puts it back in the background.
             ValueError: The timeout is negative.

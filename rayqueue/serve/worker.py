@@ -29,8 +29,10 @@ from typing import Any, NamedTuple, TypeVar
 
 from rayqueue.client.queue.handle import QueueHandle, Steps, run
 from rayqueue.client.queue.item_formats import item_format
+from rayqueue.client.queue.pickling import IncompatibleItem
 from rayqueue.errors import (
     InvalidRecordState,
+    MissingDependency,
     RayQueueError,
     RecordTooLarge,
     SerializationError,
@@ -363,6 +365,14 @@ class Worker:
             if message.name not in self._handlers:
                 raise LookupError(f"No handler is named {message.name!r}. The handlers are {sorted(self._handlers)}.")
             args, kwargs = self._arguments.decode(message)
+        except MissingDependency as error:
+            log.warning("This process cannot read the task %s, so it returns the task: %s", message.id, error)
+            self._stopping.wait(BACKOFF_S)
+            self._give_back(task)
+            return
+        except IncompatibleItem as error:  # A replica with newer code may be able to read the arguments.
+            self._fail_attempt(task, message, error.__cause__ or error)
+            return
         except Exception as error:
             self._fail(message, error_text(error), self._queues.unprocessable, "unprocessable")
             return
@@ -379,9 +389,7 @@ class Worker:
         except _Stopped:
             raise
         except BaseException as error:  # No signal reaches this thread, so even `SystemExit` comes from the handler.
-            log.warning("Attempt %d of the task %s failed.", task.delivery_count, message.id, exc_info=True)
-            self._record_failed_attempt(message, error)
-            task.release(error)
+            self._fail_attempt(task, message, error)
             return
         if self._skips(message, message.resent):  # The task was cancelled while it ran.
             return
@@ -391,6 +399,11 @@ class Worker:
             task.reject(error)
         else:
             self._count("succeeded")
+
+    def _fail_attempt(self, task: Task, message: TaskMessage, error: BaseException) -> None:
+        log.warning("Attempt %d of the task %s failed.", task.delivery_count, message.id, exc_info=error)
+        self._record_failed_attempt(message, error)
+        task.release(error)
 
     def _record_failed_attempt(self, message: TaskMessage, error: str | BaseException) -> None:
         self._persist(self._store.write, message.task_id, TaskStatus.RETRY, error_text(error).encode())

@@ -117,7 +117,9 @@ def encode_items(
     sizes = [len(value or b"") for value in values]
     if max(sizes) > MAX_QUEUE_ITEM_BYTES + (64 << 10):  # The margin is for the serialized form of a 64 MiB object.
         raise RecordTooLarge(
-            f"An item has {max(sizes)} bytes, but the limit is 64 MiB. Store it elsewhere, and put its address instead."
+            f"An item has {max(sizes)} bytes, but the limit is 64 MiB, including the object of each ObjectRef. Divide "
+            "the item, or write the data to shared storage and put its path. For large objects that need no "
+            "durability, use ray.util.queue."
         )
     now_ms = time.time_ns() // 1_000_000
     message, crc = write_message(keys, values, headers, [now_ms] * len(values))

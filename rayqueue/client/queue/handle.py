@@ -35,7 +35,8 @@ from rayqueue.client.network.life_cycle import give_back_all
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
+from rayqueue.client.queue.optional_ray import Empty, Full, ReferencedObjects, is_connected_to_ray
+from rayqueue.client.queue.pickling import IncompatibleItem
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
@@ -63,7 +64,7 @@ from rayqueue.types import Duration
 log = logging.getLogger("rayqueue.queue")
 
 T = TypeVar("T")
-Steps = Generator[tuple[BlockingDriver | DirectCalls, Any], Any, T]
+Steps = Generator[tuple[BlockingDriver | DirectCalls | ReferencedObjects, Any], Any, T]
 
 UNNAMED_EXPIRATION_MS = 24 * 3600 * 1000
 # Each Ray task unpickles a new handle, so a session outlives its handles for this time.
@@ -287,10 +288,16 @@ class QueueHandle:
         delay_ms = 0 if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
         started = monotonic_s()
         session = yield from self.open(timeout)
-        opened = monotonic_s()
         items = list(items)
-        values = [self._format.encode(item) for item in items]
-        started += monotonic_s() - opened  # The timeout does not include the serialization.
+        objects = ReferencedObjects()
+        while True:
+            serializing_since = monotonic_s()
+            values = [self._format.serialize(item, objects) for item in items]
+            started += monotonic_s() - serializing_since  # The timeout does not include the serialization.
+            if not objects.missing:
+                break
+            # A call that does not wait for room still waits for its objects, which can be on another node.
+            yield objects, _remaining(timeout, started) or None
         if not values:
             return
         put = Put(encode_items(values, headers=None if headers is None else [headers] * len(values)), delay_ms)
@@ -343,7 +350,9 @@ class QueueHandle:
     def _acquire(
         self, session: QueueSession, wanted: ItemRequest, timeout: float | None, started: float
     ) -> Steps[list[Any]]:
-        """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
+        """Locks items and deserializes them. If one cannot be deserialized, the others return to the queue.
+
+        A corrupt item goes to the dead letters. An item that needs other code has failed one delivery.
 
         A `SystemExit` can come from a module that the item imports. It only fails this delivery, as it does in a task.
         """
@@ -360,6 +369,13 @@ class QueueHandle:
                 items.append(self._format.decode(value))
             except MissingDependency:
                 raise  # The caller returns the items, and their deliveries do not count.
+            except IncompatibleItem as error:
+                report = error_report(error.__cause__)
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, report)
+                raise SerializationError(
+                    f"Failed to unpickle an item: {error}. This delivery has failed, so the item is delivered again "
+                    "or becomes a dead letter. Give this process the modules and the classes that the writer has."
+                ) from error.__cause__
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
                 report = error_report(failure.with_traceback(error.__traceback__))

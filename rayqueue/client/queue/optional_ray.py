@@ -1,8 +1,4 @@
-"""What a queue takes from Ray if Ray is installed, and the replacements for a light client.
-
-Ray contains a copy of cloudpickle. An item that was pickled by value names the copy that has pickled it, so
-`unpickle` translates these names to the copy that this process uses.
-"""
+"""What a queue takes from Ray if Ray is installed, and the replacements for a light client."""
 
 # Decision: A light client installs `requirements-client.txt`, and then rayqueue with `--no-deps`. Without Ray, a queue
 #   uses the package cloudpickle, and each reader translates between the names of that package and those of Ray's copy.
@@ -13,8 +9,9 @@ Ray contains a copy of cloudpickle. An item that was pickled by value names the 
 
 from __future__ import annotations
 
+import asyncio
 import importlib
-import io
+import operator
 import pickle
 import queue
 import sys
@@ -22,11 +19,12 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rayqueue._internal.dependencies import PANDAS, RAY, Dependency, Package
+from rayqueue.errors import MissingDependency, RequestTimeout, SerializationError
+from rayqueue.protocol.dead_letters import error_text
 
-__all__ = ["Empty", "Full", "Pickler", "is_connected_to_ray", "is_object_ref", "resolve", "unpickle"]
+__all__ = ["Empty", "Full"]
 
 _CLOUDPICKLE = Dependency("", "", (Package("cloudpickle>=3.1", "cloudpickle"),))
-_CLOUDPICKLE_COPIES = ("ray.cloudpickle", "cloudpickle")
 # The packages whose absence is a fault of a light installation, and not of the item.
 _EXPECTED_PACKAGES = {"ray": RAY, "pandas": PANDAS, "cloudpickle": _CLOUDPICKLE}
 _HAS_RAY = not RAY.problem()
@@ -48,17 +46,22 @@ else:
 
 def _import_cloudpickle() -> ModuleType | None:
     if _HAS_RAY:
-        return importlib.import_module("ray.cloudpickle")
-    return None if _CLOUDPICKLE.problem() else importlib.import_module("cloudpickle")
+        return importlib.import_module("ray.cloudpickle.cloudpickle")
+    return None if _CLOUDPICKLE.problem() else importlib.import_module("cloudpickle.cloudpickle")
 
 
-_cloudpickle = _import_cloudpickle()
-Pickler: Any = pickle.Pickler if _cloudpickle is None else _cloudpickle.CloudPickler
+cloudpickle: Any = _import_cloudpickle()
+Pickler: Any = pickle.Pickler if cloudpickle is None else cloudpickle.Pickler
 
 
 def is_connected_to_ray() -> bool:
     """Returns whether this process has a connection to Ray."""
     return _HAS_RAY and ray.is_initialized()
+
+
+def is_ray_worker() -> bool:
+    """Returns whether the main script of this process is Ray's, which runs tasks and actors."""
+    return _HAS_RAY and str(getattr(sys.modules["__main__"], "__file__", "")).startswith(f"{ray.__path__[0]}/")
 
 
 def is_object_ref(item: Any) -> bool:
@@ -71,38 +74,86 @@ def resolve(item: Any) -> Any:
     return ray.get(item) if is_object_ref(item) else item
 
 
-class _TranslatingUnpickler(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        for copy in _CLOUDPICKLE_COPIES:
-            if f"{module}.".startswith(f"{copy}."):
-                if _cloudpickle is None:
-                    raise ModuleNotFoundError("No module named 'cloudpickle'", name="cloudpickle")
-                return super().find_class(_cloudpickle.__name__ + module.removeprefix(copy), name)
-        return super().find_class(module, name)
+def require_package_of(error: Exception) -> None:
+    """Raises `MissingDependency` if an item has failed to import a package that only a light client lacks."""
+    package = (error.name or "").partition(".")[0] if isinstance(error, ModuleNotFoundError) else ""
+    if (dependency := _EXPECTED_PACKAGES.get(package)) is not None:
+        dependency.named("The next item of the queue").require()
 
 
-def unpickle(data: bytes) -> Any:
-    """Returns the item in a pickle.
+class ReferencedObjects:
+    """Fetches the values of the references in some items. It can run a step of a queue's call, as a driver does.
 
-    Raises:
-        MissingDependency: The item needs a package of a full installation, which this one lacks.
+    The caller serializes the items, runs this step if references are missing, and repeats both. The values can contain
+    further references.
+
+    Attributes:
+        missing: The references that `value_of` has been given since the last step, and that have no value yet.
     """
-    try:
-        return _load(data)
-    except ModuleNotFoundError as error:
-        if (dependency := _EXPECTED_PACKAGES.get(_missing_package(error))) is not None:
-            dependency.named("The next item of the queue").require()
-        raise
+
+    def __init__(self) -> None:
+        self.missing: list[Any] = []
+        self._values: dict[Any, Any] = {}
+
+    def value_of(self, reference: Any) -> Any:
+        """Returns the value of a reference, or None after adding the reference to `missing`."""
+        if not is_connected_to_ray():  # `ray.get` would start another Ray.
+            raise ValueError("It contains an ObjectRef, but this process is no longer connected to Ray.")
+        if reference not in self._values:
+            self.missing.append(reference)
+        return self._values.get(reference)
+
+    def run(self, timeout: float | None) -> None:
+        """Waits for the missing values.
+
+        Raises:
+            RequestTimeout: An object was not available in time.
+            SerializationError: An object is lost, or its task has failed.
+        """
+        try:
+            self._add(ray.get(self.missing, timeout=timeout))
+        except Exception as error:
+            raise _fetch_error(error) from error
+
+    async def run_async(self, timeout: float | None) -> None:
+        """Works like `run`, without blocking the event loop."""
+        try:
+            async with asyncio.timeout(timeout):
+                self._add(await asyncio.gather(*(asyncio.wrap_future(one.future()) for one in self.missing)))
+        except Exception as error:
+            raise _fetch_error(error) from error
+
+    def _add(self, values: list[Any]) -> None:
+        self._values.update(zip(self.missing, values, strict=True))
+        self.missing = []
 
 
-def _load(data: bytes) -> Any:
-    try:
-        return pickle.loads(data)
-    except ModuleNotFoundError as error:
-        if _missing_package(error) not in ("ray", "cloudpickle"):
-            raise
-    return _TranslatingUnpickler(io.BytesIO(data)).load()
+def _fetch_error(error: Exception) -> Exception:
+    # The error of a failed task also has the class of the task's exception.
+    if isinstance(error, TimeoutError) and not isinstance(error, ray.exceptions.RayTaskError):
+        return RequestTimeout(
+            "The object of an ObjectRef in the item was not available in time, so the item was not added. Pass a "
+            "longer timeout, or wait for the object with ray.wait() first."
+        )
+    return SerializationError(f"Failed to get the object of an ObjectRef in the item: {error_text(error)}")
 
 
-def _missing_package(error: ModuleNotFoundError) -> str:
-    return (error.name or "").partition(".")[0]
+def new_object_ref(value: Any) -> Any:
+    """Returns a new reference to a value. Stored items name this function, so its module and its name must stay."""
+    if not is_connected_to_ray():  # `ray.put` would start Ray.
+        RAY.named("The ObjectRef in the next item of the queue").require()
+        raise MissingDependency(
+            "The item contains an ObjectRef, but this process is not connected to Ray. Call ray.init() before you "
+            "read the item."
+        )
+    return ray.put(_ReturnedReference(value) if is_object_ref(value) else value)
+
+
+class _ReturnedReference:
+    """Is unpickled as a reference. A task can return a reference as its value, but `ray.put` does not accept one."""
+
+    def __init__(self, reference: Any) -> None:
+        self._reference = reference
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, ((self._reference,), 0)

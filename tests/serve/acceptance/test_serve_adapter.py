@@ -6,9 +6,11 @@ import asyncio
 import ctypes
 import pickle
 import subprocess
+import pickle
 import sys
 import threading
 import time
+import types
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from fractions import Fraction
@@ -516,3 +518,32 @@ def test_policy_follows_the_backlog_and_keeps_the_replicas_during_an_outage(sing
     assert decide(policy, replicas=7)[0] == 7
     single.cluster.start_broker(0)
     wait_for_backlog(4)
+
+
+@pytest.mark.slow
+def test_task_whose_module_is_missing_gets_another_attempt(application, monkeypatch):
+    module = types.ModuleType("jobs_of_the_next_release")
+    module.Job = type("Job", (), {"__module__": module.__name__})
+    app = application(max_retries=100, format="pickle", retry_delay=0.05)
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, module.__name__, module)
+        task_id = app.enqueue(module.Job())
+    app.consume(lambda job: type(job).__name__)
+    assert module.__name__ in app.wait_for(task_id, "RETRY")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    assert app.wait_for(task_id, "SUCCESS") == "Job"
+
+
+@pytest.mark.slow
+def test_consumer_without_ray_returns_a_task_with_a_reference(application):
+    class Reference:
+        """Is read like `ray.put(1)`, without a connection to Ray in the writer."""
+
+        def __reduce__(self):
+            return pickle.loads, (b"crayqueue.client.queue.optional_ray\nnew_object_ref\n(K\x01tR.",)
+
+    app = application(format="pickle")
+    task_id = app.enqueue(Reference())
+    consumer = app.consume(lambda reference: None)
+    wait_until(lambda: consumer.get_metrics_sync()["returned"], timeout=TIMEOUT_S)
+    assert app.status(task_id) == "PENDING"
