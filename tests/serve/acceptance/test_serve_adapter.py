@@ -6,7 +6,6 @@ import asyncio
 import ctypes
 import pickle
 import subprocess
-import pickle
 import sys
 import threading
 import time
