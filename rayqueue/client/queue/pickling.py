@@ -82,6 +82,8 @@ class _Pickler(Pickler):  # type: ignore[misc]
             if (first := self._references.setdefault(item, item)) is not item:
                 return operator.getitem, ((first,), 0)
             return new_object_ref, (self._objects.value_of(item),)
+        if isinstance(item, pa.Table):  # `ray.init` registers a reducer that keeps the whole buffers of some types.
+            return item.__reduce__()
         if isinstance(item, pa.Array):  # Tables, record batches and chunked arrays are pickled as their arrays.
             return _copy_array(item).__reduce__()
         if _is_slice_of_tensor(item):
