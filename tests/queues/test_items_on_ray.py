@@ -130,7 +130,8 @@ def test_objects_count_toward_the_limit_of_an_item(queue):
 
 
 def test_slice_of_a_table_takes_the_space_of_its_values_with_the_serializers_of_ray():
-    part = ray.get(ray.put(pa.table({"text": pa.array(["a" * 20] * 10_000, pa.string_view())}))).slice(7, 3)
+    ray.put(None)  # Ray registers its serializers when it first needs them.
+    part = pa.table({"text": pa.array(["a" * 20] * 10_000, pa.string_view())}).slice(7, 3)
     data = item_format("pickle").encode(part)
     assert len(data) < 3000 and item_format("pickle").decode(data) == part
 
