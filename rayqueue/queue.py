@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
-from rayqueue.client.queue.handle import QueueHandle, Task, item_count, run, run_async
+from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run, run_async
 from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
 from rayqueue.operations.dead_letters import resend_dead_letters
 from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
-__all__ = ["Empty", "Full", "Queue", "Task"]
+__all__ = ["Empty", "Full", "Queue", "Task", "TaskBatch"]
 
 
 class Queue:
@@ -125,16 +125,19 @@ class Queue:
 
         Args:
             item: Any object that the queue's format supports, with up to 64 MiB. As in Ray, an `ObjectRef` is replaced
-                by its value. An item must not contain one.
+                by its value. An `ObjectRef` inside the item is stored with its object, and arrives as a new reference.
             block: Whether to wait while the queue is full.
-            timeout: The maximum time to wait, in seconds. `None` waits indefinitely.
+            timeout: The maximum time to wait for room and for the objects inside the item, in seconds. `None` waits
+                indefinitely. A call that does not block, or has the timeout 0, still waits for the objects.
             delay: The time for which the item is not delivered, in seconds, up to a year. Other items pass it in the
                 meantime. It counts toward `maxsize`, and a queue holds up to 140,000 delayed items.
 
         Raises:
             Full: The queue had no room in time. The item was not added.
-            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef`.
-            RecordTooLarge: The item exceeds 64 MiB.
+            SerializationError: The format cannot represent the item, or the item contains an `ObjectRef` whose object
+                is lost or whose task has failed.
+            RequestTimeout: The object of an `ObjectRef` inside the item was not ready in time. The item was not added.
+            RecordTooLarge: The item exceeds 64 MiB, including the objects of its references.
             DeliveryTimeout: The cluster became unavailable, and the item may or may not have been added.
             ConfigError: The delay is invalid.
             ValueError: The timeout is negative.
@@ -166,9 +169,10 @@ class Queue:
 
         Raises:
             Empty: No item was available in time. If the cluster was unavailable, `__cause__` is that error.
-            SerializationError: The item cannot be deserialized. It has moved to `dead_letters`, so the next call
-                returns the next item.
-            MissingDependency: The item needs Ray or pandas, which this light client lacks. It stays in the queue.
+            SerializationError: The item cannot be deserialized. A corrupt item has moved to `dead_letters`. Any other
+                has failed one delivery, for example because this process lacks its module or its class.
+            MissingDependency: The item needs Ray or pandas, which this light client lacks. Or it contains an
+                `ObjectRef`, and this process is not connected to Ray. It stays in the queue.
             RequestTimeout: The cluster became unavailable before it confirmed the removal. If the item was removed,
                 this process puts it back in the background.
             ValueError: The timeout is negative.
@@ -203,6 +207,37 @@ class Queue:
     async def receive_async(self, block: bool = True, timeout: Duration | None = None) -> Task:
         """Works like `receive`, without blocking the event loop. Use the task in an `async with` block."""
         return await run_async(self._handle.receive(block, timeout))
+
+    def receive_batch(self, max_items: int, block: bool = True, timeout: Duration | None = None) -> TaskBatch:
+        """Locks up to `max_items` of the oldest items, for a model that processes them together.
+
+        ```python
+        with queue.receive_batch(32, timeout=5) as tasks:
+            save(model([task.value for task in tasks]))
+        ```
+
+        The call waits only for the first item. An exception in the block fails the delivery of all tasks that have no
+        outcome. Each of their items is then delivered alone, so one bad item does not take the others to the dead
+        letters. For the same reason, a queue with `max_deliveries=1` returns one item at a time. A batch also ends
+        at the brokers' `fetch.max.bytes`, which is 4 MiB by default.
+
+        Args:
+            max_items: The maximum number of tasks, at least 1.
+            block: Whether to wait while the queue is empty.
+            timeout: The maximum time to wait for the first item, in seconds. `None` waits indefinitely.
+
+        Raises:
+            Empty: No item was available in time.
+            SerializationError: An item cannot be deserialized. See `get`. The other items stay in the queue.
+            ValueError: `max_items` is below 1, or the timeout is negative.
+        """
+        return run(self._handle.receive_batch(max_items, block, timeout))
+
+    async def receive_batch_async(
+        self, max_items: int, block: bool = True, timeout: Duration | None = None
+    ) -> TaskBatch:
+        """Works like `receive_batch`, without blocking the event loop. Use the batch in an `async with` block."""
+        return await run_async(self._handle.receive_batch(max_items, block, timeout))
 
     def resend_dead_letters(self, limit: int | None = None) -> int:
         """Moves the current dead letters to the end of this queue, and returns their number.

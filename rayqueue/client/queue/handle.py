@@ -20,10 +20,10 @@ import os
 import threading
 import uuid
 import weakref
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -39,7 +39,8 @@ from rayqueue.client.network.life_cycle import give_back_all
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.client.queue.optional_ray import Empty, Full, is_connected_to_ray
+from rayqueue.client.queue.optional_ray import Empty, Full, ReferencedObjects, is_connected_to_ray
+from rayqueue.client.queue.pickling import IncompatibleItem
 from rayqueue.client.share.pool import ConnectionPool
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
@@ -68,7 +69,7 @@ from rayqueue.types import Duration
 log = logging.getLogger("rayqueue.queue")
 
 T = TypeVar("T")
-Steps = Generator[tuple[BlockingDriver | DirectCalls, Any], Any, T]
+Steps = Generator[tuple[BlockingDriver | DirectCalls | ReferencedObjects, Any], Any, T]
 
 UNNAMED_EXPIRATION_MS = 24 * 3600 * 1000
 # Each Ray task unpickles a new handle, so a session outlives its handles for this time.
@@ -356,10 +357,16 @@ class QueueHandle:
         delay_ms = 0 if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
         started = monotonic_s()
         session = yield from self.open(timeout)
-        opened = monotonic_s()
         items = list(items)
-        values = [self._format.encode(item) for item in items]
-        started += monotonic_s() - opened  # The timeout does not include the serialization.
+        objects = ReferencedObjects()
+        while True:
+            serializing_since = monotonic_s()
+            values = [self._format.serialize(item, objects) for item in items]
+            started += monotonic_s() - serializing_since  # The timeout does not include the serialization.
+            if not objects.missing:
+                break
+            # A call that does not wait for room still waits for its objects, which can be on another node.
+            yield objects, _remaining(timeout, started) or None
         if not values:
             return
         put = Put(encode_items(values, headers=None if headers is None else [headers] * len(values)), delay_ms)
@@ -396,15 +403,25 @@ class QueueHandle:
 
     def receive(self, block: bool, timeout: Duration | None) -> Steps[Task]:
         """Locks the next item."""
+        return (yield from self._receive(1, block, timeout))[0]
+
+    def receive_batch(self, max_items: int, block: bool, timeout: Duration | None) -> Steps[TaskBatch]:
+        """Locks the next items. The leader decides how many of them may share a batch."""
+        if not item_count(max_items):
+            raise ValueError("max_items must be at least 1, but is 0.")
+        return TaskBatch((yield from self._receive(min(max_items, INT32_MAX), block, timeout)))
+
+    def _receive(self, max_items: int, block: bool, timeout: Duration | None) -> Steps[list[Task]]:
         timeout = _checked_timeout(block, timeout)
         started = monotonic_s()
         session = yield from self.open(timeout)
-        wanted = ItemRequest(1, needs_response=timeout == 0)
+        wanted = ItemRequest(max_items, needs_response=timeout == 0, has_tasks=True)
         try:
-            (item,) = yield from self._acquire(session, wanted, timeout, started)
-            return Task(session, session.core.messages(wanted)[0], item, wanted)
+            items = yield from self._acquire(session, wanted, timeout, started)
+            messages = session.core.messages(wanted)
+            return [Task(session, message, item, wanted) for message, item in zip(messages, items, strict=True)]
         except ClusterRolledBack:
-            return (yield from self.receive(block, _remaining(timeout, started)))
+            return (yield from self._receive(max_items, block, _remaining(timeout, started)))
         except BaseException:
             session.driver.submit(session.core.abandon(wanted))
             raise
@@ -412,7 +429,9 @@ class QueueHandle:
     def _acquire(
         self, session: QueueSession, wanted: ItemRequest, timeout: float | None, started: float
     ) -> Steps[list[Any]]:
-        """Locks items and deserializes them. An item that cannot be deserialized goes to the dead letters.
+        """Locks items and deserializes them. If one cannot be deserialized, the others return to the queue.
+
+        A corrupt item goes to the dead letters. An item that needs other code has failed one delivery.
 
         A `SystemExit` can come from a module that the item imports. It only fails this delivery, as it does in a task.
         """
@@ -424,7 +443,7 @@ class QueueHandle:
             if (outage := wanted.outage) is not None:
                 message = f"The queue {self.name!r} may have items, but its leader was unavailable. {outage}"
                 raise Empty(message) from outage
-            count = wanted.max_records
+            count = wanted.min_records
             raise Empty(f"The queue {self.name!r} has {'no item' if count == 1 else f'fewer than {count} items'}.")
         items = []
         for value in session.core.values(wanted):
@@ -432,6 +451,13 @@ class QueueHandle:
                 items.append(self._format.decode(value))
             except MissingDependency:
                 raise  # The caller returns the items, and their deliveries do not count.
+            except IncompatibleItem as error:
+                report = error_report(error.__cause__)
+                yield session.driver, session.core.fail(wanted, len(items), AcknowledgeType.RELEASE, report)
+                raise SerializationError(
+                    f"Failed to unpickle an item: {error}. This delivery has failed, so the item is delivered again "
+                    "or becomes a dead letter. Give this process the modules and the classes that the writer has."
+                ) from error.__cause__
             except Exception as error:
                 failure = SerializationError(f"Failed to read an item as {self.format_name}: {error_text(error)}")
                 report = error_report(failure.with_traceback(error.__traceback__))
@@ -446,7 +472,48 @@ class QueueHandle:
         return items
 
 
-class Task:
+class _Finishing:
+    """The `with` block of a task or a batch, which gives an outcome to each task that has none."""
+
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
+        run(self._exit(error))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
+    ) -> None:
+        await run_async(self._exit(error))
+
+    def _exit(self, error: BaseException | None) -> Steps[None]:
+        tasks = [task for task in self._tasks if task._finalizer.alive]
+        if not tasks:
+            return
+        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)) or is_exit_on_signal(error):
+            _finish_in_background(tasks[0]._session, _take_outcomes(tasks, AcknowledgeType.RETURN))
+            return
+        try:
+            yield from _finish(tasks, AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
+        except RayQueueError as failure:
+            if failure.retriable:  # An outage must not end the worker's loop.
+                log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
+            elif tasks[0].time_left == 0 and isinstance(failure, InvalidRecordState):
+                log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
+            elif error is None and not isinstance(failure, InvalidRecordState | ClusterRolledBack):
+                raise
+            else:
+                log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
+
+
+class Task(_Finishing):
     """An item that `Queue.receive` has locked. The lock is renewed until the task has an outcome.
 
     Use the task in a `with` or an `async with` block. The end of the block acknowledges the item. An exception releases
@@ -470,8 +537,8 @@ class Task:
         self.headers = message.headers
         self._session = session
         self._deadline = None if request.time_limit_ms < 0 else monotonic_s() + request.time_limit_ms / 1000
-        returned = self._acknowledgement(AcknowledgeType.RETURN, None)
-        self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion(returned))
+        returned = self._acknowledgement(AcknowledgeType.RETURN)
+        self._finalizer = weakref.finalize(self, _finish_in_background, session, Completion([returned]))
         self._finalizer.atexit = False
 
     @property
@@ -502,7 +569,7 @@ class Task:
             InvalidRecordState: The task already has an outcome, it has exceeded its time limit, or its lock has ended
                 and the item has become a dead letter.
         """
-        run(self._finish(AcknowledgeType.ACCEPT))
+        run(_finish([self], AcknowledgeType.ACCEPT))
 
     def release(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Fails this delivery. The item is delivered again after a delay, or becomes a dead letter.
@@ -515,11 +582,11 @@ class Task:
             InvalidRecordState: The task already has an outcome, or its delivery has failed and another one has started.
             ConfigError: The delay is invalid. The task keeps its lock.
         """
-        run(self._finish(AcknowledgeType.RELEASE, error, delay))
+        run(_finish([self], AcknowledgeType.RELEASE, error, delay))
 
     def reject(self, error: str | BaseException | None = None) -> None:
         """Moves the item to the dead letters without another delivery. It raises the errors of `release`."""
-        run(self._finish(AcknowledgeType.REJECT, error))
+        run(_finish([self], AcknowledgeType.REJECT, error))
 
     def give_back(self, *, delay: Duration | None = None) -> None:
         """Returns the item to the queue without counting this delivery. It raises the errors of `release`.
@@ -527,37 +594,23 @@ class Task:
         Args:
             delay: The time until the next delivery, in seconds, up to a year. By default, there is no delay.
         """
-        run(self._finish(AcknowledgeType.RETURN, delay=delay))
+        run(_finish([self], AcknowledgeType.RETURN, delay=delay))
 
     async def acknowledge_async(self) -> None:
         """Works like `acknowledge`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.ACCEPT))
+        await run_async(_finish([self], AcknowledgeType.ACCEPT))
 
     async def release_async(self, error: str | BaseException | None = None, *, delay: Duration | None = None) -> None:
         """Works like `release`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RELEASE, error, delay))
+        await run_async(_finish([self], AcknowledgeType.RELEASE, error, delay))
 
     async def reject_async(self, error: str | BaseException | None = None) -> None:
         """Works like `reject`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.REJECT, error))
+        await run_async(_finish([self], AcknowledgeType.REJECT, error))
 
     async def give_back_async(self, *, delay: Duration | None = None) -> None:
         """Works like `give_back`, without blocking the event loop."""
-        await run_async(self._finish(AcknowledgeType.RETURN, delay=delay))
-
-    def __enter__(self) -> Task:
-        return self
-
-    def __exit__(self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None) -> None:
-        run(self._exit(error))
-
-    async def __aenter__(self) -> Task:
-        return self
-
-    async def __aexit__(
-        self, _: type[BaseException] | None, error: BaseException | None, __: TracebackType | None
-    ) -> None:
-        await run_async(self._exit(error))
+        await run_async(_finish([self], AcknowledgeType.RETURN, delay=delay))
 
     def __repr__(self) -> str:
         return f"Task({self._session.core.name!r}, offset {self.offset}, delivery {self.delivery_count})"
@@ -565,44 +618,69 @@ class Task:
     def __reduce__(self) -> Any:
         raise TypeError("A Task cannot be pickled, because this process holds its lock. Pass task.value instead.")
 
-    def _exit(self, error: BaseException | None) -> Steps[None]:
-        if not self._finalizer.alive:
-            return
-        if isinstance(error, (KeyboardInterrupt, asyncio.CancelledError, GeneratorExit)) or is_exit_on_signal(error):
-            self._finalizer()
-            return
-        try:
-            yield from self._finish(AcknowledgeType.ACCEPT if error is None else AcknowledgeType.RELEASE, error)
-        except RayQueueError as failure:
-            if failure.retriable:  # An outage must not end the worker's loop.
-                log.warning("The outcome of %r is not confirmed yet. Retrying in the background: %s", self, failure)
-            elif self.time_left == 0 and isinstance(failure, InvalidRecordState):
-                log.warning("%r has exceeded the queue's time limit, so its delivery has failed.", self)
-            elif error is None and not isinstance(failure, InvalidRecordState | ClusterRolledBack):
-                raise
-            else:
-                log.warning("Failed to finish %r, so its delivery has failed: %s", self, failure)
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        return (self,)
 
-    def _finish(
-        self, kind: AcknowledgeType, error: str | BaseException | None = None, delay: Duration | None = None
-    ) -> Steps[None]:
-        delay_ms = RETRY_DELAY if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
-        session = self._session
-        completion = Completion(self._acknowledgement(kind, error, delay_ms))
-        if self._finalizer.detach() is None:  # A second outcome could end the lock of a later delivery.
-            raise InvalidRecordState(f"{self!r} already has an outcome.")
-        try:
-            if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
-                yield session.driver, session.core.finish(completion)
-        except BaseException:
-            if completion.outcome is None:  # The lock would otherwise be renewed forever.
-                _finish_in_background(session, completion)
-            raise
+    def _acknowledgement(self, kind: AcknowledgeType, report: str = "", delay_ms: int = RETRY_DELAY) -> Acknowledgement:
+        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, report, delay_ms)
 
-    def _acknowledgement(
-        self, kind: AcknowledgeType, error: str | BaseException | None, delay_ms: int = RETRY_DELAY
-    ) -> Acknowledgement:
-        return Acknowledgement(self.offset, self.offset + 1, kind, self.delivery_count, error_report(error), delay_ms)
+
+class TaskBatch(_Finishing, Sequence[Task]):
+    """The tasks that `Queue.receive_batch` has locked, in the order of the queue. It has at least one.
+
+    Use the batch in a `with` or an `async with` block, which follows the rules of `Task`. The end of the block sends
+    the outcome of all tasks that have none, in one request. Call a method of a single task to give it another outcome.
+    """
+
+    def __init__(self, tasks: list[Task]) -> None:
+        self._members = tasks
+
+    @property
+    def _tasks(self) -> Sequence[Task]:
+        return self._members
+
+    @overload
+    def __getitem__(self, index: int) -> Task: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Task]: ...
+    def __getitem__(self, index: int | slice) -> Task | list[Task]:
+        return self._members[index]
+
+    def __len__(self) -> int:
+        return len(self._members)
+
+    def __repr__(self) -> str:
+        return f"TaskBatch({len(self)} tasks from {self[0]!r} on)"
+
+
+def _take_outcomes(
+    tasks: Sequence[Task], kind: AcknowledgeType, report: str = "", delay_ms: int = RETRY_DELAY
+) -> Completion:
+    """Gives an outcome to the tasks that have none. A second outcome could end the lock of a later delivery."""
+    prepared = [(task, task._acknowledgement(kind, report, delay_ms)) for task in tasks]
+    return Completion([one for task, one in prepared if task._finalizer.detach() is not None])
+
+
+def _finish(
+    tasks: Sequence[Task],
+    kind: AcknowledgeType,
+    error: str | BaseException | None = None,
+    delay: Duration | None = None,
+) -> Steps[None]:
+    """Sends one outcome for tasks that were received together, and waits until it has been stored."""
+    delay_ms = RETRY_DELAY if delay is None else duration_ms(delay, "delay", MAX_DELAY_MS)
+    session = tasks[0]._session
+    completion = _take_outcomes(tasks, kind, error_report(error), delay_ms)
+    if not completion.acknowledgements:
+        raise InvalidRecordState(f"{tasks[0]!r} already has an outcome.")
+    try:
+        if not (yield session.direct_calls, partial(session.core.direct_finish, completion)):
+            yield session.driver, session.core.finish(completion)
+    except BaseException:
+        if not completion.outcomes:  # The locks would otherwise be renewed forever.
+            _finish_in_background(session, completion)
+        raise
 
 
 def _finish_in_background(session: QueueSession, completion: Completion) -> None:
