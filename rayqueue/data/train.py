@@ -188,6 +188,7 @@ class TrainIterator:
         self._given_rank = rank
         # The rank of the process that has pickled this copy. A spawned worker has no process group.
         self._sender_rank: Rank | None = None
+        self._unpickling_pid: int | None = None
         # The process that has resolved a topic name. Its copies have the same range, but other processes may not.
         self._naming_pid = os.getpid() if is_named else None
         # A caller that passes a rank inside a worker has already accounted for the other workers.
@@ -227,7 +228,8 @@ class TrainIterator:
             self._seek(number)
         elif not (progress := self._progress.get()).is_resumed:
             # The caller repeats the epoch on purpose, as Lightning does for each validation. That needs no warning.
-            progress.forget_loops()
+            progress.start_epoch(number, is_resumed=False)
+            self._position = None
 
     @property
     def sampler(self) -> Self:
@@ -247,8 +249,10 @@ class TrainIterator:
     # Ranks and workers
 
     def _rank(self) -> Rank:
-        worker = find_loader_worker()
-        rank = self._given_rank or (worker and self._sender_rank) or find_rank() or self._sender_rank or ALONE
+        # A spawned worker has received this copy from its own rank. A forked one may inherit a copy from another rank.
+        is_spawned_worker = find_loader_worker() is not None and self._unpickling_pid == os.getpid()
+        parent_rank = self._sender_rank if is_spawned_worker else None
+        rank = self._given_rank or parent_rank or find_rank() or self._sender_rank or ALONE
         self._check_range_is_common(rank)
         return rank
 
@@ -278,7 +282,7 @@ class TrainIterator:
         """Returns a cursor over the batches of the current epoch.
 
         The cursor raises the errors of `Consumer.poll` and of `collate`. After such an error, the next loop continues
-        after the last batch that was returned.
+        after the last batch that was returned. The workers of a `DataLoader` start the epoch again instead.
 
         Raises:
             ConfigError: The iterator would repeat or omit records. The message names what to change.
@@ -317,6 +321,8 @@ class TrainIterator:
         plan = self._plan_loop(rank, is_first=earlier_loops == 0)
         first, end = (plan.steps * number // worker.size for number in (worker.number, worker.number + 1))
         yield from self._read(plan, rank, range(first, end))
+        if worker.number == 0:
+            self._warn_about_remainder(plan)
 
     def _count_loop(self, worker: Rank | None) -> int:
         """Returns the number of earlier loops in this epoch, and warns once if the caller seems to repeat records."""
@@ -365,13 +371,16 @@ class TrainIterator:
                     yield batch
 
     def _end_epoch(self, plan: TrainingPlan) -> None:
+        self._warn_about_remainder(plan)
+        self._seek(self.epoch + 1)
+
+    def _warn_about_remainder(self, plan: TrainingPlan) -> None:
         if not self._batching.drop_last and (omitted := self._source.whole.part(plan.remaining_after(plan.steps))):
             log.warning(
                 "Epoch %d omitted %r, because there were too few records to give every rank another batch.",
                 self.epoch,
                 omitted,
             )
-        self._seek(self.epoch + 1)
 
     # Checkpoints
 
@@ -464,7 +473,7 @@ class TrainIterator:
 
 def _restore_iterator(attributes: dict[str, Any]) -> TrainIterator:
     iterator = object.__new__(TrainIterator)
-    vars(iterator).update(attributes, _prefetchers=weakref.WeakSet())
+    vars(iterator).update(attributes, _prefetchers=weakref.WeakSet(), _unpickling_pid=os.getpid())
     return iterator
 
 

@@ -103,12 +103,8 @@ class EpochProgress(ctypes.Structure):
     )
 
     def start_epoch(self, epoch: int, is_resumed: bool) -> None:
-        """Starts an epoch that has had no loop."""
+        """Starts an epoch, so that the next loop counts as its first one."""
         self.epoch, self.is_resumed, self.has_workers = epoch, is_resumed, False
-        self.forget_loops()
-
-    def forget_loops(self) -> None:
-        """Makes the next loop count as the first one of this epoch."""
         self._loops[:] = [0] * _MAX_LOADER_WORKERS
 
     def count_loop(self, worker: Rank) -> int:

@@ -194,6 +194,24 @@ def test_pickle_keeps_the_rank_unless_the_receiver_has_one(create: Create, torch
     assert ids(pickle.loads(pickled)) == ALL[:50]
 
 
+def test_forked_workers_follow_the_rank_that_has_received_a_pickle(create: Create, torch: PyTorch) -> None:
+    torch.group = 0, 2
+    broadcast = pickle.dumps(create())
+    torch.group = 1, 2
+    assert ids(DataLoader(pickle.loads(broadcast), 1)) == ALL[50:]
+
+
+def test_spawned_worker_prefers_the_rank_of_its_parent_to_the_environment(
+    create: Create, torch: PyTorch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    torch.group = 1, 2
+    pickled = pickle.dumps(create())
+    torch.group, torch.worker = None, (0, 1)
+    assert ids(pickle.loads(pickled)) == ALL[50:]
+
+
 def test_ranks_cannot_each_resolve_a_topic_name(create: Create, samples: TopicRange, torch: PyTorch) -> None:
     batches = create(samples.topic)
     from_driver = pickle.loads(pickle.dumps(batches))
@@ -301,6 +319,24 @@ def test_position_of_workers_is_not_reported(create: Create, torch: PyTorch, sam
     torch.worker = 0, 2
     with pytest.raises(ConfigError):
         batches.state_dict()
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_state_after_set_epoch_ignores_a_look_at_a_batch(create: Create, samples: TopicRange, workers: int) -> None:
+    batches = create()
+    next(iter(DataLoader(batches, workers) if workers else batches))
+    batches.set_epoch(0)
+    assert batches.state_dict()["left"] == samples.to_dict()
+
+
+def test_workers_warn_once_about_omitted_records(
+    create: Create, torch: PyTorch, caplog: pytest.LogCaptureFixture
+) -> None:
+    batches = create(batch_size=11, rank=0, world_size=3)
+    for worker in range(2):
+        torch.worker = worker, 2
+        list(batches)
+    assert len(logged_warnings(caplog)) == 1
 
 
 def test_workers_warn_if_the_order_repeats(create: Create, torch: PyTorch, caplog: pytest.LogCaptureFixture) -> None:
