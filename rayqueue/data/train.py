@@ -97,7 +97,7 @@ def train_iterator(
             read-only. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`.
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
-            thousand records, and takes its records from 16 blocks in turn. It keeps up to about 128 MiB in memory.
+            thousand records, and takes its records from 16 blocks in turn. It caches up to about 700 MiB.
         seed: The seed of the shuffle. It must be the same on all ranks.
         drop_last: Whether to omit a final batch that is smaller than `batch_size`.
         prefetch: The number of batches to prepare in advance.

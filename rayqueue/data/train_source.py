@@ -5,7 +5,7 @@
 # Reason: All ranks must compute the same plan. Replicas have the same batches, but they compact on their own, and
 #   retention and tiering can change a log between the lookups of two ranks.
 # Cost: An epoch downloads about a quarter more than its range. A compacted or tiered topic with large batches takes
-#   more than that, unless its range fits into the cache.
+#   more than that, unless its range fits into the cache. So does a topic whose regions are larger than a page.
 # Rejected: Listing all boundaries, which takes a response for every few thousand batches on every rank.
 
 from __future__ import annotations
@@ -24,14 +24,16 @@ from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader, resolve_layout
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, find_gaps, measure
-from rayqueue.data.train_plan import BlockShuffle, TrainingPlan
+from rayqueue.data.train_plan import SHUFFLE_SHARDS, BlockShuffle, TrainingPlan
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.protocol.controller import TopicInfo
 
 _SAMPLED_BATCHES = 16
 _ASSUMED_BATCH_RECORDS = 4096
-# The cache has room for a page of each shard.
-_PAGE_BYTES = 8 << 20
+# A page has room for a region of the batches that `produce_batch` stores, also if the records are larger in memory.
+_PAGE_BYTES = 32 << 20
+# The shards use their pages in turn. If the cache lacked room for one of them, every block would download a page.
+_MIN_CACHE_PAGES = SHUFFLE_SHARDS + 2
 _CACHE_BYTES = 128 << 20
 _CACHE_PAGES = 128
 
@@ -170,10 +172,13 @@ class _PageCache:
         page = None if bounds is None else pages.pop(bounds)
         while page is None:
             page = self._read_page(partition, offset)
-        while len(pages) >= _CACHE_PAGES or sum(one.size for one in pages.values()) > _CACHE_BYTES:
+        while len(pages) >= _MIN_CACHE_PAGES and self._is_full():
             del pages[next(iter(pages))]
         pages[page.bounds] = page
         return page
+
+    def _is_full(self) -> bool:
+        return len(self._pages) >= _CACHE_PAGES or sum(page.size for page in self._pages.values()) > _CACHE_BYTES
 
     def _read_page(self, partition: int, offset: int) -> _Page | None:
         """Reads the page around an offset. If it is too large, this method reduces the page size and returns None."""

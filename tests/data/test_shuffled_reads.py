@@ -80,6 +80,17 @@ def test_shuffled_epoch_downloads_little_more_than_its_range(
     assert all(request.end > 0 for request in downloads.subscriptions)
 
 
+def test_each_shard_keeps_its_page_in_a_full_cache(
+    env: Env, downloads: Downloads, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(train_source, "_CACHE_BYTES", 0)
+    topic = write(env, 64, 100)
+    in_order = ids(epoch(env, topic))
+    size, downloads.size = downloads.size, 0
+    assert sorted(ids(epoch(env, topic, 64, shuffle=True))) == in_order
+    assert downloads.size < 1.6 * size
+
+
 def test_pages_of_large_records_are_smaller_than_a_region(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = write(env, 20, 100)
     expected = ids(epoch(env, topic, 64, shuffle=True))
