@@ -33,7 +33,15 @@ from rayqueue.data.topic_range import (
     resolve_range,
 )
 from rayqueue.data.train_plan import SHUFFLE_SHARDS, TrainingPlan
-from rayqueue.data.train_processes import ALONE, Rank, SharedProgress, find_loader_worker, find_rank, parse_rank
+from rayqueue.data.train_processes import (
+    ALONE,
+    Rank,
+    SharedProgress,
+    find_loader_worker,
+    find_rank,
+    is_called_by_accelerate_divider,
+    parse_rank,
+)
 from rayqueue.data.train_source import TrainingSource
 from rayqueue.errors import ConfigError, RayQueueError
 
@@ -89,7 +97,7 @@ def train_iterator(
             read-only. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`.
         collate: A function that transforms each batch. It runs on the prefetch thread.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few
-            thousand records, and takes its records from 16 blocks in turn. It keeps up to about 128 MiB in memory.
+            thousand records, and takes its records from 16 blocks in turn. It caches up to about 700 MiB.
         seed: The seed of the shuffle. It must be the same on all ranks.
         drop_last: Whether to omit a final batch that is smaller than `batch_size`.
         prefetch: The number of batches to prepare in advance.
@@ -171,12 +179,16 @@ class TrainIterator:
     survives a fork, and it can be pickled if `collate` can.
     """
 
+    # Lightning reads this attribute of a validation loader that has a `sampler`.
+    batch_sampler = None
+
     def __init__(self, source: TrainingSource, batching: _Batching, rank: Rank | None, is_named: bool) -> None:
         self._source = source
         self._batching = batching
         self._given_rank = rank
         # The rank of the process that has pickled this copy. A spawned worker has no process group.
         self._sender_rank: Rank | None = None
+        self._unpickling_pid: int | None = None
         # The process that has resolved a topic name. Its copies have the same range, but other processes may not.
         self._naming_pid = os.getpid() if is_named else None
         # A caller that passes a rank inside a worker has already accounted for the other workers.
@@ -205,7 +217,7 @@ class TrainIterator:
     def set_epoch(self, epoch: int) -> None:
         """Selects the epoch of the next loop, as `DistributedSampler.set_epoch` does. Persistent workers see it too.
 
-        Setting the current epoch changes nothing, so it keeps a loaded position. Any other epoch discards it.
+        Setting the current epoch keeps a loaded position. Any other epoch discards it.
 
         Raises:
             ConfigError: The epoch is not a non-negative integer.
@@ -214,6 +226,10 @@ class TrainIterator:
             raise ConfigError(f"epoch must be a non-negative integer, not {epoch!r}.")
         if number != self.epoch:
             self._seek(number)
+        elif not (progress := self._progress.get()).is_resumed:
+            # The caller repeats the epoch on purpose, as Lightning does for each validation. That needs no warning.
+            progress.start_epoch(number, is_resumed=False)
+            self._position = None
 
     @property
     def sampler(self) -> Self:
@@ -233,8 +249,10 @@ class TrainIterator:
     # Ranks and workers
 
     def _rank(self) -> Rank:
-        worker = find_loader_worker()
-        rank = self._given_rank or (worker and self._sender_rank) or find_rank() or self._sender_rank or ALONE
+        # A spawned worker has received this copy from its own rank. A forked one may inherit a copy from another rank.
+        is_spawned_worker = find_loader_worker() is not None and self._unpickling_pid == os.getpid()
+        parent_rank = self._sender_rank if is_spawned_worker else None
+        rank = self._given_rank or parent_rank or find_rank() or self._sender_rank or ALONE
         self._check_range_is_common(rank)
         return rank
 
@@ -264,7 +282,7 @@ class TrainIterator:
         """Returns a cursor over the batches of the current epoch.
 
         The cursor raises the errors of `Consumer.poll` and of `collate`. After such an error, the next loop continues
-        after the last batch that was returned.
+        after the last batch that was returned. The workers of a `DataLoader` start the epoch again instead.
 
         Raises:
             ConfigError: The iterator would repeat or omit records. The message names what to change.
@@ -303,6 +321,8 @@ class TrainIterator:
         plan = self._plan_loop(rank, is_first=earlier_loops == 0)
         first, end = (plan.steps * number // worker.size for number in (worker.number, worker.number + 1))
         yield from self._read(plan, rank, range(first, end))
+        if worker.number == 0:
+            self._warn_about_remainder(plan)
 
     def _count_loop(self, worker: Rank | None) -> int:
         """Returns the number of earlier loops in this epoch, and warns once if the caller seems to repeat records."""
@@ -330,6 +350,12 @@ class TrainIterator:
                 "load_state_dict was called after the persistent workers of the DataLoader had started, so they lack "
                 "that state. Create a new DataLoader after the call."
             )
+        if rank.size > 1 and is_called_by_accelerate_divider():
+            raise ConfigError(
+                f"Accelerate would omit records, because the iterator has already divided them among {rank.size} "
+                "ranks. Do not pass its DataLoader to prepare(). With Hugging Face's Trainer, override "
+                "get_train_dataloader to return accelerate.data_loader.DataLoaderShard(iterator, batch_size=None)."
+            )
         remaining = self._resumed_offsets if progress.is_resumed and is_first else self._source.whole
         return self._batching.plan(self._source, remaining, progress.epoch, rank.size)
 
@@ -345,13 +371,16 @@ class TrainIterator:
                     yield batch
 
     def _end_epoch(self, plan: TrainingPlan) -> None:
+        self._warn_about_remainder(plan)
+        self._seek(self.epoch + 1)
+
+    def _warn_about_remainder(self, plan: TrainingPlan) -> None:
         if not self._batching.drop_last and (omitted := self._source.whole.part(plan.remaining_after(plan.steps))):
             log.warning(
                 "Epoch %d omitted %r, because there were too few records to give every rank another batch.",
                 self.epoch,
                 omitted,
             )
-        self._seek(self.epoch + 1)
 
     # Checkpoints
 
@@ -444,7 +473,7 @@ class TrainIterator:
 
 def _restore_iterator(attributes: dict[str, Any]) -> TrainIterator:
     iterator = object.__new__(TrainIterator)
-    vars(iterator).update(attributes, _prefetchers=weakref.WeakSet())
+    vars(iterator).update(attributes, _prefetchers=weakref.WeakSet(), _unpickling_pid=os.getpid())
     return iterator
 
 

@@ -15,7 +15,7 @@ import logging
 import math
 import random
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from operator import attrgetter
@@ -26,7 +26,7 @@ import pyarrow as pa
 
 from rayqueue._internal.backoff import doubled
 from rayqueue.client.network.reachability import Reachability
-from rayqueue.client.network.scheduler import Future, Operation, TaskScheduler, Timer
+from rayqueue.client.network.scheduler import Future, Operation, Semaphore, TaskScheduler, Timer
 from rayqueue.config.clients import CommonConfig
 from rayqueue.errors import (
     AuthenticationError,
@@ -77,6 +77,8 @@ SETUP_CORRELATION_ID = 1
 RETRY_WARNING_S = 3.0
 # A connection checks for progress this many times within a request's timeout.
 PROGRESS_CHECKS = 10
+# A request that waits behind many others makes a broker appear frozen, and is then sent again.
+MAX_CONCURRENT_LOOKUPS = 16
 # These errors can end a connection before its handshake although no server has rejected it.
 _NOT_REJECTIONS = (BrokerNotAvailable, RequestTimeout, ClientClosed, ConfigError)
 
@@ -174,6 +176,7 @@ class NodeConnection:
     Attributes:
         endpoint: The server. If it has an incarnation, the handshake verifies that.
         channel: The purpose of the connection.
+        lane: Distinguishes several connections with the same endpoint and channel.
         ready: Whether the handshake has completed and the connection is still open.
         closed: Whether the connection has been closed.
         error: The reason why the connection was closed.
@@ -185,9 +188,10 @@ class NodeConnection:
         receive_buffer: The memory into which the transport must read next.
     """
 
-    def __init__(self, network: NetworkClient, endpoint: Endpoint, channel: Channel) -> None:
+    def __init__(self, network: NetworkClient, endpoint: Endpoint, channel: Channel, lane: Hashable = None) -> None:
         self.endpoint = endpoint
         self.channel = channel
+        self.lane = lane
         self.address = format_address(endpoint.host, endpoint.port)
         self.ready = False
         self.closed = False
@@ -435,6 +439,15 @@ class NodeConnection:
         """Whether only a part of a response has arrived."""
         return self._large_frame is not None or self._filled > 0
 
+    @property
+    def large_response_handler(self) -> ResponseHandler | None:
+        """The handler of the large response that is arriving, or None. All other responses wait behind that one."""
+        frame = self._large_frame
+        if frame is None or len(frame) - len(self.receive_buffer) < RESPONSE_HEADER_END:
+            return None
+        request = self.pending.get(RESPONSE_HEADER.unpack_from(frame, SIZE.size)[0])
+        return None if request is None else request.on_response
+
     def bytes_received(self, count: int) -> None:
         """Handles `count` new bytes at the start of `receive_buffer`.
 
@@ -536,7 +549,7 @@ class NodeConnection:
         self.ready = False
         self.error = error
         self.transport.close()
-        self._network.connections.pop((self.endpoint, self.channel), None)
+        self._network.connections.pop((self.endpoint, self.channel, self.lane), None)
         if self._timer is not None:
             self._timer.cancel()
         self._streams.clear()
@@ -591,6 +604,7 @@ class NetworkClient:
     Attributes:
         request_timeout: `request.timeout.ms` in seconds.
         reachability: Explains the failures to connect.
+        broker_turns: The time at which each broker was last asked, or a later one if it has failed.
         cluster_id: The cluster to which all servers must belong, or "" until `use_cluster` is called.
         login_is_invalid: Whether the brokers have rejected the credentials, and no server has accepted them since. A
             failed login then is an `AuthenticationError` at every address.
@@ -613,11 +627,13 @@ class NetworkClient:
         self.security = security
         self.random = random.Random(seed)
         self.request_timeout = config.request_timeout_ms / 1000
-        self.connections: dict[tuple[Endpoint, Channel], NodeConnection] = {}
+        self.connections: dict[tuple[Endpoint, Channel, Hashable], NodeConnection] = {}
         self.reachability = Reachability(config.bootstrap_servers, scheduler.now, self._warn_about_retries)
+        self.broker_turns: dict[Endpoint, float] = {}
         self.cluster_id = ""
         self.login_is_invalid = False
         self.on_login_rejected: Callable[[], None] = lambda: None
+        self._lookup_slots = Semaphore(MAX_CONCURRENT_LOOKUPS)
         self._warned_about_retries = False
 
     def use_cluster(self, cluster_id: str) -> None:
@@ -627,11 +643,13 @@ class NetworkClient:
             if connection.ready:
                 connection.check_cluster()
 
-    def connection(self, endpoint: Endpoint, channel: Channel = Channel.CONTROL) -> NodeConnection:
+    def connection(
+        self, endpoint: Endpoint, channel: Channel = Channel.CONTROL, lane: Hashable = None
+    ) -> NodeConnection:
         """Returns the open connection to a server, or starts a new one. Call it only on the scheduler."""
-        found = self.connections.get((endpoint, channel))
+        found = self.connections.get((endpoint, channel, lane))
         if found is None:
-            found = self.connections[endpoint, channel] = NodeConnection(self, endpoint, channel)
+            found = self.connections[endpoint, channel, lane] = NodeConnection(self, endpoint, channel, lane)
         return found
 
     async def call(
@@ -642,6 +660,14 @@ class NetworkClient:
         `role` is the kind of process that the caller expects at an endpoint without an incarnation.
         """
         return await self.connection(endpoint).call(api, request, timeout or self.request_timeout, role)
+
+    async def in_turn(self, lookup: Callable[[], Operation[T]]) -> T:
+        """Runs requests to the brokers that many queues can need at the same moment. Only a few run concurrently."""
+        await self._lookup_slots.acquire(self.scheduler)
+        try:
+            return await lookup()
+        finally:
+            self._lookup_slots.release()
 
     def backoff(self, failures: int) -> float:
         """Returns the seconds to wait before a retry. The time doubles with each earlier failure (KIP-580)."""

@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue import TopicRange
 from rayqueue.errors import ConfigError
 from tests.support.env import TIMEOUT, Env, logged_warnings
-from tests.support.pytorch import DataLoader, PyTorch, imitate_pytorch
+from tests.support.pytorch import DataLoader, PyTorch, accelerate_loader, imitate_pytorch
 
 RECORDS = 100
 ALL = list(range(RECORDS))
@@ -107,6 +107,15 @@ def test_sampler_moves_limited_loops_to_the_next_epoch(create: Create, caplog: p
     assert not logged_warnings(caplog)
 
 
+def test_limited_validations_within_one_epoch_do_not_warn(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create()
+    assert batches.batch_sampler is None  # Lightning looks there to see whether the validation is shuffled.
+    for _ in range(4):
+        batches.sampler.set_epoch(0)
+        assert ids(islice(batches, 2)) == ALL[:20]
+    assert not logged_warnings(caplog)
+
+
 def test_each_loop_has_its_own_cursor(create: Create) -> None:
     batches = create()
     cursor = iter(batches)
@@ -137,7 +146,9 @@ def test_only_the_first_loop_continues_from_a_state(create: Create, caplog: pyte
     assert not logged_warnings(caplog)
 
     batches.load_state_dict(state)
-    assert [ids(islice(batches, 1)), ids(batches)] == [ALL[40:50], ALL]
+    assert ids(islice(batches, 1)) == ALL[40:50]
+    batches.set_epoch(0)
+    assert ids(batches) == ALL
     assert len(logged_warnings(caplog)) == 1
 
     batches.load_state_dict(state)
@@ -183,6 +194,24 @@ def test_pickle_keeps_the_rank_unless_the_receiver_has_one(create: Create, torch
     assert ids(pickle.loads(pickled)) == ALL[:50]
 
 
+def test_forked_workers_follow_the_rank_that_has_received_a_pickle(create: Create, torch: PyTorch) -> None:
+    torch.group = 0, 2
+    broadcast = pickle.dumps(create())
+    torch.group = 1, 2
+    assert ids(DataLoader(pickle.loads(broadcast), 1)) == ALL[50:]
+
+
+def test_spawned_worker_prefers_the_rank_of_its_parent_to_the_environment(
+    create: Create, torch: PyTorch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    torch.group = 1, 2
+    pickled = pickle.dumps(create())
+    torch.group, torch.worker = None, (0, 1)
+    assert ids(pickle.loads(pickled)) == ALL[50:]
+
+
 def test_ranks_cannot_each_resolve_a_topic_name(create: Create, samples: TopicRange, torch: PyTorch) -> None:
     batches = create(samples.topic)
     from_driver = pickle.loads(pickle.dumps(batches))
@@ -191,6 +220,15 @@ def test_ranks_cannot_each_resolve_a_topic_name(create: Create, samples: TopicRa
         with pytest.raises(ConfigError):
             use(batches)
     assert ids(from_driver) == in_child(lambda: ids(batches)) == ALL[50:]
+
+
+@pytest.mark.parametrize("divider", ["DataLoaderDispatcher", "IterableDatasetShard"])
+def test_accelerate_cannot_divide_the_share_of_a_rank_again(create: Create, torch: PyTorch, divider: str) -> None:
+    torch.group = 0, 2
+    with pytest.raises(ConfigError):
+        list(accelerate_loader(divider, create()))
+    assert ids(accelerate_loader(divider, create(rank=0, world_size=1))) == ALL
+    assert ids(accelerate_loader("DataLoaderShard", create())) == ALL[:50]
 
 
 # Copies
@@ -281,6 +319,24 @@ def test_position_of_workers_is_not_reported(create: Create, torch: PyTorch, sam
     torch.worker = 0, 2
     with pytest.raises(ConfigError):
         batches.state_dict()
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_state_after_set_epoch_ignores_a_look_at_a_batch(create: Create, samples: TopicRange, workers: int) -> None:
+    batches = create()
+    next(iter(DataLoader(batches, workers) if workers else batches))
+    batches.set_epoch(0)
+    assert batches.state_dict()["left"] == samples.to_dict()
+
+
+def test_workers_warn_once_about_omitted_records(
+    create: Create, torch: PyTorch, caplog: pytest.LogCaptureFixture
+) -> None:
+    batches = create(batch_size=11, rank=0, world_size=3)
+    for worker in range(2):
+        torch.worker = worker, 2
+        list(batches)
+    assert len(logged_warnings(caplog)) == 1
 
 
 def test_workers_warn_if_the_order_repeats(create: Create, torch: PyTorch, caplog: pytest.LogCaptureFixture) -> None:
