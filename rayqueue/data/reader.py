@@ -98,6 +98,9 @@ class RangeReader(InternalConsumer):
         on_missing: What to do if retention has deleted part of a range.
         reads_store: Whether to read the history of a tiered topic directly from the object store.
         options: The internal arguments of the consumer.
+
+    Attributes:
+        is_stopped: Whether `stop` has been called.
     """
 
     def __init__(
@@ -111,7 +114,7 @@ class RangeReader(InternalConsumer):
         super().__init__(replace(options, reads_ranges=True), settings, auto_offset_reset="none")
         self._on_missing = on_missing
         self._reads_store = reads_store
-        self._is_stopped = False
+        self.is_stopped = False
         # The log start of each partition at which the reader has last skipped records.
         self._skipped_to: dict[int, int] = {}
         self._history_layouts: dict[tuple[bytes, int, int | None], TopicLayout] = {}
@@ -161,7 +164,7 @@ class RangeReader(InternalConsumer):
 
     def stop(self) -> None:
         """Makes `read` raise a `RayQueueError`, even while it waits for the brokers."""
-        self._is_stopped = True
+        self.is_stopped = True
         self.wakeup()
 
     def refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
@@ -239,7 +242,7 @@ class RangeReader(InternalConsumer):
                 decode = None if decoder is None else partial(self._with_schemas, decoder.decode)
                 history = HistoryReader(info.remote_uri, partition, pointer.sequence, layout, decode)
                 for table, next_offset in history.read(start, history_end, columns):
-                    if self._is_stopped:
+                    if self.is_stopped:
                         raise Wakeup("The reader was stopped.")
                     if table is not None:
                         step = max_records or table.num_rows

@@ -23,7 +23,7 @@ from rayqueue.client.conversion.batch_formats import ReaderBatchFormat, optional
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
-from rayqueue.data.reader import RangeReader, warn_about_pickles
+from rayqueue.data.reader import warn_about_pickles
 from rayqueue.data.topic_range import (
     IsolationLevel,
     OnMissing,
@@ -42,7 +42,7 @@ from rayqueue.data.train_processes import (
     is_called_by_accelerate_divider,
     parse_rank,
 )
-from rayqueue.data.train_source import TrainingSource
+from rayqueue.data.train_source import PatientReader, TrainingSource
 from rayqueue.errors import ConfigError, RayQueueError
 
 log = logging.getLogger("rayqueue.data")
@@ -161,7 +161,7 @@ class _Batching:
     def start_prefetcher(self, source: TrainingSource, plan: TrainingPlan, rank: int, steps: range) -> Prefetcher:
         """Starts to read, convert and collate a rank's batches for some steps."""
         convert = optional_converter(self.batch_format, self.columns)
-        reader = RangeReader(source.reader_settings, source.on_missing)
+        reader = PatientReader(source.reader_settings, source.on_missing)
         tables = source.read_batches(reader, plan, rank, steps, self.columns)
         batches = tables if convert is None else map(convert, tables)
         collated = batches if self.collate is None else map(self.collate, batches)
@@ -198,6 +198,8 @@ class TrainIterator:
         self._resumed_offsets = source.whole
         # The plan of the loop that has last returned a batch in this epoch, and the number of steps that it has taken.
         self._position: tuple[TrainingPlan, int] | None = None
+        self._loaded_epoch = 0  # The epoch of the last state, until a loop has started.
+        self._reported_length: int | None = None
         self._seeks = 0  # A loop that has started before the last seek no longer moves the position.
         self._prefetchers: weakref.WeakSet[Prefetcher] = weakref.WeakSet()
         if rank is not None:
@@ -224,12 +226,27 @@ class TrainIterator:
         """
         if (number := as_int64(epoch)) is None or number < 0:
             raise ConfigError(f"epoch must be a non-negative integer, not {epoch!r}.")
+        progress = self._progress.get()
         if number != self.epoch:
+            if number > self.epoch and progress.is_resumed and not progress.has_workers:
+                self._warn_about_unfinished_epoch(number)
             self._seek(number)
-        elif not (progress := self._progress.get()).is_resumed:
+        elif not progress.is_resumed:
             # The caller repeats the epoch on purpose, as Lightning does for each validation. That needs no warning.
             progress.start_epoch(number, is_resumed=False)
             self._position = None
+
+    def _warn_about_unfinished_epoch(self, next_epoch: int) -> None:
+        """A trainer that restores its own count of steps ends a resumed epoch early if the steps are now larger."""
+        remaining = self._remaining()
+        if remaining and self._resumed_offsets != self._source.whole:
+            log.warning(
+                "set_epoch(%d) has discarded the last %d offsets of the resumed epoch %d. If your trainer counts the "
+                "steps of an epoch, resume it with the batch size and the number of ranks of its checkpoint.",
+                next_epoch,
+                remaining.offsets,
+                self.epoch,
+            )
 
     @property
     def sampler(self) -> Self:
@@ -276,7 +293,8 @@ class TrainIterator:
     def __len__(self) -> int:
         """Returns the number of batches in a whole epoch, also after `load_state_dict`. It is the same on all ranks."""
         unshuffled = replace(self._batching, shuffle=False)
-        return unshuffled.plan(self._source, self._source.whole, 0, self._rank().size).steps
+        self._reported_length = unshuffled.plan(self._source, self._source.whole, 0, self._rank().size).steps
+        return self._reported_length
 
     def __iter__(self) -> Iterator[Any]:
         """Returns a cursor over the batches of the current epoch.
@@ -297,6 +315,13 @@ class TrainIterator:
         The loop starts with its first batch, because trainers call `iter` before they set the epoch or load a state.
         """
         rank = self._rank()
+        if self.epoch == self._loaded_epoch - 1:
+            log.warning(
+                "Epoch %d starts again, although the loaded state has finished it. A state from the last batch of an "
+                "epoch belongs to the next one, so continue with the iterator's attribute epoch.",
+                self.epoch,
+            )
+        self._loaded_epoch = 0
         plan = self._plan_loop(rank, is_first=self._count_loop(None) == 0)
         seeks = self._seeks
         self._position = plan, 0
@@ -397,17 +422,19 @@ class TrainIterator:
         if progress.has_workers or self._worker() is not None:
             raise ConfigError(
                 "The position within this epoch is unknown, because the workers of a DataLoader read ahead in their "
-                "own processes. Pass num_workers=0 and use the iterator's prefetch and collate, or save the state "
-                "between set_epoch() and the loop."
+                "own processes. Pass num_workers=0 and use the iterator's prefetch and collate. With a plain "
+                "DataLoader, you can also save the state between set_epoch() and the loop."
             )
-        whole = self._source.whole
-        if self._position is not None:
-            plan, steps = self._position
-            remaining = whole.part(plan.remaining_after(steps))
-        else:
-            remaining = self._resumed_offsets if progress.is_resumed else whole
+        whole, remaining = self._source.whole, self._remaining()
         state = {"format": _STATE_FORMAT, "epoch": self.epoch, "whole": whole.to_dict(), "left": remaining.to_dict()}
         return state | {"stored_batch_records": self._source.stored_batch_records} if self._batching.shuffle else state
+
+    def _remaining(self) -> TopicRange:
+        """Returns the offsets of this epoch that follow the last returned batch."""
+        if self._position is not None:
+            plan, steps = self._position
+            return self._source.whole.part(plan.remaining_after(steps))
+        return self._resumed_offsets if self._progress.get().is_resumed else self._source.whole
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Makes the next loop continue from the result of `state_dict`, even with other ranks or another batch size.
@@ -439,6 +466,15 @@ class TrainIterator:
         self._source = replace(source, stored_batch_records=positive_int(batch_records, "stored_batch_records"))
         self._naming_pid = None  # All ranks now have the range of the state.
         self._seek(epoch, remaining)
+        self._loaded_epoch = epoch
+        # Lightning asks for the length before it loads the state, and then ends each epoch after that many steps.
+        if (reported := self._reported_length) is not None and len(self) > reported:
+            log.warning(
+                "An epoch of the state's range has %d batches, but len() has returned %d. A trainer that keeps that "
+                "length omits records. Create the iterator from the range of the first run.",
+                len(self),
+                reported,
+            )
 
     # The object
 

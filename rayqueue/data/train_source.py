@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -25,8 +26,11 @@ from rayqueue.data.connection import MetadataClient, connect
 from rayqueue.data.reader import RangeReader, resolve_layout
 from rayqueue.data.topic_range import OnMissing, Slice, TopicRange, find_gaps, measure
 from rayqueue.data.train_plan import SHUFFLE_SHARDS, BlockShuffle, TrainingPlan
+from rayqueue.errors import RayQueueError
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.protocol.controller import TopicInfo
+
+log = logging.getLogger("rayqueue.data")
 
 _SAMPLED_BATCHES = 16
 _ASSUMED_BATCH_RECORDS = 4096
@@ -36,6 +40,19 @@ _PAGE_BYTES = 32 << 20
 _MIN_CACHE_PAGES = SHUFFLE_SHARDS + 2
 _CACHE_BYTES = 128 << 20
 _CACHE_PAGES = 128
+
+
+class PatientReader(RangeReader):
+    """A reader that waits for the end of an outage before a read, as every reader does during one."""
+
+    def refresh_metadata(self, offsets: TopicRange, partition: int) -> None:
+        while True:
+            try:
+                return super().refresh_metadata(offsets, partition)
+            except RayQueueError as error:
+                if not error.retriable or self.is_stopped:
+                    raise
+                log.warning("Still waiting to read topic %s: %s", offsets.topic, error)
 
 
 @dataclass(frozen=True)

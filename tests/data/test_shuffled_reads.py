@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -16,8 +17,8 @@ from rayqueue import TopicPartition
 from rayqueue.client.consumer.fetch_sessions import FetchSessions
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.data import train_source
-from rayqueue.testing import InProcessCluster
-from tests.support.env import Env
+from rayqueue.testing import InProcessCluster, wait_until
+from tests.support.env import TIMEOUT, Env, logged_warnings
 
 
 class Downloads:
@@ -135,3 +136,14 @@ def test_ranks_agree_across_a_failover(replicated: Env) -> None:
     second = epoch(env, whole, 100, shuffle=True, rank=1, world_size=2)
     assert first.state_dict() == second.state_dict()
     assert sorted(ids(first) + ids(second)) == list(range(6000))
+
+
+@pytest.mark.slow
+def test_loop_that_starts_during_an_outage_waits(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with InProcessCluster(tmp_path) as cluster, closing(Env(cluster)) as env, ThreadPoolExecutor() as pool:
+        batches = epoch(env, write(env, 1, 100), shuffle=True, request_timeout_ms=500)
+        cluster.stop_broker(0)
+        loop = pool.submit(ids, batches)
+        wait_until(lambda: loop.done() or logged_warnings(caplog), TIMEOUT)
+        cluster.start_broker(0)
+        assert sorted(loop.result(TIMEOUT)) == list(range(100))

@@ -475,7 +475,7 @@ class ShareFetcher:
             for part, data in zip(response.parts, buffers, strict=True):
                 batches = CompletedFetch(data, part.entries, part.decompressed_size, check_crcs=True)
                 acquired.append(one := AcquiredBatches(part.partition, batches, part.delivery_count))
-                # A leader restores an expired lock only if the member renews or reports that record by itself.
+                # A leader restores an expired lock only if the member renews or reports that record separately.
                 has_tasks = request.demand is not None and request.demand.has_tasks
                 for offsets in [range(offset, offset + 1) for offset in one.offsets] if has_tasks else [one.offsets]:
                     self.acknowledgements.add_locks(

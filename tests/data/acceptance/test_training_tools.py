@@ -165,6 +165,35 @@ def test_state_after_the_last_batch_is_the_next_epoch(create: Create, samples: T
     assert [ids(batches), batches.epoch, ids(batches)] == [[], 1, ALL]
 
 
+def test_trainer_that_ends_a_resumed_epoch_early_causes_a_warning(
+    create: Create, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, state = state_after(create(), 4)
+    for batch_size, warnings in ((10, 0), (20, 1)):
+        batches = create(batch_size=batch_size)
+        batches.load_state_dict(state)
+        list(islice(batches, len(batches) - 4))  # Lightning restores its count of steps.
+        batches.set_epoch(1)
+        assert len(logged_warnings(caplog)) == warnings
+
+
+def test_repeating_an_epoch_that_the_state_has_finished_warns(create: Create, caplog: pytest.LogCaptureFixture) -> None:
+    batches = create()
+    batches.load_state_dict(state_after(create(), 10)[1])
+    batches.set_epoch(0)
+    assert not logged_warnings(caplog)  # Lightning sets that epoch, but runs no loop in it.
+    assert ids(batches) == ALL and len(logged_warnings(caplog)) == 1
+
+
+def test_state_that_makes_a_known_length_too_short_warns(
+    create: Create, samples: TopicRange, caplog: pytest.LogCaptureFixture
+) -> None:
+    batches = create(samples.part([(0, 0, 60)]))
+    assert len(batches) == 6
+    batches.load_state_dict(create().state_dict())
+    assert len(batches) == 10 and len(logged_warnings(caplog)) == 1
+
+
 @pytest.mark.parametrize("epoch", [-1, 1.5, None])
 def test_invalid_epoch_is_rejected(create: Create, epoch: Any) -> None:
     with pytest.raises(ConfigError):
