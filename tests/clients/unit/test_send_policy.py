@@ -173,3 +173,45 @@ def test_burst(event: str) -> None:
     until = NOW + policy.MAX_BURST_WAIT_S
     assert producer.policy.burst_end(first, last_round) == until
     assert ends_wait(producer, event, until) == (event != "memory")
+
+
+def after_sends_of_two_milliseconds() -> Producer:
+    producer = Producer()
+    for _ in range(2):
+        producer.add_record(NOW - 1)
+        producer.send(NOW - 0.007, NOW - 0.005)
+    producer.in_flight.clear()
+    producer.policy._futile_waits.clear()
+    return producer
+
+
+def test_tables_of_a_tight_loop_wait_while_further_ones_arrive(event: str) -> None:
+    producer = after_sends_of_two_milliseconds()
+    producer.add_table()
+    assert producer.send_time() == pytest.approx(NOW + 0.006)
+    producer.add_table(NOW + 0.005)
+    assert producer.send_time(NOW + 0.005) == pytest.approx(NOW + 0.01)
+    producer.add_table(NOW + 0.02)
+    assert ends_wait(producer, event, NOW + MAX_GATHER_S, NOW + 0.02)
+
+
+def test_tables_of_a_tight_loop_leave_before_they_exceed_a_request() -> None:
+    producer = after_sends_of_two_milliseconds()
+    sizes = [producer.add_table().size]
+    while producer.send_time() > NOW:
+        sizes.append(producer.add_table().size)
+    assert producer.topic.max_request_size - sizes[0] <= sum(sizes) <= producer.topic.max_request_size
+
+
+def test_table_after_a_pause_or_a_futile_wait_leaves_at_once() -> None:
+    producer = after_sends_of_two_milliseconds()
+    producer.add_table(NOW + 0.002)
+    assert producer.send_time(NOW + 0.002) <= NOW + 0.002
+
+    producer = after_sends_of_two_milliseconds()
+    producer.add_table()
+    producer.policy.release_due(producer.topic, NOW + 0.007)
+    producer.accumulator.enqueue(producer.topic)
+    producer.policy.on_sent({}, NOW + 0.006, NOW + 0.008)
+    producer.add_table(NOW + 0.008)
+    assert producer.send_time(NOW + 0.008) <= NOW + 0.008

@@ -1,0 +1,270 @@
+"""Rows, lists, arrays and tables store the same records, and a small table costs the producer few steps."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import pairwise
+from random import Random
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import HealthCheck, given, settings, strategies as st
+
+import rayqueue.aio
+from rayqueue.client.producer.accumulator import ProducerTopic
+from rayqueue.errors import InvalidRecord, InvalidTimestamp, RecordTooLarge, SchemaMismatch
+from rayqueue.format import codec
+from tests.support.env import TIMEOUT, Env
+from tests.support.generated_values import assert_same_values, generate_table
+
+needs_extension = pytest.mark.skipif(codec.NAME != "compiled", reason="Only the extension encodes typed rows.")
+
+
+def read(env: Env, topic: str, columns: list[str]) -> pa.Table:
+    consumer = env.consumer(topic, stop_at="latest")
+    tables = list(consumer.iter_batches(columns=["partition", "offset", *columns]))
+    consumer.close()
+    return pa.concat_tables(tables)
+
+
+# Equal records
+
+
+def write(producer: Any, topic: str, table: pa.Table, form: str) -> list[Any]:
+    if form == "rows":
+        return [producer.produce(topic, row) for row in table.to_pylist()]
+    forms = {
+        "list": table.to_pylist,
+        "arrays": lambda: table.to_pydict() | {"id": table["id"].to_numpy()},
+        "slice": lambda: table,
+        "record batch": lambda: pa.concat_batches(table.to_batches()),
+        "chunks": lambda: pa.concat_tables([table.slice(0, 1), table.slice(1)]),
+        "other order": lambda: table.select(table.column_names[::-1]),
+    }
+    return [producer.produce_batch(topic, forms[form]())]
+
+
+FORMS = ["rows", "list", "arrays", "slice", "record batch", "chunks", "other order"]
+
+
+@pytest.mark.slow
+@settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(
+    seed=st.integers(0, 2**32),
+    calls=st.lists(st.tuples(st.sampled_from(FORMS), st.sampled_from([1, 2, 8, 32, 300])), min_size=1, max_size=8),
+    is_keyed=st.booleans(),
+)
+def test_every_form_stores_the_same_values_in_the_same_order(
+    env: Env, seed: int, calls: list[tuple[str, int]], is_keyed: bool
+) -> None:
+    count = sum(size for _, size in calls)
+    generated = generate_table(Random(seed), columns=3, rows=count)
+    table = generated.append_column("user", pa.array(np.arange(count) % 5))
+    options = {"partitions": 3, "key_column": "user"} if is_keyed else {}
+    topic = env.topic(schema=table.schema, **options)
+    futures = []
+    start = 0
+    for form, size in calls:
+        futures += write(env.default_producer, topic, table.slice(start, size), form)
+        start += size
+    for future in futures:
+        future.result(TIMEOUT)
+    found = read(env, topic, table.column_names)
+    places = zip(*(found[name].to_pylist() for name in ("partition", "offset", "id", "user")), strict=True)
+    by_place = sorted(places)
+    assert all(left[2] < right[2] for left, right in pairwise(by_place) if left[0] == right[0])
+    assert len({(user, partition) for partition, _, _, user in by_place}) == min(count, 5)
+    assert_same_values(found, table)
+
+
+@dataclass
+class Order:
+    id: int
+    note: str | None = None
+
+
+NOW = 1_700_000_000_000
+ROWS: list[Any] = [
+    {},
+    {"id": 1},
+    {"id": 1, "note": "Zürich"},
+    {"id": None, "note": None},
+    {"id": np.int32(1)},
+    {"id": 1.5},
+    {"id": 1, "unknown": 2},
+    {"id": 1, "offset": 7, "partition": 0},
+    {"id": 1, "tombstone": True},
+    {"value": b"v"},
+    {"value": "text"},
+    {"value": None},
+    {"value": 5},
+    {"value": b"v", "id": "a"},
+    {"value": b"v", "id": 5},
+    {"value": b"v", "id": None},
+    Order(1),
+    None,
+]
+METADATA = {
+    "key": [None, b"k", "k", b"", 5],
+    "headers": [None, {}, [], {"a": b"b"}, {"a": "b", "c": None}, [("a", b"1"), ("a", b"2")], {"a": 5}],
+    "timestamp": [None, NOW, 5, 2**62, "now"],
+}
+metadata = st.fixed_dictionaries({}, optional={name: st.sampled_from(values) for name, values in METADATA.items()})
+rows = st.builds(lambda row, more: row | more if isinstance(row, dict) else row, st.sampled_from(ROWS), metadata)
+
+
+@pytest.fixture
+def topics(env: Env) -> list[ProducerTopic]:
+    schema = {"id": int, "note": str}
+    names = [env.topic(), env.topic(schema=schema), env.topic(schema=schema, key_column="id")]
+    for name in names:
+        env.default_producer.produce_batch(name, [])
+    return [env.default_producer._core.topics[name] for name in names]
+
+
+@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(data=st.lists(rows, min_size=1, max_size=2), key_column=st.sampled_from([None, None, "key", "id", "value"]))
+def test_list_that_takes_the_path_of_produce_follows_the_rules_of_a_table(
+    topics: list[ProducerTopic], data: list[Any], key_column: str | None
+) -> None:
+    def records(table: pa.RecordBatch) -> list[dict[str, Any]]:
+        """A consumer returns no headers for a null and for an empty map. The default timestamp is the clock's."""
+        return [
+            row | {"headers": row.get("headers") or None, "timestamp": time_ms == NOW}
+            for row, time_ms in zip(table.to_pylist(), table["timestamp"].cast(pa.int64()).to_pylist(), strict=True)
+        ]
+
+    for topic in topics:
+        if (buffer := topic.encode_list(data, key_column)) is not None:
+            assert records(topic.build_table(buffer)) == records(topic.convert_table(data, key_column))
+
+
+# Bad input
+
+
+@pytest.mark.parametrize(
+    ("row", "error"),
+    [
+        ({"id": "text", "key": b"k"}, SchemaMismatch),
+        ({"id": 2}, InvalidRecord),
+        ({"id": 2, "key": b"k", "timestamp": 4 * NOW}, InvalidTimestamp),
+        ({"id": 2, "key": bytes(5000)}, RecordTooLarge),
+    ],
+)
+@pytest.mark.parametrize("form", [list, pa.Table.from_pylist])
+def test_one_bad_row_rejects_all_rows_of_its_call(env: Env, row: Any, error: type, form: Callable[..., Any]) -> None:
+    topic = env.topic(schema={"id": int}, config={"cleanup.policy": "compact", "max.message.bytes": 2000})
+    producer = env.default_producer
+    good = {"id": 1, "key": b"k", "timestamp": None}
+    producer.produce_batch(topic, form([good, good]))
+    with pytest.raises(error):
+        producer.produce_batch(topic, form([good | {"id": None}, {"key": None} | row]))
+    producer.flush(TIMEOUT)
+    assert read(env, topic, ["id"])["id"].to_pylist() == [1, 1]
+
+
+@pytest.mark.parametrize("rows", [3, 100_000], ids=["table", "slice of a large table"])
+def test_corrupt_table_that_follows_a_valid_one_is_rejected(env: Env, rows: int) -> None:
+    def table(second_offset: int) -> pa.Table:
+        offsets = np.arange(rows + 1, dtype=np.int32) * 8
+        offsets[1] = second_offset
+        texts = pa.Array.from_buffers(pa.string(), rows, [None, pa.py_buffer(offsets), pa.py_buffer(b"t" * 8 * rows)])
+        return pa.table({"id": range(rows), "text": texts}).slice(0, 3)
+
+    topic = env.topic(schema=table(8).schema)
+    env.write_table(topic, table(8))
+    with pytest.raises(SchemaMismatch):
+        env.default_producer.produce_batch(topic, table(2**30))
+    assert not len(env.default_producer)
+
+
+@pytest.mark.parametrize("rows", [32, 50_000])
+@pytest.mark.parametrize("form", [dict, pa.table])
+def test_caller_can_change_its_arrays_after_the_call(env: Env, rows: int, form: Callable[..., Any]) -> None:
+    topic = env.topic(schema={"a": int, "b": int})
+    producer = env.producer(linger_ms=60_000, batch_size=8 << 20)
+    numbers = np.zeros(rows, np.int64)
+    for number in range(3):
+        numbers[:] = number
+        producer.produce_batch(topic, form({"a": numbers, "b": numbers}))
+    numbers[:] = -1
+    producer.flush(TIMEOUT)
+    assert read(env, topic, ["b"])["b"].to_pylist() == np.repeat(range(3), rows).tolist()
+
+
+@pytest.mark.parametrize("form", [list, pa.Table.from_pylist])
+def test_schema_change_between_two_calls_reaches_the_second_one(env: Env, form: Callable[..., Any]) -> None:
+    topic = env.topic(schema={"a": int, "b": int})
+    data = form([{"a": 1, "b": 2}])
+    env.default_producer.produce_batch(topic, data).result(TIMEOUT)
+    env.admin.alter_topic_schema(topic, rename={"a": "b", "b": "a"})
+    env.default_producer.produce_batch(topic, data).result(TIMEOUT)
+    assert read(env, topic, ["a", "b"]).select(["a", "b"]).to_pydict() == {"a": [2, 1], "b": [1, 2]}
+
+
+# Costs
+
+
+def count_calls(function: Callable[[], object]) -> int:
+    """Returns the number of functions that this thread calls, apart from those that Cython has compiled."""
+    calls = 0
+
+    def count(frame: Any, event: str, argument: Any) -> None:
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    sys.setprofile(count)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+def calls_of_second_batch(env: Env, columns: int, form: Callable[[pa.Table], Any], **options: Any) -> int:
+    table = pa.table({f"c{number}": ["a", "b"] * 100_000 for number in range(2)}).slice(0, 32)
+    for number in range(2, columns):
+        table = table.append_column(pa.field(f"c{number}", pa.int64(), nullable=number % 2), pa.array(range(32)))
+    topic = env.topic(schema=table.schema, **options)
+    producer = env.producer(linger_ms=60_000, batch_size=8 << 20)
+    data = form(table)
+    producer.produce_batch(topic, data)
+    calls = count_calls(lambda: producer.produce_batch(topic, data))
+    producer.flush(TIMEOUT)
+    return calls
+
+
+@pytest.mark.parametrize("options", [{}, {"key_column": "c0", "partitions": 4}], ids=["without keys", "with keys"])
+@pytest.mark.parametrize(
+    "form", [lambda table: table, pytest.param(pa.Table.to_pylist, marks=needs_extension)], ids=["table", "list"]
+)
+def test_batch_takes_no_step_for_each_column(env: Env, form: Callable[[pa.Table], Any], options: Any) -> None:
+    narrow, wide = (calls_of_second_batch(env, columns, form, **options) for columns in (4, 100))
+    assert wide < narrow + 10 and narrow < (400 if codec.NAME == "compiled" else 500)
+
+
+def test_asyncio_producer_converts_small_batches_on_its_loop(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    large = pa.table({"id": range(1_000_000)})
+    topic = env.topic(schema=large.schema)
+    threaded = []
+
+    async def to_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+        threaded.append(function)
+        return function(*arguments)
+
+    async def main() -> None:
+        async with rayqueue.aio.Producer(bootstrap_servers=env.servers) as producer:
+            await producer.produce_batch(topic, large[:1])
+            monkeypatch.setattr(asyncio, "to_thread", to_thread)
+            for data in (large[:256], large[:256].to_pylist(), {"id": np.arange(256)}):
+                await producer.produce_batch(topic, data)
+            assert not threaded
+            await producer.produce_batch(topic, large)
+            assert threaded
+
+    asyncio.run(main())
