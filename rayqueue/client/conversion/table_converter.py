@@ -238,7 +238,8 @@ class TableConverter:
             fields, columns = self._former_names.translate_columns(
                 list(table.schema), table.columns, self._translated_names
             )
-        translated = pa.Table.from_arrays(columns, schema=pa.schema(fields))
+        # A table that has only dropped columns keeps its number of rows.
+        translated = pa.Table.from_arrays(columns, schema=pa.schema(fields)) if columns else table.select([])
         if translated.schema.equals(table.schema):
             self._last_current_schema = table.schema
         return translated
