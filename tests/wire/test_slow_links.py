@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
@@ -220,3 +221,25 @@ def test_queue_rejects_a_request_above_the_limit_until_that_is_raised(settings):
         admin.alter_cluster_config({"socket.request.max.bytes": "4MiB"})
     queue.put_nowait_batch([LARGE] * 6)
     assert queue.qsize() == 7
+
+
+@pytest.mark.slow
+def test_download_of_a_large_item_keeps_the_other_locks_of_its_queue(settings, request, monkeypatch):
+    queue = Queue(name="downloads", lock_timeout=1, **settings)
+    other = Queue(name="downloads", client_id="other", **settings)
+    queue.put("running")
+    task = queue.receive(timeout=TIMEOUT)
+    queue.put(LARGE)
+    held_responses = request.getfixturevalue("held_responses")
+    undelivered = list(range(1, len(LARGE)))
+    monkeypatch.setattr(ServerConnection, "undelivered_bytes", lambda _: undelivered.pop())
+    with ThreadPoolExecutor(1) as thread:
+        download = thread.submit(queue.get, timeout=TIMEOUT)
+        wait_until(lambda: held_responses)
+        try:
+            with pytest.raises(Empty):  # The response to the task's first renewal waits behind the item.
+                other.receive(timeout=2.5)
+        finally:
+            held_responses[0]()
+        assert download.result() == LARGE
+    task.acknowledge()

@@ -45,11 +45,11 @@ from rayqueue.security.quotas import QuotaType
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps
-from rayqueue.server.replication.context import TICK_INTERVAL_S
+from rayqueue.server.replication.context import TICK_INTERVAL_S, TokenBucket
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices, StoreOutcome
-from rayqueue.server.share.queue_leader import QueueLeader
+from rayqueue.server.share.queue_leader import SMALL_DELETIONS_PER_S, QueueLeader
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import AcquiredRecords
 from rayqueue.server.share.sources import check_reader
@@ -285,6 +285,7 @@ class SharePartitionManager:
         self._state = ClusterState()
         self._shares: dict[tuple[str, GroupPartition], ActiveSharePartition] = {}
         self._queues: dict[bytes, QueueLeader] = {}  # By topic id.
+        self._small_deletions = TokenBucket(SMALL_DELETIONS_PER_S, self._context.loop.time)
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._sessions_of: dict[ServerConnection, dict[ShareSession, None]] = {}
 
@@ -424,7 +425,8 @@ class SharePartitionManager:
             self._services, group_id, partition, len(topic.partitions), config, self._share_closed
         )
         if is_queue:
-            self._queues[key.topic_id] = QueueLeader(self._context, share, partial(self._delete_queue, key.topic_id))
+            delete_queue = partial(self._delete_queue, key.topic_id)
+            self._queues[key.topic_id] = QueueLeader(self._context, share, delete_queue, self._small_deletions)
         return share
 
     def _share_closed(self, share: ActiveSharePartition) -> None:
@@ -440,7 +442,7 @@ class SharePartitionManager:
 
     async def clean_up_queues(self) -> None:
         """Deletes the finished items of all queues without waiting for the interval."""
-        await asyncio.gather(*(queue.clean_up() for queue in self._queues.values()))
+        await asyncio.gather(*(queue.clean_up(is_forced=True) for queue in self._queues.values()))
 
     def queue(self, topic_id: bytes) -> QueueLeader:
         """Returns a queue that this process leads.
@@ -552,9 +554,9 @@ class SharePartitionManager:
             await asyncio.sleep(0)
         if quotas is not None:
             quotas.record(QuotaType.FETCH, result.size)
-        if result.size > SMALL_FRAME_BYTES:
+        if result.size > SMALL_FRAME_BYTES and not session.closed:
             locks = [(one.share, one.records) for one in result.deliveries]
-            self._context.spawn(_restart_locks_during_download(session, locks))
+            self._context.spawn(_restart_locks_during_download(session, locks, self._sessions_of[session.connection]))
         return result
 
     async def _load(
@@ -755,11 +757,16 @@ def _count(ranges: Iterable[AcquiredRecords]) -> int:
 
 
 async def _restart_locks_during_download(
-    session: ShareSession, locks: Sequence[tuple[ActiveSharePartition, AcquiredRecords]]
+    session: ShareSession,
+    locks: Sequence[tuple[ActiveSharePartition, AcquiredRecords]],
+    sessions: Iterable[ShareSession],
 ) -> None:
     """Restarts the locks of a response for as long as its bytes keep reaching the member.
 
     The member can neither renew nor acknowledge records that are still on a slow link. Later responses extend nothing.
+
+    A member sends no renewal before the previous one is confirmed, and that response waits behind this one. The other
+    locks that the connection's members hold in queues therefore restart as well.
     """
     await asyncio.sleep(DOWNLOAD_CHECK_INTERVAL_S)
     remaining = undelivered = session.connection.undelivered_bytes()
@@ -773,6 +780,10 @@ async def _restart_locks_during_download(
             for share, records in locks:
                 if share.is_serving:
                     share.serving_machine().confirm_delivery(session.member_id, records, share.now())
+            for other in sessions:
+                for share in other.shares.values():
+                    if share.is_serving and share.partition.config.queue_enable:
+                        share.serving_machine().restart_locks(other.member_id, share.now())
 
 
 def _difference(ranges: list[AcquiredRecords], parts: list[AcquiredRecords]) -> Iterable[AcquiredRecords]:

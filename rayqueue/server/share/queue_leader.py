@@ -13,11 +13,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from rayqueue.errors import QueueFull, RayQueueError, RequestTimeout
 from rayqueue.format.batch_header import BatchHeader
 from rayqueue.protocol.share import QueueSizeResponse
-from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
+from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext, TokenBucket
 from rayqueue.server.replication.partition import FetchIsolation
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition
 from rayqueue.server.share.share_partition import MAX_DELAYED_BATCHES, DelayedRecords
@@ -27,6 +28,10 @@ log = logging.getLogger(__name__)
 # Each deletion flushes the log and its checkpoint on every replica.
 CLEANUP_INTERVAL_S = 2.0
 DELETION_TIMEOUT_S = 10.0
+# Hundreds of queues with an occasional item would keep the disk busy with these flushes. The queues of a process
+# therefore share a limit for the deletions in small logs.
+SMALL_LOG_BYTES = 1 << 20
+SMALL_DELETIONS_PER_S = 10
 
 
 class QueueLeader:
@@ -36,15 +41,21 @@ class QueueLeader:
         context: The services of the process.
         share: The share partition of the queue's group.
         delete_queue: Asks the controller to delete the queue and its dead letters.
+        small_deletions: Has a token for each deletion in a small log that this process may start.
     """
 
     def __init__(
-        self, context: ReplicaContext, share: ActiveSharePartition, delete_queue: Callable[[], Awaitable[None]]
+        self,
+        context: ReplicaContext,
+        share: ActiveSharePartition,
+        delete_queue: Callable[[], Awaitable[None]],
+        small_deletions: TokenBucket,
     ) -> None:
         self.share = share
         self._context = context
         self._partition = share.partition
         self._delete_queue = delete_queue
+        self._small_deletions = small_deletions
         self._used_at_s = context.loop.time()  # A new leader does not know the last use, so it starts to count again.
         self._room_lock = asyncio.Lock()
         self._blocked_ms: int | None = None  # The last time at which the queue had no room for a producer.
@@ -188,11 +199,16 @@ class QueueLeader:
             await self.share.store()
             leader.free_finished(ranges)
 
-    async def _delete_finished_prefix(self) -> None:
+    async def _delete_finished_prefix(self, is_forced: bool) -> None:
         finished = min(self.share.stored_start_offset, self.share.readable_end)
-        if finished > self._partition.read_bounds(FetchIsolation.LOG_END).log_start:
-            deadline_s = self._context.loop.time() + DELETION_TIMEOUT_S
-            await self._partition.delete_records(finished, deadline_s, deadline_s)
+        if finished <= self._partition.read_bounds(FetchIsolation.LOG_END).log_start:
+            return
+        if not is_forced and self._partition.leader_log().size_bytes < SMALL_LOG_BYTES:
+            if not self._small_deletions.available():
+                return
+            self._small_deletions.take(1)
+        deadline_s = self._context.loop.time() + DELETION_TIMEOUT_S
+        await self._partition.delete_records(finished, deadline_s, deadline_s)
 
     async def _delete_if_expired(self) -> None:
         unused_ms = (self._context.loop.time() - self._used_at_s) * 1000
@@ -206,9 +222,10 @@ class QueueLeader:
             await asyncio.sleep(CLEANUP_INTERVAL_S)
             await self.clean_up()
 
-    async def clean_up(self) -> None:
-        """Deletes the finished items, or the queue if it has expired."""
-        for duty in (self._delete_finished_prefix, self._free_finished_segments, self._delete_if_expired):
+    async def clean_up(self, is_forced: bool = False) -> None:
+        """Deletes the finished items, or the queue if it has expired. `is_forced` lifts the limit for small logs."""
+        delete_prefix = partial(self._delete_finished_prefix, is_forced)
+        for duty in (delete_prefix, self._free_finished_segments, self._delete_if_expired):
             try:
                 if self.share.is_serving:
                     await duty()

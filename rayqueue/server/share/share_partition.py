@@ -528,6 +528,12 @@ class SharePartition:
                 self._changed_offsets[batch.first_offset] = None  # The next write stores the time limit.
         return True
 
+    def restart_locks(self, member_id: str, now: Now) -> None:
+        """Renews the locks of a member that cannot do so itself. Their time limits stay."""
+        for batch in self._locks_of(member_id):
+            if batch.is_sent:
+                self._restart_lock(batch, now)
+
     def _restart_lock(self, batch: InFlightBatch, now: Now) -> None:
         batch.deadline_ms = self._lock_deadline(batch, now)
         self._note_lock_deadline(batch.deadline_ms)

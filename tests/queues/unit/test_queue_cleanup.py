@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from rayqueue import Queue
-from rayqueue.server.share import active_partition, queue_leader
+from rayqueue.server.share import active_partition, manager, queue_leader
 from rayqueue.server.share.queue_leader import QueueLeader
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.env import TIMEOUT, Env, unique_name
@@ -66,3 +66,15 @@ def test_segments_are_freed_only_after_the_state_is_stored(env: Env, monkeypatch
             assert not share.partition.leader.finished_ranges  # The replicas free these in the background.
             assert len(env.read(name)) == ITEMS
         wait_until(lambda: env.partition(name).size < size_before, TIMEOUT, "the segments to be freed")
+
+
+def test_limit_for_deletions_applies_only_to_small_logs(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(queue_leader, "CLEANUP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(manager, "SMALL_DELETIONS_PER_S", 1e-6)  # The process starts without a token.
+    with InProcessCluster(tmp_path) as cluster, closing(Env(cluster)) as env:
+        for name, size in (("small", 1), ("large", queue_leader.SMALL_LOG_BYTES)):
+            queue = Queue(name=name, bootstrap_servers=env.servers)
+            queue.put(bytes(size))
+            queue.get(timeout=TIMEOUT)
+        wait_until(lambda: not env.partition("large").size)
+        assert len(env.read("small")) == 1
