@@ -651,7 +651,7 @@ class TaskBatch(_Finishing, Sequence[Task]):
         return len(self._members)
 
     def __repr__(self) -> str:
-        return f"TaskBatch({len(self)} tasks from {self[0]!r} on)"
+        return f"TaskBatch(size {len(self)}, first {self[0]!r})"
 
 
 def _take_outcomes(

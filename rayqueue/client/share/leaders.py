@@ -1,7 +1,7 @@
 """Sends requests to partition leaders, and abandons a leader that has stopped responding and has been replaced.
 
 Closing a connection puts the member's locks there at risk. A connection to a slow leader therefore stays open. So
-does one that other members use. The member then only stops waiting for its own requests.
+does one that other members use. The member then stops waiting for its own requests, and leaves that connection.
 """
 
 from __future__ import annotations
@@ -206,9 +206,14 @@ class LeaderClient:
 
     def _abandon(self, connection: NodeConnection, error: RayQueueError) -> None:
         """Fails the member's requests on a connection, and closes it unless that would affect other members."""
-        assert isinstance(connection.lane, Lane)
-        if not connection.ready or connection.lane.members.keys() <= {self}:
+        lane = connection.lane
+        assert isinstance(lane, Lane)
+        if not connection.ready or lane.members.keys() <= {self}:
             connection.close(error)
+        elif lane.channel is Channel.SHARE and self in lane.members:
+            # The leader may still lock items for an abandoned fetch. It takes them back only on a newer connection.
+            self._pool.leave(lane, self)
+            self._join(self._pool.unconnected_lane(lane.leader, lane.channel))
         for pending in list(self._pending.values()):
             if pending.connection is connection and pending.handler is not None:
                 pending.handler(error, ())
@@ -255,8 +260,6 @@ class LeaderClient:
         if handler is None or lane is None or lane is not connection.lane:
             return
         if len(lane.members) > 1 and all(pending.handler is not handler for pending in self._pending.values()):
-            self._pool.leave(lane, self)
-            self._join(self._pool.new_lane(lane.leader, lane.channel))
             self._abandon(connection, RequestTimeout("A large item of another queue has delayed the response."))
 
 

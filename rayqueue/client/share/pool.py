@@ -65,10 +65,15 @@ class ConnectionPool:
         lanes = self._lanes[leader, channel]
         candidates = [lane for lane in lanes if lane.has_room]
         if len(lanes) < MIN_LANES or not candidates:
-            return self.new_lane(leader, channel)
+            return self._new_lane(leader, channel)
         return min(candidates, key=lambda lane: len(lane.members))
 
-    def new_lane(self, leader: Endpoint, channel: Channel) -> Lane:
+    def unconnected_lane(self, leader: Endpoint, channel: Channel) -> Lane:
+        """Returns a lane with room whose next connection is newer than all present ones."""
+        unconnected = (lane for lane in self._lanes[leader, channel] if self.connection(lane) is None)
+        return next((lane for lane in unconnected if lane.has_room), None) or self._new_lane(leader, channel)
+
+    def _new_lane(self, leader: Endpoint, channel: Channel) -> Lane:
         lane = Lane(leader, channel)
         self._lanes[leader, channel].append(lane)
         return lane

@@ -43,7 +43,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
 from itertools import chain, islice, pairwise
@@ -79,6 +79,7 @@ SENDING_TIME_MS = 10_000
 BATCHES_PER_STEP = 2_000
 # A member that must leave some deliveries to others looks at this many available batches.
 MAX_PASSED_BATCHES = 256
+MAX_REMEMBERED_FAILURES = 8
 # These limits keep the whole state within one record of the coordinator's log, which can have 8 MiB.
 MAX_BATCHES = 150_000
 # Delayed puts leave room for the other records.
@@ -145,7 +146,7 @@ class InFlightBatch:
         inherited: Whether the lock is older than this leader or the member's connection. The member may not know of it.
         is_suspected: Whether the available records wait for a member that holds no others.
         abandoned_locks: The former holders in a queue, with the latest one last.
-        failed_by: The member of the last failed delivery, or "" if this leader does not know it.
+        failed_by: The members of the latest failed deliveries in a queue, as far as this leader knows them.
     """
 
     first_offset: int
@@ -163,7 +164,7 @@ class InFlightBatch:
     inherited: bool = False
     is_suspected: bool = False
     abandoned_locks: tuple[AbandonedLock, ...] = ()
-    failed_by: str = ""
+    failed_by: tuple[str, ...] = ()
 
     @property
     def size(self) -> int:
@@ -426,11 +427,21 @@ class SharePartition:
                 return Acquisition([])
             max_records = min(max_records, self.config.share_partition_max_record_locks - self._locked_count)
         ranges: list[AcquiredRecords] = []
-        # A failed batch would use up the only delivery of all its items.
-        is_single = self._is_queue and self.config.share_delivery_count_limit == 1 and not provisional
-        max_records = 1 if is_single else max_records
-        includes_suspected = provisional and takes_suspected
-        while max_records and (batch := self._oldest_deliverable(allowance.highest_delivery, includes_suspected)):
+        # A failed batch would use up the only delivery of all its items, and that of an outlier is likely to fail.
+        has_one_delivery = self._is_queue and self.config.share_delivery_count_limit == 1
+        if (has_one_delivery or allowance.is_outlier) and not provisional:
+            max_records = 1
+
+        def may_take(batch: InFlightBatch) -> bool:
+            delivery = batch.delivery_count + 1
+            # A fetch for several records takes all of them or none, so it cannot pass some and still count on them.
+            may_pass = self._is_queue and min_records == 1
+            arguments = (member_id, delivery, batch.failed_by, self.config, now.monotonic_ms)
+            return delivery <= allowance.highest_delivery and not (
+                may_pass and self.workers.has_better_worker(*arguments)
+            )
+
+        while max_records and (batch := self._oldest_deliverable(may_take, provisional and takes_suspected)):
             is_retry_in_queue = self._is_queue and batch.delivery_count > 0
             is_alone = is_retry_in_queue or self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
             if is_alone and not provisional:
@@ -452,14 +463,14 @@ class SharePartition:
         if not self._is_queue:
             return UNRESTRICTED
         allowance = self.workers.allowance(member_id, new_count > 0, self.config, now.monotonic_ms)
-        # A fetch for several records takes all of them or none. It cannot pass some deliveries and still count on them.
-        if min_records > 1 and not allowance.is_outlier:
-            return UNRESTRICTED
-        return allowance._replace(highest_delivery=0) if min_records > max(1, new_count) else allowance
+        lacks_new_records = allowance.is_outlier and min_records > max(1, new_count)
+        return allowance._replace(highest_delivery=0) if lacks_new_records else allowance
 
-    def _oldest_deliverable(self, highest_delivery: int, includes_suspected: bool) -> InFlightBatch | None:
+    def _oldest_deliverable(
+        self, may_take: Callable[[InFlightBatch], bool], includes_suspected: bool
+    ) -> InFlightBatch | None:
         candidates = islice(self._deliverable, MAX_PASSED_BATCHES)
-        offsets = list(islice((one for one in candidates if self._batches[one].delivery_count < highest_delivery), 1))
+        offsets = list(islice((offset for offset in candidates if may_take(self._batches[offset])), 1))
         if includes_suspected:
             offsets += self._suspected[:1]
         return self._batches[min(offsets)] if offsets else None
@@ -556,7 +567,7 @@ class SharePartition:
             self.next_offset = first
             return
         returned = InFlightBatch(first, end, AVAILABLE, delivery_count, abandoned=batch.abandoned)
-        returned.abandoned_locks = batch.abandoned_locks
+        returned.abandoned_locks, returned.failed_by = batch.abandoned_locks, batch.failed_by
         returned.is_suspected = self._is_suspect(returned)
         self._add(returned)
 
@@ -649,10 +660,14 @@ class SharePartition:
         return errors
 
     def _note_failure(self, member_id: str, applied: list[Acknowledgement], now: Now) -> None:
-        """Counts a request that only fails items as one failure, because they may belong to one batch."""
-        released = next((one for one in applied if one.type is AcknowledgeType.RELEASE), None)
-        if released is not None and not any(one.type is AcknowledgeType.ACCEPT for one in applied):
+        """Counts a request that finishes no item as one failure or return, because its items may be one batch."""
+        first_of = {one.type: one for one in reversed(applied)}
+        if AcknowledgeType.ACCEPT in first_of:
+            return
+        if (released := first_of.get(AcknowledgeType.RELEASE)) is not None:
             self.workers.note_failure(member_id, released.first_offset, released.error, now.monotonic_ms)
+        elif AcknowledgeType.RETURN in first_of:
+            self.workers.note_return(member_id, now.monotonic_ms)
 
     def _note_success(self, member_id: str, batch: InFlightBatch, now: Now) -> None:
         if self._is_queue:
@@ -717,7 +732,7 @@ class SharePartition:
     def _postpone(self, batch: InFlightBatch, delay_ms: int, now: Now) -> None:
         """Works like `_return`, and delays the next delivery. The member is alive, so the records are not suspected."""
         postponed = InFlightBatch(batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count - 1)
-        postponed.abandoned_locks = batch.abandoned_locks
+        postponed.abandoned_locks, postponed.failed_by = batch.abandoned_locks, batch.failed_by
         postponed.set_delay(delay_ms, now)
         self._add(postponed)
 
@@ -732,7 +747,8 @@ class SharePartition:
             batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count, abandoned=abandoned
         )
         retry.abandoned_locks = batch.abandoned_locks
-        retry.failed_by = batch.member_id
+        if self._is_queue:
+            retry.failed_by = (*batch.failed_by[1 - MAX_REMEMBERED_FAILURES :], batch.member_id)
         # `Queue.get` returns an item only if it is the one call that has removed it, so it has no late result.
         is_in_time = batch.limit_ms is None or now.monotonic_ms < batch.limit_ms
         if abandoned and is_in_time and self._is_queue and not batch.provisional and batch.size == 1:

@@ -6,19 +6,22 @@ a dead letter. As in Envoy's outlier detection, the leader therefore compares ea
 A worker is *failing* if its last two tasks or batches have failed. It is an *outlier* if it is failing while a healthy
 worker is waiting for items or is working. If all workers fail, none is an outlier, because the items may be at fault.
 
-* An outlier receives first deliveries, with a pause that doubles for each further item that it fails.
+* An outlier receives first deliveries, one at a time, with a pause that doubles for each further item that it fails.
 * Without new items, it may try one redelivery in each lock duration, so that it can recover after an outage. That is
   never the last delivery of an item.
 * If the healthy workers seem to hang, an outlier receives any delivery after its pause. No item waits for ever.
-* A worker that has never succeeded leaves the last delivery of an item to one that has. A broken worker that restarts
-  after each failure is never seen failing twice.
+
+Some broken workers never fail twice in a row. One with old code fails only the new kind of item, and one that restarts
+after each failure is always new. From its third delivery on, and for its last one, an item therefore goes to a worker
+that has not failed it, if there is one. Among those, its last delivery goes to one that has succeeded before.
 
 The state is not stored. After a failover, a broken worker fails two more tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+import math
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -29,8 +32,11 @@ FAILURES_OF_OUTLIER = 2
 # A worker whose last success is more recent than that of another one may only have met a series of bad items.
 MAX_FAILURES_OF_HEALTHY = 100
 FIRST_PAUSE_MS = 100
-# A waiting worker repeats its request more often than this.
-PRESENCE_MS = 5_000
+# A pause is this short while a failure cannot make a dead letter, because the worker may only have met bad items.
+MAX_HARMLESS_PAUSE_MS = 1_000
+FIRST_DELIVERY_ELSEWHERE = 3
+# A worker counts as waiting for this long after its last request. It may also serve other queues.
+PRESENCE_MS = 10_000
 # A worker is reported after this many failures that alternate with the successes of others.
 REPORTED_FAILURES = 5
 RETENTION_MS = 600_000
@@ -77,10 +83,17 @@ class Failures:
 
 @dataclass(slots=True)
 class _Worker:
-    """`seen_ms` is the monotonic time of the last request or outcome, and `succeeded_ms` that of the last success."""
+    """What the leader knows about one member.
+
+    Attributes:
+        seen_ms: The time of its last request or outcome.
+        succeeded_ms: The time of its last success, or None.
+        returning_ms: The time since which it has only given items back, or None.
+    """
 
     seen_ms: int
     succeeded_ms: int | None = None
+    returning_ms: int | None = None
     failures: Failures | None = None
 
     @property
@@ -114,14 +127,21 @@ class WorkerHealth:
         """Notes that a member is ready for an item."""
         self._worker(member_id, now_ms)
 
-    def note_success(self, member_id: str, started_ms: int, failed_by: str, now_ms: int) -> None:
-        """Notes that a member has finished an item. `failed_by` is the member of its last failed delivery, or ""."""
+    def note_success(self, member_id: str, started_ms: int, failed_by: Sequence[str], now_ms: int) -> None:
+        """Notes that a member has finished an item. `failed_by` has the members of its failed deliveries."""
         worker = self._worker(member_id, now_ms)
-        worker.failures = None
+        worker.failures = worker.returning_ms = None
         worker.succeeded_ms = self._succeeded_ms = now_ms
         self._longest_task_ms = max(self._longest_task_ms, now_ms - started_ms)
-        if (other := self._workers.get(failed_by)) is not None and other.failures is not None:
-            other.failures.is_refuted = True
+        for other in map(self._workers.get, failed_by):
+            if other is not None and other.failures is not None:
+                other.failures.is_refuted = True
+
+    def note_return(self, member_id: str, now_ms: int) -> None:
+        """Notes that a member has given an item back. One that never does anything else seems to hang."""
+        worker = self._worker(member_id, now_ms)
+        if worker.returning_ms is None:
+            worker.returning_ms = now_ms
 
     def note_failure(self, member_id: str, offset: int, error: str, now_ms: int) -> None:
         """Notes that a task or a whole batch has failed. `offset` is that of its first item."""
@@ -146,41 +166,57 @@ class WorkerHealth:
 
     def allowance(self, member_id: str, has_new_items: bool, config: GroupConfig, now_ms: int) -> Allowance:
         """Returns what a member may acquire now."""
-        worker = self._workers.get(member_id) or _Worker(now_ms)
-        failures = worker.failures
-        if worker.succeeded_ms is not None and not worker.is_failing:
+        worker = self._workers.get(member_id)
+        if worker is None or (failures := worker.failures) is None or not worker.is_failing:
             return UNRESTRICTED
-        lock_ms = config.share_record_lock_duration_ms
-        all_but_last = max(1, config.share_delivery_count_limit - 1)
-        # A task that has run for longer than this seems to hang.
-        patience_ms = max(lock_ms, 2 * self._longest_task_ms)
-        if failures is None or not worker.is_failing:
-            has_proven_worker = self._succeeded_ms is not None and self._has_worker(
-                lambda other: other.succeeded_ms is not None and not other.is_failing, patience_ms, now_ms
-            )
-            return Allowance(all_but_last) if has_proven_worker else UNRESTRICTED
 
-        def is_healthy(other: _Worker) -> bool:
+        def is_healthy(_: str, other: _Worker) -> bool:
             return other.is_healthy_beside(failures)
 
-        if not self._has_worker(is_healthy, None, now_ms):
+        if not self._has_worker(is_healthy, math.inf, now_ms):
             return UNRESTRICTED
+        lock_ms = config.share_record_lock_duration_ms
+        limit = config.share_delivery_count_limit
         paused_ms = now_ms - failures.last_ms
         further_items = failures.items - FAILURES_OF_OUTLIER
-        if further_items >= 0 and paused_ms < doubled(FIRST_PAUSE_MS, further_items, lock_ms):
+        pause_ms = doubled(FIRST_PAUSE_MS, further_items, lock_ms) if further_items >= 0 else 0
+        if paused_ms < (pause_ms if limit == 1 else min(pause_ms, MAX_HARMLESS_PAUSE_MS)):
             return Allowance(0, is_outlier=True)
-        if has_new_items:
+        if has_new_items or paused_ms < pause_ms:
             return Allowance(1, is_outlier=True)
-        if not self._has_worker(is_healthy, patience_ms, now_ms):
+        if not self._has_worker(is_healthy, self._patience_ms(config), now_ms):
             return UNRESTRICTED
-        return Allowance(all_but_last if paused_ms >= lock_ms else 1, is_outlier=True)
+        return Allowance(max(1, limit - 1) if paused_ms >= lock_ms else 1, is_outlier=True)
 
-    def _has_worker(self, matches: Callable[[_Worker], bool], patience_ms: int | None, now_ms: int) -> bool:
-        """Returns whether a matching worker is waiting, or has been working for at most `patience_ms`."""
+    def has_better_worker(
+        self, member_id: str, delivery: int, failed_by: Container[str], config: GroupConfig, now_ms: int
+    ) -> bool:
+        """Returns whether a member must leave a delivery to another worker. `delivery` is its number."""
+        limit = config.share_delivery_count_limit
+        if delivery == 1 or delivery < min(FIRST_DELIVERY_ELSEWHERE, limit):
+            return False
+
+        def merit(worker_id: str, worker: _Worker | None) -> tuple[bool, bool]:
+            has_succeeded = worker is not None and worker.succeeded_ms is not None
+            return worker_id not in failed_by, has_succeeded or delivery < limit
+
+        def is_better(other_id: str, other: _Worker) -> bool:
+            return not other.is_failing and merit(other_id, other) > own
+
+        own = merit(member_id, self._workers.get(member_id))
+        return not all(own) and self._has_worker(is_better, self._patience_ms(config), now_ms)
+
+    def _patience_ms(self, config: GroupConfig) -> int:
+        """Returns the time after which a worker without an outcome seems to hang."""
+        return max(config.share_record_lock_duration_ms, 2 * self._longest_task_ms)
+
+    def _has_worker(self, matches: Callable[[str, _Worker], bool], patience_ms: float, now_ms: int) -> bool:
+        """Returns whether a matching worker is waiting or working, and does not seem to hang."""
         for member_id, worker in reversed(self._workers.items()):
             silent_ms = now_ms - worker.seen_ms
-            is_working = member_id in self._working and (patience_ms is None or silent_ms <= patience_ms)
-            if (is_working or silent_ms <= PRESENCE_MS) and matches(worker):
+            is_working = member_id in self._working and silent_ms <= patience_ms
+            only_returns = worker.returning_ms is not None and now_ms - worker.returning_ms > patience_ms
+            if (is_working or silent_ms <= PRESENCE_MS) and not only_returns and matches(member_id, worker):
                 # Every waiting member asks this question after each change, so the next search starts here.
                 self._workers[member_id] = self._workers.pop(member_id)
                 return True

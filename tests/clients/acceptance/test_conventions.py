@@ -211,7 +211,7 @@ def test_every_public_duration_parameter_has_the_type_duration():
 def test_every_method_of_a_client_converts_its_durations(env, clients):
     topic, settings = env.topic(), {"bootstrap_servers": env.servers}
     required = {"partition": (topic, 0), "times": {(topic, 0): 0}, "records": [], "item": 1, "offsets": {}}
-    required |= {"group_metadata": "g", "name": unique_name("q")}
+    required |= {"group_metadata": "g", "name": unique_name("q"), "max_items": 1}
 
     async def check():
         objects = [

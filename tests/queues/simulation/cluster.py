@@ -241,6 +241,7 @@ class ModelPartition:
         self.config = config
         self.index, self.key, self.log = index, (TOPIC_ID, index), log
         self.topic = SimpleNamespace(name=TOPIC, traffic=SimpleNamespace(records_out=0, bytes_out=0))
+        self.size_bytes = 0
         self.leader: ModelLeader | None = None
         self.leader_epoch, self.log_start_offset, self.end_offset = -1, 0, 0
         self._consumers: list[Any] = []

@@ -70,4 +70,5 @@ def test_good_items_become_dead_letters_only_in_the_first_moments(seed: int) -> 
 @pytest.mark.slow
 def test_simulation_detects_a_leader_that_trusts_every_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WorkerHealth, "allowance", lambda *_: UNRESTRICTED)
+    monkeypatch.setattr(WorkerHealth, "has_better_worker", lambda *_: False)
     assert max(simulate(1).good_dead_letters) > FIRST_MOMENTS_US

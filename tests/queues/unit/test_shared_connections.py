@@ -18,6 +18,7 @@ from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.queue import handle
 from rayqueue.client.share import pool
 from rayqueue.protocol.controller import METADATA
+from rayqueue.protocol.share import SHARE_FETCH
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.share.manager import ShareSession
 from rayqueue.testing import InProcessCluster, wait_until
@@ -270,3 +271,25 @@ def test_empty_names_an_outage(tmp_path, call, is_new_handle):
     with pytest.raises(Empty) as raised:
         getattr(queue, call)(timeout=0.2)
     assert raised.value.__cause__.retriable and str(raised.value.__cause__) in str(raised.value)
+
+
+def test_item_of_an_abandoned_fetch_returns_without_using_a_delivery(open_queue, monkeypatch):
+    queue, neighbour = open_queue(lock_timeout=3600), open_queue()
+    neighbour.put("running")
+    queue.put("item")
+    session = queue._handle._session
+    leaders, send = session.core._leaders, NodeConnection.send
+
+    def send_and_abandon(connection, api, *arguments):
+        """Treats the leader as replaced right after the fetch, whose response is then ignored."""
+        send(connection, api, *arguments)
+        if api is SHARE_FETCH:
+            monkeypatch.setattr(NodeConnection, "send", send)
+            error = errors.NotLeaderOrFollower("Another replica has become the leader.")
+            session.driver.scheduler.call_soon(lambda: leaders._abandon(connection, error))
+
+    with neighbour.receive(timeout=TIMEOUT):
+        monkeypatch.setattr(NodeConnection, "send", send_and_abandon)
+        with queue.receive(timeout=TIMEOUT) as task:
+            assert (task.value, task.delivery_count) == ("item", 1)
+    assert neighbour.qsize() == neighbour.in_flight() == 0

@@ -7,7 +7,13 @@ from typing import Any
 import pytest
 
 from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
-from rayqueue.server.share.worker_health import FIRST_PAUSE_MS, MAX_FAILURES_OF_HEALTHY, MAX_WORKERS, PRESENCE_MS
+from rayqueue.server.share.worker_health import (
+    FIRST_PAUSE_MS,
+    MAX_FAILURES_OF_HEALTHY,
+    MAX_HARMLESS_PAUSE_MS,
+    MAX_WORKERS,
+    PRESENCE_MS,
+)
 from tests.queues.unit.harness import LOCK_MS, Leader
 
 ACCEPT, RELEASE, REJECT, RENEW, RETURN = AcknowledgeType
@@ -57,7 +63,7 @@ def test_one_success_ends_the_limits() -> None:
     leader.acquire("healthy", 1)
     fail_until_refused(leader, "repaired")
     leader.advance(FIRST_PAUSE_MS)
-    assert [work(leader, "repaired", ACCEPT) for _ in range(2)] == [{3: 1}, {1: 3}]
+    assert [work(leader, "repaired", ACCEPT) for _ in range(3)] == [{3: 1}, {2: 2}, {4: 1}]
 
 
 def test_share_group_charges_a_broken_worker_to_the_records() -> None:
@@ -140,6 +146,44 @@ def test_workers_that_restart_after_each_failure_leave_the_last_delivery() -> No
     work(leader, "healthy", ACCEPT)
     assert [work(leader, f"restart {number}", RELEASE) for number in range(5)] == [{1: 1}, {1: 2}, {1: 3}, {1: 4}, {}]
     assert work(leader, "healthy", ACCEPT) == {1: 5}
+
+
+def test_worker_with_old_code_leaves_an_item_that_it_has_failed_to_a_new_one() -> None:
+    leader = queue(5)
+    leader.acquire("new", 1)
+    assert fail_until_refused(leader, "old") == [(1, 1), (1, 2), (2, 1)]
+    leader.advance(FIRST_PAUSE_MS)
+    assert work(leader, "old", ACCEPT) == {3: 1}
+    assert [work(leader, "old", RELEASE), work(leader, "old", ACCEPT), leader.acquire("old", 1)] == [{2: 2}, {4: 1}, {}]
+    assert [work(leader, "other old", RELEASE) for _ in range(2)] == [{1: 3}, {2: 3}]
+    assert not leader.acquire("old", 1)
+    assert [work(leader, "new", ACCEPT) for _ in range(2)] == [{1: 4}, {2: 4}]
+
+
+def test_item_that_every_worker_has_failed_goes_to_any_of_them() -> None:
+    leader = queue(3)
+    assert [work(leader, member_id, ACCEPT) for member_id in "ab"] == [{0: 1}, {1: 1}]
+    for member_id in "ababab":
+        work(leader, member_id, RELEASE)
+    assert leader.archiving() == [2]
+
+
+def test_item_does_not_wait_for_a_worker_that_only_gives_it_back() -> None:
+    leader = queue(1)
+    for _ in range(3):
+        work(leader, "without Ray", RETURN)
+        fail_until_refused(leader, "other")
+        leader.advance(LOCK_MS)
+    assert leader.archiving() == [0]
+
+
+def test_outlier_receives_one_item_at_a_time_and_pauses_briefly() -> None:
+    leader = queue(share_record_lock_duration_ms=60_000)
+    leader.acquire("healthy", 1)
+    fail_until_refused(leader, "broken")
+    for _ in range(20):
+        leader.advance(MAX_HARMLESS_PAUSE_MS)
+        assert list(work(leader, "broken", RELEASE, 32).values()) == [1]
 
 
 def test_outlier_takes_several_items_only_if_all_of_them_are_new() -> None:
