@@ -40,8 +40,9 @@ log = logging.getLogger("rayqueue.producer")
 
 # Larger batches are converted and partitioned on the loop's executor.
 _MAX_INLINE_TABLE_BYTES = 512 * 1024
-_MAX_INLINE_FRAME_ROWS = 100
-_MAX_INLINE_LIST_ROWS = 256
+_MAX_INLINE_ROWS = 100
+# A list can be longer if its rows are small.
+_MAX_INLINE_SMALL_ROWS = 256
 # A task that produces without ever waiting yields to the loop after this many calls.
 _CALLS_PER_YIELD = 1000
 
@@ -95,12 +96,14 @@ def _is_small(data: Any) -> bool:
         return size_of_rows(data, _MAX_INLINE_TABLE_BYTES) <= _MAX_INLINE_TABLE_BYTES
     # The length of another library's DataFrame can require a query.
     if is_pandas(data) and type(data).__module__.startswith("pandas"):
-        return len(data) <= _MAX_INLINE_FRAME_ROWS and estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
+        return len(data) <= _MAX_INLINE_ROWS and estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
     if type(data) is dict and all(
         type(column) is np.ndarray and column.dtype.kind in "biuf" for column in data.values()
     ):
         return sum(column.nbytes for column in data.values()) <= _MAX_INLINE_TABLE_BYTES
-    return isinstance(data, (list, tuple)) and len(data) <= _MAX_INLINE_LIST_ROWS
+    if not isinstance(data, (list, tuple)) or len(data) > _MAX_INLINE_SMALL_ROWS:
+        return False
+    return len(data) <= _MAX_INLINE_ROWS or estimate_size(data)[1] <= _MAX_INLINE_TABLE_BYTES
 
 
 class Producer(BaseProducer[AsyncioDriver]):

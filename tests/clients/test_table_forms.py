@@ -250,7 +250,7 @@ def test_batch_takes_no_step_for_each_column(env: Env, form: Callable[[pa.Table]
 
 def test_asyncio_producer_converts_small_batches_on_its_loop(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     large = pa.table({"id": range(1_000_000)})
-    topic = env.topic(schema=large.schema)
+    topic = env.topic(schema={"id": int, "text": str})
     threaded = []
 
     async def to_thread(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -264,7 +264,9 @@ def test_asyncio_producer_converts_small_batches_on_its_loop(env: Env, monkeypat
             for data in (large[:256], large[:256].to_pylist(), {"id": np.arange(256)}):
                 await producer.produce_batch(topic, data)
             assert not threaded
-            await producer.produce_batch(topic, large)
-            assert threaded
+            for data in (large, [{"id": 1, "text": "t" * 10_000}] * 256):
+                threaded.clear()
+                await producer.produce_batch(topic, data)
+                assert threaded
 
     asyncio.run(main())

@@ -68,10 +68,11 @@ def _columns_to_check(schema: pa.Schema) -> tuple[list[int], list[int]]:
 def size_of_rows(table: pa.Table | pa.RecordBatch, enough: int) -> int:
     """Returns the bytes that the buffers of a table take. It is safe for a table that has not been checked.
 
-    If they exceed `enough`, and the table is a flat slice of a larger one, the result is the size of its own rows.
+    If they exceed `enough`, and the table is a short, flat slice, the result is the size of its own rows.
     """
     size: int = table.get_total_buffer_size()
-    if size > enough and not _columns_to_check(table.schema)[0]:
+    # Arrow copies the offsets of a slice to measure it, which takes too long for many rows.
+    if table.num_rows <= enough < size and not _columns_to_check(table.schema)[0]:
         with suppress(pa.ArrowException):  # `check_table` reports the damage.
             table.validate()
             batches = table.to_batches() if isinstance(table, pa.Table) else [table]

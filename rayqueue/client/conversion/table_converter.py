@@ -527,8 +527,9 @@ def _assemble(
     size = batch.get_total_buffer_size()
     size = size if size <= 2 * _MIN_SHARED_COLUMN_BYTES else pa.ipc.get_record_batch_size(batch)
     is_small = size <= len(stored) * _MIN_SHARED_COLUMN_BYTES
-    if is_small:  # Two calls of Arrow give the batch its own memory and its schema, however many columns it has.
-        message = batch.serialize()
+    if is_small:  # Three calls of Arrow give the batch its own memory and its schema, however many columns it has.
+        # The writer alone would pad a slice with the bytes of the next rows. See also `with_zero_based_lists`.
+        message = pa.concat_batches([batch]).serialize()
         batch, size = pa.ipc.read_record_batch(message, stored), message.size
     elif kept is not None:
         batch = pa.RecordBatch.from_arrays(batch.columns, schema=stored)

@@ -519,11 +519,11 @@ class ProducerTopic:
         """Returns single records as one batch, in the version with which they were validated."""
         if not self.typed:
             return records.to_table()
-        if self.codec_can_write(records):
-            return _read_encoded(records, self.schema)
-        # The extension has declined some rows, or the schema has changed. Each group of rows is converted at once.
         values = records.rows()
-        schema = values[0].schema
+        schema = values[0].schema  # The caller may not hold the lock, so the topic's version can change at any time.
+        if records.row_writer is not None:
+            return _read_encoded(records, schema)
+        # The extension has declined some rows. Each group of rows is converted at once.
         groups: defaultdict[type, list[int]] = defaultdict(list)
         for row, value in enumerate(values):
             groups[type(value)].append(row)
@@ -907,7 +907,8 @@ class TableBatch(TopicBatch):
         source = self.source
         if isinstance(source, RecordBuffer):
             assert self.layout is not None
-            assigned = self._whole() or self.topic.partitioner.assign_few(self.keys(), [None] * self.count)
+            nulls = [None] * self.count  # The rows can lack keys in a topic that was created again.
+            assigned = self._whole() or self.topic.partitioner.assign_few(self.keys() or nulls, nulls)
             return self._buffer_slices(source, assigned, self.layout)
         # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
         if self.shares_memory:
