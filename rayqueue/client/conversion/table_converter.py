@@ -133,10 +133,10 @@ class TableConverter:
         self._value_serializer = None if schema.typed else value_serializer
 
     def convert(self, data: Any, now_ms: int, key_column: str | None = None) -> pa.RecordBatch:
-        """Returns only the rows of `convert_table`."""
-        return self.convert_table(data, now_ms, key_column).rows
+        """Returns only the rows of `convert_data`."""
+        return self.convert_data(data, now_ms, key_column).rows
 
-    def convert_table(
+    def convert_data(
         self,
         data: Any,
         now_ms: int,

@@ -344,7 +344,7 @@ class ProducerTopic:
                 f"The key column of typed topic {self.name!r} is {self.schema.key_column or None!r}, not "
                 f"{key_column!r}. Omit key_column."
             )
-        table = self._converter.convert_table(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
+        table = self._converter.convert_data(data, time.time_ns() // 1_000_000, key_column, inherited, allow_pickle)
         if table.message_size > self.max_record_size:
             self.check_sizes(table.rows)
         return table
