@@ -20,6 +20,7 @@ import os
 import threading
 import uuid
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from types import TracebackType
@@ -472,12 +473,13 @@ class QueueHandle:
         return items
 
 
-class _Finishing:
+class _Finishing(ABC):
     """The `with` block of a task or a batch, which gives an outcome to each task that has none."""
 
     @property
+    @abstractmethod
     def _tasks(self) -> Sequence[Task]:
-        raise NotImplementedError
+        """The tasks that the block finishes."""
 
     def __enter__(self) -> Self:
         return self
