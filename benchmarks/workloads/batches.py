@@ -35,14 +35,12 @@ def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
     return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
 
 
-IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst")
+IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 0.85)
 IN_RF3 = _rate("batches_in_rf3", "Arrow batches in, RF 3, burst")
 IN_RF3_SUSTAINED = _rate("batches_in_rf3_sustained", "Arrow batches in, RF 3, sustained")
 IN_FSYNC = _rate("batches_in_fsync", "Arrow batches in, RF 1, fsync before ack")
-OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed", 0.9)
-OUT_STREAMED_CPU = Metric(
-    "batches_out_streamed_cpu", "Arrow batches out, streamed: server CPU", "s/GB", target_ratio=1.3
-)
+OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed")
+OUT_STREAMED_CPU = Metric("batches_out_streamed_cpu", "Arrow batches out, streamed: server CPU", "s/GB")
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
 DISK = Metric("batches_disk", "Arrow batches: disk space for a value of 100 bytes", "bytes/record")
 CPU_MAPPED = Metric(

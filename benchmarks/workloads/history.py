@@ -50,10 +50,8 @@ DISK = Metric("history_disk", f"{_TITLE}: disk space", "bytes/record", target_ra
 RANDOM_DISK = Metric("history_random_disk", f"{_TITLE}: disk space with random ids", "bytes/record")
 BACKUP = Metric("history_backup", f"{_TITLE}: backup, to Kafka's disk", "bytes/record", target_ratio=0.5)
 DICTS = Metric("history_dicts", "Compressed segments: dicts", "records/s", higher_is_better=True, target_ratio=0.8)
-RAY_DATA = Metric(
-    "history_ray_data", "Compressed segments: Ray Data", "records/s", higher_is_better=True, target_ratio=0.8
-)
-P99 = Metric("history_p99", "Write latency p99 during the compression, 1,000/s", "ms", target_ratio=1.3)
+RAY_DATA = Metric("history_ray_data", "Compressed segments: Ray Data", "records/s", higher_is_better=True)
+P99 = Metric("history_p99", "Write latency p99 during the compression, 1,000/s", "ms")
 
 EVENTS = 2_000_000
 READ_EVENTS = 160_000  # They are in the first two segments.

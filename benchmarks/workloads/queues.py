@@ -33,7 +33,11 @@ BATCH_RATE = Metric("queue_batches", "`Queue`, put and get of 1 KB, 100 at a tim
 REDIS_ITEM_RATE = replace(ITEM_RATE, key="queue_items_redis")
 REDIS_BATCH_RATE = replace(BATCH_RATE, key="queue_batches_redis")
 RECEIVE_BATCH_RATE = Metric(
-    "queue_receive_batch", "`Queue`, `receive_batch(32)` of 1 KB from a backlog", "items/s", higher_is_better=True
+    "queue_receive_batch",
+    "`Queue`, `receive_batch(32)` of 1 KB from a backlog",
+    "items/s",
+    higher_is_better=True,
+    target_ratio=8.0,
 )
 DELAYED_RATE = Metric(
     "queue_delayed",

@@ -137,8 +137,8 @@ class Cost(NamedTuple):
 # Metrics
 
 
-def _rate_metric(key: str, title: str, target_ratio: float | None = None) -> Metric:
-    label = None if target_ratio is None else title.replace("`", "")
+def _rate_metric(key: str, title: str, target_ratio: float | None = None, *, in_chart: bool = True) -> Metric:
+    label = title.replace("`", "") if in_chart else None
     return Metric(key, title, "records/s", higher_is_better=True, target_ratio=target_ratio, chart_label=label)
 
 
@@ -154,21 +154,23 @@ class ConsumerMetrics(NamedTuple):
     untyped_cpu: Metric
 
 
-def _consumer_metrics(key: str, title: str, has_targets: bool = True) -> ConsumerMetrics:
+def _consumer_metrics(
+    key: str, title: str, is_published: bool = True, untyped_target: float | None = None
+) -> ConsumerMetrics:
     return ConsumerMetrics(
-        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if has_targets else None),
-        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if has_targets else None),
-        _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", 1.0 if has_targets else None),
-        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec", 1.0 if has_targets else None),
-        _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
+        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if is_published else None, in_chart=is_published),
+        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if is_published else None, in_chart=is_published),
+        _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", untyped_target, in_chart=is_published),
+        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec", in_chart=is_published),
+        _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec", in_chart=False),
         Metric(f"{key}_typed_cpu", f"{title}: server CPU of a typed read", "µs/record"),
         Metric(f"{key}_untyped_cpu", f"{title}: server CPU of an untyped read", "µs/record"),
     )
 
 
 NARROW_METRICS = _consumer_metrics("events_10", "Single events, 10 columns")
-WIDE_METRICS = _consumer_metrics("events_100", "Single events, 100 columns")
-TRANSACTION_METRICS = _consumer_metrics("events_transactions", "Small transactions, 10 columns", has_targets=False)
+WIDE_METRICS = _consumer_metrics("events_100", "Single events, 100 columns", untyped_target=1.0)
+TRANSACTION_METRICS = _consumer_metrics("events_transactions", "Small transactions, 10 columns", is_published=False)
 STAGE_RATE = _rate_metric("events_10_stage", "Single events, 10 columns: an empty stage", 1.0)
 RAY_DATA_RATE = _rate_metric("events_10_ray_data", "Single events, 10 columns: Ray Data", 2.0)
 TIERING_CPU = Metric("events_10_tiering", "Single events, 10 columns: CPU of tiering", "µs/record", target_ratio=4.0)
