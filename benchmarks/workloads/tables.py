@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 import ray.data
-import ray.util.queue
 
 import rayqueue
 import rayqueue.aio
@@ -346,7 +345,7 @@ STAGE_CPU = Metric("tables_stage", "An identity stage with 32 rows in a call: wo
 class Identity:
     """Returns each batch unchanged. After the last row, it reports the CPU time of its process for one call."""
 
-    def __init__(self, rows: int, reports: ray.util.queue.Queue) -> None:
+    def __init__(self, rows: int, reports: rayqueue.Queue) -> None:
         self._remaining_rows = rows
         self._reports = reports
         self._calls = 0
@@ -368,7 +367,7 @@ def run_stage(session: Session) -> dict[Metric, Figure]:
     logging.getLogger("ray.data").setLevel(logging.ERROR)
     blocks = _tables(STAGE_BLOCK_ROWS, int(session.scaled(STAGE_BLOCKS)))
     rows = len(blocks) * STAGE_BLOCK_ROWS
-    reports = ray.util.queue.Queue(actor_options={"num_cpus": 0})
+    reports = rayqueue.Queue(**system.connection)
     options: dict[str, Any] = {"batch_size": STAGE_BATCH_SIZE, "batch_format": "pyarrow"}
     options["fn_constructor_args"] = [rows, reports]
 

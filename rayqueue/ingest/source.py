@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from rayqueue.protocol.backlog import UNLIMITED_ROOM, Room
 from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.stage.calls import Result
+from rayqueue.stage.calls import Result, group_results, join_results
 from rayqueue.stage.checkpoint import Checkpoint, Counts
 
 T = TypeVar("T")
@@ -23,8 +23,6 @@ Shard = int
 # A step ends at this size or after this time, so that the worker can commit and take part in a rebalance.
 MAX_STEP_BYTES = 4 << 20
 MAX_STEP_S = 0.1
-# Rows for the same partition are joined up to this size, because every reader pays for each stored batch.
-MAX_JOINED_BYTES = 1 << 20
 
 _NO_SOURCE_PARTITIONS = np.empty(0, np.int64)
 
@@ -104,33 +102,12 @@ class Step:
     def to_checkpoint(self, target: str, round_robin: int) -> Checkpoint:
         """Ends the step, and returns its work without offsets. `round_robin` places the rows without keys."""
         self._work.size += sum(len(value or b"") for value in self._work.ledger_entries.values())
-        for batch, partition in _join(self._rows):
+        results = []
+        for batch, partition in self._rows:
             sources = np.full(batch.num_rows, round_robin, np.int64) if partition is None else _NO_SOURCE_PARTITIONS
-            self._work.results.append(Result(target, batch, sources, partition))
+            results.append(Result(target, batch, sources, partition))
+        self._work.results += map(join_results, group_results(results))
         return self._work
-
-
-def _join(parts: list[_Rows]) -> list[_Rows]:
-    """Joins consecutive small batches that have the same partition and the same version of the schema."""
-    groups: list[list[_Rows]] = []
-    size = 0
-    for part in parts:
-        part_size = part.batch.get_total_buffer_size()
-        if groups and size + part_size <= MAX_JOINED_BYTES and _can_join(groups[-1][0], part):
-            groups[-1].append(part)
-            size += part_size
-        else:
-            groups.append([part])
-            size = part_size
-    joined = []
-    for group in groups:
-        batch = group[0].batch if len(group) == 1 else pa.concat_batches([part.batch for part in group])
-        joined.append(_Rows(batch, group[0].partition))
-    return joined
-
-
-def _can_join(first: _Rows, second: _Rows) -> bool:
-    return first.partition == second.partition and first.batch.schema.equals(second.batch.schema, check_metadata=True)
 
 
 class SourceState(Protocol):

@@ -10,7 +10,9 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +24,8 @@ from rayqueue.stage.records import Batch
 
 # The input partition of a result that cannot be attributed to a record.
 UNKNOWN_PARTITION = -1
+# Results are joined up to this size, because the producer and every reader pay for each batch.
+MAX_JOINED_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -50,10 +54,36 @@ class Result:
     source_partitions: npt.NDArray[np.int64]
     partition: int | None = None
 
-    @property
+    @cached_property
     def size(self) -> int:
         """The memory of the rows, in bytes."""
         return int(self.rows.get_total_buffer_size())
+
+    def can_join(self, other: Result) -> bool:
+        """Returns whether both have the same destination, the same columns and the same version of the schema."""
+        has_same_destination = (self.topic, self.partition) == (other.topic, other.partition)
+        return has_same_destination and bool(self.rows.schema.equals(other.rows.schema, check_metadata=True))
+
+
+def group_results(results: Iterable[Result]) -> list[list[Result]]:
+    """Returns groups of small results for `join_results`. The results for each topic keep their order."""
+    groups: list[list[Result]] = []
+    size = 0
+    for result in sorted(results, key=lambda result: result.topic):
+        size += result.size
+        if not groups or size > MAX_JOINED_BYTES or not groups[-1][0].can_join(result):
+            groups.append([])
+            size = result.size
+        groups[-1].append(result)
+    return groups
+
+
+def join_results(group: Sequence[Result]) -> Result:
+    """Returns one result with the rows of a group from `group_results`."""
+    if len(group) == 1:
+        return group[0]
+    rows = pa.concat_batches([result.rows for result in group])
+    return replace(group[0], rows=rows, source_partitions=np.concatenate([one.source_partitions for one in group]))
 
 
 @dataclass(frozen=True)

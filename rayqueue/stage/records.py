@@ -12,9 +12,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from rayqueue.client.conversion.decoding import column_to_storage, to_declared
+from rayqueue.client.conversion.schema_cache import per_schema
 from rayqueue.client.conversion.tables import concat_tables
 from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
+from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 
 # A lane is a sequence of records whose results keep their order, such as a partition. The input numbers its lanes.
 Lane = int
@@ -77,12 +78,15 @@ class Records:
 
     def slice(self, start: int, end: int) -> Records:
         count = end - start
-        return replace(
-            self,
+        return Records(
+            lane=self.lane,
+            origin=self.origin,
             positions=self.positions[start:end],
             table=self.table.slice(start, count),
             metadata=self.metadata.slice(start, count),
             size=self.size * count // len(self),
+            partition_column=self.partition_column,
+            may_have_tombstones=self.may_have_tombstones,
         )
 
     def has_columns_of(self, other: Records) -> bool:
@@ -174,7 +178,7 @@ class Batch:
 
     def without_tombstones(self) -> tuple[pa.Table, pa.Table]:
         """Returns the rows of `table` and of `metadata` for the records that the function receives."""
-        table = copy_unsafe_slices(self.table)
+        table = copy_unsafe_slices(self.table) if _has_nested_fixed_lists(self.table.schema) else self.table
         if not self.has_tombstones:
             return table, self.metadata
         # Arrow would slice the table at the chunks of a mask, and it cannot filter the views of a declared type.
@@ -191,6 +195,11 @@ class Batch:
         for lane, positions in self.positions.items():
             ids += [record_id(lane, position) for position in positions.tolist()]
         return ids
+
+
+@per_schema
+def _has_nested_fixed_lists(schema: pa.Schema) -> bool:
+    return any(map(has_nested_fixed_lists, schema.types))
 
 
 def record_id(lane: Lane, position: int) -> int:

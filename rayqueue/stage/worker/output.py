@@ -34,7 +34,7 @@ from rayqueue.format.schema.schemas import MAX_COLUMNS
 from rayqueue.producer import InternalProducer
 from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest, Room
 from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.stage.calls import Result
+from rayqueue.stage.calls import Result, group_results, join_results
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.inputs.interface import StageInput
 from rayqueue.stage.spec import StageSpec
@@ -68,7 +68,7 @@ class OutputProducer(InternalProducer):
     def find_target_columns(self, name: str, wanted: Collection[str]) -> Collection[str]:
         """Returns a target's columns. The first time that a wanted one is missing, it fetches the schema again."""
         target = self.find_target(name)
-        missing = {(name, column) for column in wanted if column not in target.schema.declared} - self._checked_names
+        missing = {(name, column) for column in set(wanted).difference(target.schema.declared)} - self._checked_names
         if missing and target.typed:
             self.refresh_topic(name)
             if len(self._checked_names) > MAX_COLUMNS:  # The names in a failed result can come from its records.
@@ -126,15 +126,16 @@ class OutputProducer(InternalProducer):
         """Begins a transaction, and adds the results and the letters. The call can be repeated after an abort."""
         self.begin_transaction()
         self.run_transactional(lambda manager: manager.keep_alive())  # A large result can take longer than the timeout.
-        for result in checkpoint.results:
-            self.append_table(result.topic, self._route(result))
+        for group in group_results(checkpoint.results):
+            self.append_table(group[0].topic, self._route(group))
         for letter in checkpoint.letters:
             assert self._spec.dead_letter_topic is not None
             self.produce(self._spec.dead_letter_topic, letter.value, letter.key, headers=letter.headers)
         self.flush(0)  # The results stop lingering, so the brokers store them while the caller adds the offsets.
 
-    def _route(self, result: Result) -> list[TableBatch]:
+    def _route(self, group: list[Result]) -> list[TableBatch]:
         """Rows without keys follow their input partition, which keeps their order, or else go to the next one."""
+        result = join_results(group)
         target = self.find_target(result.topic)
         rows = result.rows
         if result.partition is not None:
@@ -153,7 +154,9 @@ class OutputProducer(InternalProducer):
         partitions = result.source_partitions % target.partition_count
         # A negative number is `UNKNOWN_PARTITION`, or a value that the function has put into the column.
         if (is_unknown := result.source_partitions < 0).any():
-            partitions[is_unknown] = target.partitioner.next_partition()
+            # Each call's results take the next partition, so that a checkpoint is spread over the target's readers.
+            next_partitions = [target.partitioner.next_partition() for _ in group]
+            partitions = np.where(is_unknown, np.repeat(next_partitions, [len(one.rows) for one in group]), partitions)
         if keys is not None:
             by_key = partitions_of_keys(keys, target.partition_count)
             partitions = np.where(by_key == UNASSIGNED, partitions, by_key)

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.large_inputs import divide, lists_as_arrays
+from rayqueue.client.conversion.schema_cache import per_schema
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.accumulator import ProducerTopic
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch
@@ -202,16 +203,21 @@ def _is_empty(part: Any) -> bool:
     return part is None or (isinstance(part, Sized) and len(part) == 0)
 
 
-def _column_names(table: Any) -> set[str]:
+def _column_names(table: Any) -> Collection[str]:
     """Returns the names in a table, a DataFrame, a dict of columns or a list of dicts. Any other value has none."""
     if isinstance(table, Mapping):
         return set(table)
     if isinstance(table, list | tuple):
         return {name for row in table if isinstance(row, Mapping) for name in row}
     if isinstance(table, pa.Table | pa.RecordBatch):
-        return set(table.column_names)
+        return _names_in(table.schema)
     columns = getattr(table, "columns", None)
     return {name for name in columns if isinstance(name, str)} if isinstance(columns, Iterable) else set()
+
+
+@per_schema
+def _names_in(schema: pa.Schema) -> frozenset[str]:
+    return frozenset(schema.names)
 
 
 def _passed_partitions(table: Any, name: str) -> npt.NDArray[np.int64] | None:

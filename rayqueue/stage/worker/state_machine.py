@@ -40,7 +40,8 @@ from rayqueue.stage.worker.runs import Call, Run
 from rayqueue.stage.worker.schedule import CallSchedule, Candidate
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
-READ_BATCHES = 8
+# Each read takes a step for each column. A larger one would make the other lanes wait longer for their turn.
+READ_BATCHES = 32
 MIN_READ_RECORDS = 256
 # While the function is busy, records collect for this time between two reads. Each read competes with it for the GIL.
 READ_PAUSE_S = 0.01

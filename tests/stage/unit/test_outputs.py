@@ -6,7 +6,7 @@ import logging
 import os
 import sqlite3
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -23,7 +23,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.ingest.target import Target
 from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.stage.calls import Result
+from rayqueue.stage.calls import MAX_JOINED_BYTES, UNKNOWN_PARTITION, Result, group_results
 from rayqueue.stage.checkpoint import Checkpoint
 from rayqueue.stage.waiting import ClusterWait
 from rayqueue.stage.worker.output import OutputProducer
@@ -214,6 +214,94 @@ def test_results_of_one_transaction_share_their_batches(env: Env, monkeypatch: p
             wait_until(lambda: len(producer) == 0, TIMEOUT, "the results to be stored before the commit")
             producer.commit_transaction()
         assert producer.core.sender.sent_batches - batches_before == 2
+
+
+def write_results(env: Env, topics: list[str], results: list[tuple[str, Any, list[int]]]) -> None:
+    """Commits one checkpoint. Each result is a topic, its rows and their input partitions."""
+    spec = new_spec(env, len, count=0, targets=tuple(topics))
+    with OutputProducer(spec, {**spec.connection, "transactional_id": spec.transactional_id(0)}) as producer:
+        producer.init_transactions()
+        checkpoint = Checkpoint()
+        for topic, rows, partitions in results:
+            converted = producer.convert_result(producer.find_target(topic), rows, None)
+            checkpoint.results.append(Result(topic, converted, np.array(partitions)))
+        producer.write(checkpoint)
+        producer.commit_transaction()
+
+
+def test_joined_results_keep_their_topics_their_partitions_and_their_order(env: Env) -> None:
+    first, second = (env.topic(2, schema=NUMBERS) for _ in range(2))
+    with_headers = [{"n": 4, "headers": [("a", b"b")]}]  # It has another column than the results around it.
+    results = [
+        (first, [{"n": 0}, {"n": 1}], [0, 1]),
+        (second, [{"n": 2}], [1]),
+        (first, [{"n": 3}], [1]),
+        (first, with_headers, [0]),
+        (second, [{"n": 5}], [1]),
+        (first, [{"n": 6}], [0]),
+    ]
+    write_results(env, [first, second], results)
+    assert numbers_by_partition(env, first) == {0: [0, 4, 6], 1: [1, 3]}
+    assert numbers_by_partition(env, second) == {1: [2, 5]}
+
+
+def test_results_without_an_input_partition_are_spread_over_the_target(env: Env) -> None:
+    topic = env.topic(3, schema=NUMBERS)
+    write_results(env, [topic], [(topic, [{"n": n}, {"n": n}], [UNKNOWN_PARTITION] * 2) for n in range(3)])
+    assert sorted(numbers_by_partition(env, topic).values()) == [[0, 0], [1, 1], [2, 2]]
+
+
+def test_results_of_two_schema_versions_are_not_joined() -> None:
+    rows = pa.record_batch({"n": [1]})
+    results = [Result("topic", rows.replace_schema_metadata({"version": number}), np.zeros(1)) for number in "112"]
+    assert [len(group) for group in group_results(results)] == [2, 1]
+
+
+def test_joined_results_have_a_limited_size() -> None:
+    result = Result("topic", pa.record_batch({"n": np.zeros(MAX_JOINED_BYTES // 16)}), np.zeros(1))
+    assert [len(group) for group in group_results([result] * 5)] == [2, 2, 1]
+
+
+# Costs
+
+
+def calls_by_thread(env: Env, columns: int, batches: int) -> Counter[str]:
+    """Runs an identity stage, and counts the functions that its threads call after the first batch has arrived."""
+    batch_size = 32
+    table = pa.table({f"c{number}": range(batches * batch_size) for number in range(columns)})
+    source, target = (env.topic(schema=table.schema) for _ in range(2))
+    env.write_table(source, table)
+    calls: Counter[str] = Counter()
+    seen = []
+    has_seen_all = threading.Event()
+
+    def function(batch: pa.Table) -> pa.Table:
+        seen.append(batch.num_rows)
+        if sum(seen) == table.num_rows:
+            has_seen_all.set()
+        return batch
+
+    def count(frame: Any, event: str, argument: Any) -> None:
+        if len(seen) > 1 and event in ("call", "c_call"):
+            calls[threading.current_thread().name.removeprefix("rayqueue-stage-")] += 1
+
+    spec = new_spec(env, function, count=0, source=source, target=target, batch_size=batch_size, commit_interval=600)
+    threading.setprofile(count)
+    try:
+        with running(spec):
+            assert has_seen_all.wait(TIMEOUT)
+    finally:
+        threading.setprofile(None)
+    assert progress(env, spec)[0].records_out == table.num_rows
+    return calls
+
+
+def test_calls_share_their_reads_and_appends_and_take_no_step_for_each_column(env: Env) -> None:
+    batches = 64
+    calls = calls_by_thread(env, columns=60, batches=batches)
+    assert 0 < calls["function"] < 300 * batches
+    assert 0 < calls["output_0"] < 40 * batches
+    assert 0 < calls["input_0"] < 25 * batches
 
 
 # Several targets
