@@ -39,7 +39,7 @@ RATE_TABLE_ROWS = 100
 RATE_TABLES_PER_ROUND = 10_000
 STAGE_BATCH_SIZE = 32
 STAGE_BLOCK_ROWS = 3_200
-STAGE_BLOCKS = 40
+STAGE_BLOCKS = 30
 
 _DISTINCT_TABLES = 20
 _BARE_REQUEST_BYTES = 1 << 20
@@ -369,19 +369,19 @@ def run_stage(session: Session) -> dict[Metric, Figure]:
     rows = len(blocks) * STAGE_BLOCK_ROWS
     reports = rayqueue.Queue(**system.connection)
     options: dict[str, Any] = {"batch_size": STAGE_BATCH_SIZE, "batch_format": "pyarrow"}
-    options["fn_constructor_args"] = [rows, reports]
 
     def with_stage() -> float:
         session.prepare_page_cache(rows * _STORED_FLIGHT_BYTES)
         with (
             system.topic(config=_FLIGHTS_TOPIC) as target,
-            running_stage(system, Identity, source, target, **options),
+            running_stage(system, Identity, source, target, fn_constructor_args=[rows, reports], **options),
         ):
             return float(reports.get(timeout=_TIMEOUT_S))
 
     def with_ray_data() -> float:
-        one_actor = ray.data.ActorPoolStrategy(size=1)
-        ray.data.from_arrow(blocks).map_batches(Identity, compute=one_actor, **options).materialize()
+        # This is its cheapest form. An actor calls the function on another thread, and each block has a fixed cost.
+        one_block = pa.concat_tables(blocks).combine_chunks()
+        ray.data.from_arrow(one_block).map_batches(Identity(rows, reports), **options).materialize()
         return float(reports.get(timeout=_TIMEOUT_S))
 
     with contextlib.ExitStack() as stack:
