@@ -26,6 +26,7 @@ from rayqueue.client.conversion.rejections import CONVERSION_ERRORS, explaining_
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS, BatchLayout
+from rayqueue.format.log.batches import int64_values
 from rayqueue.format.schema.column_types import (
     ColumnType,
     is_text_or_bytes,
@@ -475,6 +476,18 @@ class TableConverter:
     def _timestamps(self, column: pa.ChunkedArray | None, rows: int, now_ms: int) -> pa.Array:
         if column is None:
             return (_cached_timestamps if rows <= _MAX_CACHED_ROWS else _equal_timestamps)(rows, now_ms)
+        if column.type != TIMESTAMP_TYPE:  # A stage passes on the column of its input, which has this type.
+            column = self._cast_timestamps(column)
+        if column.null_count:
+            column = column.fill_null(pa.scalar(now_ms, TIMESTAMP_TYPE))
+        timestamps = _combine_chunks(column)
+        if rows:
+            values = int64_values(timestamps)
+            check_timestamp(values.item(values.argmin()))
+            check_timestamp(values.item(values.argmax()))
+        return timestamps
+
+    def _cast_timestamps(self, column: pa.ChunkedArray) -> pa.ChunkedArray:
         try:
             if pa.types.is_integer(column.type):
                 column = column.cast(pa.int64()).cast(TIMESTAMP_TYPE)
@@ -482,7 +495,7 @@ class TableConverter:
                 # Rounding in UTC avoids errors for local times that are ambiguous at the end of daylight saving time.
                 column = column.cast(pa.timestamp(column.type.unit, "UTC"))
                 column = pc.floor_temporal(column, unit="millisecond").cast(TIMESTAMP_TYPE)
-            column = cast_column(
+            return cast_column(
                 column, pa.field(self._timestamp_column, column.type), plain_column(TIMESTAMP_TYPE), self._topic
             )
         except (pa.ArrowException, SchemaMismatch) as error:
@@ -491,12 +504,6 @@ class TableConverter:
                 f"its {column.type} values are not times or milliseconds since the epoch. To store the column "
                 "unchanged, create a topic whose schema includes it."
             ) from error
-        if column.null_count:
-            column = column.fill_null(pa.scalar(now_ms, TIMESTAMP_TYPE))
-        if rows:
-            for bound in pc.min_max(column.cast(pa.int64())).values():
-                check_timestamp(bound.as_py())
-        return _combine_chunks(column)
 
 
 def _kept_columns(plan: _Plan, table: pa.Table) -> pa.RecordBatch | None:
