@@ -275,7 +275,7 @@ class TableConverter:
                 if not isinstance(column, np.ndarray):  # The caller has converted the lists.
                     raise _wrong_columns(
                         f"Column {name!r} of the dict must be a list or an array, not {type(column).__name__}. "
-                        "Use pa.table() for other columns, or produce() for a single record."
+                        "Pass pa.table(data) for a Series or a similar column, or use produce() for a single record."
                     )
             return self._from_arrays(list(data.items()), _from_numpy)
         cause = None
