@@ -94,7 +94,7 @@ class SendPolicy:
     | Linger      | the open batch                   | `linger.ms` has passed       |                         | F M   |
     | Linger      | tables                           | `linger.ms` has passed       |                         | F M R |
     | Busy sender | the open batch, after its linger | `is_busy` is false           | 25 ms                   | F M   |
-    | Tight loop  | the open batch or tables         | 3 times a send's duration    | 25 ms                   | F M R |
+    | Tight loop  | the open batch or tables         | 3 times the longest pause    | 25 ms                   | F M R |
     | Round       | all batches after a round        | the round is acknowledged    | 1 ms for each partition | N     |
     | Backlog     | those, with a half-full buffer   | the round is acknowledged    | 1 s                     | N R   |
     | Burst       | rapid tables after a round       | the tables pause             | 250 ms                  | N R   |
@@ -262,7 +262,8 @@ class SendPolicy:
         longest_pause_s = TIGHT_LOOP_FACTOR * send_s if type(batch) is TableBatch else send_s
         is_tight_loop = batch.created - self._send_ended_at < longest_pause_s
         if is_tight_loop and batch.created - self._futile_waits.get(topic, -math.inf) > TIGHT_LOOP_RETRY_S:
-            self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * send_s, MAX_GATHER_S)
+            # The wait must outlast the next pause. Otherwise it is futile, and a fast loop sends each table separately.
+            self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * longest_pause_s, MAX_GATHER_S)
 
     def _extend_tight_loop(self, first: TopicBatch, now: float) -> None:
         """Keeps waiting while tables keep arriving. A table takes too long for many to arrive during a few sends."""

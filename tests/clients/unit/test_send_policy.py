@@ -188,9 +188,9 @@ def after_sends_of_two_milliseconds() -> Producer:
 def test_tables_of_a_tight_loop_wait_while_further_ones_arrive(event: str) -> None:
     producer = after_sends_of_two_milliseconds()
     producer.add_table()
-    assert producer.send_time() == pytest.approx(NOW + 0.006)
-    producer.add_table(NOW + 0.005)
-    assert producer.send_time(NOW + 0.005) == pytest.approx(NOW + 0.01)
+    assert producer.send_time() == pytest.approx(NOW + 0.018)
+    producer.add_table(NOW + 0.01)
+    assert producer.send_time(NOW + 0.01) == pytest.approx(NOW + 0.02)
     producer.add_table(NOW + 0.02)
     assert ends_wait(producer, event, NOW + MAX_GATHER_S, NOW + 0.02)
 
@@ -210,8 +210,8 @@ def test_table_after_a_pause_or_a_futile_wait_leaves_at_once() -> None:
 
     producer = after_sends_of_two_milliseconds()
     producer.add_table()
-    producer.policy.release_due(producer.topic, NOW + 0.007)
+    producer.policy.release_due(producer.topic, NOW + 0.019)
     producer.accumulator.enqueue(producer.topic)
-    producer.policy.on_sent({}, NOW + 0.006, NOW + 0.008)
-    producer.add_table(NOW + 0.008)
-    assert producer.send_time(NOW + 0.008) <= NOW + 0.008
+    producer.policy.on_sent({}, NOW + 0.018, NOW + 0.02)
+    producer.add_table(NOW + 0.02)
+    assert producer.send_time(NOW + 0.02) <= NOW + 0.02
