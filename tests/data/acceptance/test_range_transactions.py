@@ -82,7 +82,7 @@ def test_training_batches_are_full_and_resumable(env: Env, shuffle: bool, monkey
                 seen += [number for batch in batches for number in batch]
                 states.add(json.dumps(worker.state_dict()))
         (state,) = states
-    assert len(worker) == 0
+    assert len(worker) == total // (2 * 5)  # The length is that of a whole epoch, also at its end.
     assert sorted(seen) == list(range(total))
 
 
