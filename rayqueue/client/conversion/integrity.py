@@ -68,7 +68,7 @@ def _columns_to_check(schema: pa.Schema) -> tuple[list[int], list[int]]:
 def size_of_rows(table: pa.Table | pa.RecordBatch, enough: int) -> int:
     """Returns the bytes that the buffers of a table take. It is safe for a table that has not been checked.
 
-    If they exceed `enough`, and the table is a short, flat slice, the result is the size of its own rows.
+    If they exceed `enough`, and the table is a short, flat slice, the result counts only the rows of the slice.
     """
     size: int = table.get_total_buffer_size()
     # Arrow copies the offsets of a slice to measure it, which takes too long for many rows.

@@ -80,7 +80,7 @@ from rayqueue.format.codec import (
     write_buffers,
 )
 from rayqueue.format.codec.plain import TableCopier
-from rayqueue.format.codec.types import USUAL_TIMESTAMPS, Rows, row_array
+from rayqueue.format.codec.types import USUAL_TIMESTAMPS, Rows, join_assignments, row_array
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
 from rayqueue.format.log.record_rules import accepted_timestamps, check_records, check_summary
@@ -195,6 +195,7 @@ class ProducerTopic:
         max_record_size: The size of the largest record that these limits and the buffer allow, in bytes.
         max_request_size: The size up to which the producer fills a request, in bytes.
         max_slice_size: The size up to which the records of `produce` form one batch for a partition, in bytes.
+        max_small_size: The size up to which records stay in their buffers until they are sent, in bytes.
         max_message_size: The size of the largest encoded batch that a server reads, in bytes.
         keeps_dicts: Whether the rows of `produce` stay Python objects until their batch is partitioned.
         max_batch_size: The size at which a topic batch is full, in bytes.
@@ -288,6 +289,7 @@ class ProducerTopic:
         # The other half is for what the sizes of the records omit, such as padding and the headers of the batches.
         self.max_request_size = min(config.max_request_size, max_request_bytes // 2)
         self.max_slice_size = min(config.batch_size, self.max_request_size)  # A request has at least one whole batch.
+        self.max_small_size = min(self.max_slice_size, SMALL_BATCH_BYTES)
         self.max_message_size = max_request_bytes + SMALL_FRAME_BYTES // 2
         batches = min(config.batch_size * self.partition_count, max(config.batch_size, MAX_TOPIC_BATCH_BYTES))
         self.keeps_dicts = self.typed and self.row_writer is None
@@ -501,11 +503,6 @@ class ProducerTopic:
     def copier(self, layout: BatchLayout) -> TableCopier:
         """Returns the copier for the tables with a layout."""
         return self.schemas.version(layout.schema_version).conversion(_create_copier, layout.attributes)
-
-    @property
-    def max_small_size(self) -> int:
-        """The size up to which records stay in their buffers until they are sent, in bytes."""
-        return min(self.max_slice_size, SMALL_BATCH_BYTES)
 
     def stays_in_buffer(self, records: RecordBuffer, size: int) -> bool:
         """Returns whether a sealed buffer needs no table. The codec encodes a few records much faster than Arrow."""
@@ -876,19 +873,19 @@ class CollectedBatch(TopicBatch):
         return self._copy_slices(table, self._assign(table, partitions), topic.max_slice_size, topic.layout_of(table))
 
 
-class TableBatch(TopicBatch):
+class TableBatch(TopicBatch, kw_only=True):
     """The rows of one call of `produce_batch`, or a part of them.
 
     `source` is a record batch in its stored form. For a short list, it is a result of `ProducerTopic.encode_list`.
 
     Attributes:
-        layout: The layout of `source`, or None if it is not known yet.
+        layout: The layout of `source`.
         destination: The partition of all rows, the partition of each row, or None to use the keys.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         shares_memory: Whether the table may share memory with the caller's data. `partition` then takes a snapshot.
     """
 
-    layout: BatchLayout | None = None
+    layout: BatchLayout
     destination: int | Int64Array | None = None
     any_partition: bool = False
     shares_memory: bool = False
@@ -896,7 +893,6 @@ class TableBatch(TopicBatch):
     def keys(self) -> Any:
         """Returns the keys whose hashes determine the partitions, as an array or a list, or None if no row has one."""
         topic, layout = self.topic, self.layout
-        assert layout is not None
         if not isinstance(self.source, RecordBuffer):
             has_key_column = not topic.typed or topic.partition_column is not None or layout.attributes & HAS_KEYS
             return topic.keys_of(self.source) if has_key_column else None
@@ -906,7 +902,6 @@ class TableBatch(TopicBatch):
     def _slice_source(self) -> list[BatchSlice]:
         source = self.source
         if isinstance(source, RecordBuffer):
-            assert self.layout is not None
             nulls = [None] * self.count  # The rows can lack keys in a topic that was created again.
             assigned = self._whole() or self.topic.partitioner.assign_few(self.keys() or nulls, nulls)
             return self._buffer_slices(source, assigned, self.layout)
@@ -914,7 +909,11 @@ class TableBatch(TopicBatch):
         if self.shares_memory:
             self.source = _snapshot(source, self.size)
             self.shares_memory = False
-        return self._slice_table(self.source, self.layout)
+        return self._slice_arrow_source()
+
+    def _slice_table(self, table: pa.RecordBatch) -> list[BatchSlice]:
+        self.source, self.layout = table, self.topic.layout_of(table)
+        return self._slice_arrow_source()
 
     def _whole(self) -> list[tuple[int, Rows]]:
         """Returns the assignment if all rows have one destination, and otherwise an empty list."""
@@ -923,12 +922,10 @@ class TableBatch(TopicBatch):
             return []
         return [(destination % self.topic.partition_count if self.any_partition else destination, range(self.count))]
 
-    def _slice_table(self, table: pa.RecordBatch, layout: BatchLayout | None = None) -> list[BatchSlice]:
-        topic = self.topic
+    def _slice_arrow_source(self) -> list[BatchSlice]:
+        topic, table, layout = self.topic, self.source, self.layout
         count = self.count
         limit = topic.max_request_size
-        layout = self.layout = layout or topic.layout_of(table)
-        self.source = table
         self.uncopied = ()
         assigned = self._whole() or self._assign(table, self.destination)  # type: ignore[arg-type]
         if self.size > limit or len(assigned) == 1:
@@ -981,8 +978,12 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> None:
     """
     batches = _joinable_tables(pending)
     copier = batches[0].topic.copier(batches[0].uncopied[0].layout)
-    assignments = [map(_assignment_of, batch.uncopied) for batch in batches]
-    copies = copier.distribute([batch.source for batch in batches], assignments)
+    size, count = sum(map(_size_of, batches)), sum(map(_count_of, batches))
+    tables = [batch.source for batch in batches]
+    assignments: list[Iterable[tuple[int, Rows]]] = [map(_assignment_of, batch.uncopied) for batch in batches]
+    if _should_join_first(len(tables), size):
+        tables, assignments = [pa.concat_batches(tables)], [join_assignments(tables, assignments).items()]
+    copies = copier.distribute(tables, assignments)
     last_slices: dict[int, BatchSlice] = {}
     for batch in batches:
         for piece in batch.uncopied:
@@ -990,13 +991,17 @@ def _copy_small_slices(pending: deque[TopicBatch]) -> None:
             piece.table = copies[piece.partition]
             piece.first_row = 0 if previous is None else previous.first_row + len(previous.rows)
             last_slices[piece.partition] = piece
-    size, count = sum(map(_size_of, batches)), sum(map(_count_of, batches))
     for partition, piece in last_slices.items():
         copy = copies[partition]
         excess = max(0, copy.get_total_buffer_size() - size * copy.num_rows // count)
         piece.overhead = batches[0].topic.table_overhead + excess
     for batch in batches:
         batch.uncopied = ()
+
+
+def _should_join_first(table_count: int, size: int) -> bool:
+    """Returns whether tables are so small that Arrow should join them before the copier reads them."""
+    return table_count > 1 and size < table_count * MIN_COPIED_TABLE_BYTES
 
 
 def _joinable_tables(pending: deque[TopicBatch]) -> list[TopicBatch]:
@@ -1035,7 +1040,7 @@ def _encode_tables(
     topic: ProducerTopic, slices: list[BatchSlice], tables: list[pa.RecordBatch], layout: BatchLayout
 ) -> ProducerBatch:
     """Joins tables, and encodes them as one batch with the topic's compression."""
-    if len(tables) > 1 and sum(map(_size_of, slices)) < len(tables) * MIN_COPIED_TABLE_BYTES:
+    if _should_join_first(len(tables), sum(map(_size_of, slices))):
         tables = [pa.concat_batches(tables)]
     table = tables[0]
     uncompressed = None

@@ -455,7 +455,7 @@ class ProducerCore:
         topic = whole.topic
         if partition is not None or not whole.count:
             return self._split(whole, partition)
-        if whole.layout is not None and whole.layout.attributes & HAS_TOMBSTONES:
+        if whole.layout.attributes & HAS_TOMBSTONES:
             topic.check_tombstone_is_routable()
         keys = whole.keys()
         if topic.partition_function is not None:

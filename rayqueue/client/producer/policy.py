@@ -163,8 +163,7 @@ class SendPolicy:
         due = list(topic.pending)
         if len(due) > 1 and due[-1] is topic.open_batch and now < self._open_batch_deadline(due[-1], now):
             due.pop()
-        is_one_call = len(due) == 1 and (type(due[0]) is TableBatch or due[0].undelivered == 1)
-        if topic in self._tight_loop_ends and is_one_call:
+        if topic in self._tight_loop_ends and _is_one_call(due):
             self._futile_waits[topic] = now
         self._end_wait(topic)
         return due
@@ -341,3 +340,8 @@ class SendPolicy:
         self._tight_loop_ends.pop(topic, None)
         self._urgent.discard(topic)
         self._flushed.discard(topic)
+
+
+def _is_one_call(batches: list[TopicBatch]) -> bool:
+    """Returns whether the batches have only the records of one call of `produce` or `produce_batch`."""
+    return len(batches) == 1 and (type(batches[0]) is TableBatch or batches[0].undelivered == 1)

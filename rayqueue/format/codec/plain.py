@@ -25,7 +25,6 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, repeat
 from operator import is_not
@@ -70,11 +69,11 @@ from rayqueue.format.codec.types import (
     Rows,
     RowWriter,
     RunReader,
-    row_array,
+    join_assignments,
     run_key,
 )
 from rayqueue.format.ipc import Bytes
-from rayqueue.format.schema.column_types import with_zero_based_lists
+from rayqueue.format.schema.column_types import Int64Array, with_zero_based_lists
 from rayqueue.format.schema.fixed_lists import copy_unsafe_slices
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, binary_array, nulls, timestamp_array
 
@@ -511,21 +510,16 @@ class TableCopier:
             tables: At least one table.
             assignments: For each table, at least one partition with its rows.
         """
-        selections: defaultdict[int, list[Any]] = defaultdict(list)
-        start = 0
-        for table, assignment in zip(tables, assignments, strict=True):
-            for partition, rows in assignment:
-                selections[partition].append(row_array(rows) + start)
-            start += table.num_rows
+        selections = join_assignments(tables, assignments)
         joined = copy_unsafe_slices(_concatenate(tables))
         if joined.get_total_buffer_size() > len(selections) * self.MIN_TAKE_BYTES:
-            return {partition: _take(joined, parts) for partition, parts in selections.items()}
-        ordered = _take(joined, [part for parts in selections.values() for part in parts])
+            return {partition: _take(joined, rows) for partition, rows in selections.items()}
+        ordered = _take(joined, np.concatenate(list(selections.values())))
         copies = {}
         start = 0
-        for partition, parts in selections.items():
-            copies[partition] = pa.concat_batches([ordered.slice(start, sum(map(len, parts)))])
-            start += copies[partition].num_rows
+        for partition, rows in selections.items():
+            copies[partition] = pa.concat_batches([ordered.slice(start, len(rows))])
+            start += len(rows)
         return copies
 
     def write(self, tables: Sequence[pa.RecordBatch]) -> pa.Buffer:
@@ -542,10 +536,9 @@ def _concatenate(tables: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     return tables[0] if len(tables) == 1 else pa.concat_batches(tables)
 
 
-def _take(table: pa.RecordBatch, parts: list[Any]) -> pa.RecordBatch:
+def _take(table: pa.RecordBatch, rows: Int64Array) -> pa.RecordBatch:
     import pyarrow.compute as pc  # Every server imports this module, and most of them do not need that slow import.
 
-    rows = np.concatenate(parts)
     indices = pa.Array.from_buffers(pa.int64(), len(rows), [None, pa.py_buffer(rows)])
     return pc.call_function("take", [table, indices])  # The method `take` has a higher fixed cost.
 

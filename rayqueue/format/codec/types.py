@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence, Sized
 from typing import Any, Protocol, TypeAlias
 
 import msgspec
@@ -40,6 +41,27 @@ def row_array(rows: Rows) -> Int64Array:
     if isinstance(rows, range):
         return np.arange(rows.start, rows.stop, rows.step, dtype=np.int64)
     return np.asarray(rows, dtype=np.int64)
+
+
+def join_assignments(
+    tables: Sequence[Sized], assignments: Sequence[Iterable[tuple[int, Rows]]]
+) -> dict[int, Int64Array]:
+    """Returns the rows of each partition in the concatenation of tables, given its rows in each table.
+
+    For two tables of three rows, `[[(0, [0, 2]), (1, [1])], [(1, [0, 1, 2])]]` gives `{0: [0, 2], 1: [1, 3, 4, 5]}`.
+    """
+    parts: defaultdict[int, list[Int64Array]] = defaultdict(list)
+    starts: defaultdict[int, list[int]] = defaultdict(list)
+    start = 0
+    for table, assignment in zip(tables, assignments, strict=True):
+        for partition, rows in assignment:
+            parts[partition].append(row_array(rows))
+            starts[partition].append(start)
+        start += len(table)
+    return {
+        partition: np.concatenate(arrays) + np.repeat(starts[partition], list(map(len, arrays)))
+        for partition, arrays in parts.items()
+    }
 
 
 class RecordRun(msgspec.Struct, gc=False):

@@ -53,7 +53,8 @@ class Producer:
     def add_table(self, now: float = NOW) -> TableBatch:
         values = [b"%100d" % number for number in range(500)]
         table = self.topic.convert_table(pa.table({"key": values, "value": values}))
-        batch = TableBatch(self.topic, None, table, self.topic.size_of(table), table.num_rows)
+        layout = self.topic.layout_of(table)
+        batch = TableBatch(self.topic, None, table, self.topic.size_of(table), table.num_rows, layout=layout)
         batch.partition()
         return self.add(batch, now)
 
