@@ -9,6 +9,7 @@
 #   make test-asyncio    Run the acceptance tests with the asyncio clients (part of test-slow)
 #   make test-multihost  Run the tests on several hosts in network namespaces (requires root)
 #   make test-as-root    Run test-multihost and the tests that mount small disks
+#   make test-launcher   Run the launcher files with `ray up` on simulated machines (requires root and debootstrap)
 #   make compat          Run Kafka's tools and outside client suites (requires Java, Maven, Go and Node.js)
 #   make coverage        Measure the test coverage of the state machines
 #   make soak            Run soak-tests, overload, simulate and fuzz
@@ -67,7 +68,7 @@ DOCS := $(VENV)/.installed-docs
 FUZZ := $(VENV)/.installed-fuzz
 TUTORIAL := $(VENV)/.installed-tutorial
 
-.PHONY: help lock demo docs test test-slow test-asyncio test-multihost compat coverage soak chaos chaos-check chaos-restore
+.PHONY: help lock demo docs test test-slow test-asyncio test-multihost test-launcher compat coverage soak chaos chaos-check chaos-restore
 .PHONY: extension compile-tests install soak-tests simulate test-as-root fuzz overload bench bench-multihost lint format types wheel clean distclean
 
 help:
@@ -223,6 +224,10 @@ test-multihost: $(DEV)
 test-as-root: test-multihost
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/deployment/test_small_disks.py
 
+# ARGS="-k aws" selects a file. The first run builds the machines' image in ~/.cache/rayqueue-launcher.
+test-launcher: $(DEV)
+	$(BIN)/python -m pytest $(JUNIT) -m launcher --verbose --capture=no --timeout 3600 tests/launcher $(ARGS)
+
 # ARGS="-k franz_go" selects a suite. The first run installs the suites in ~/.cache/rayqueue-compat.
 compat: $(COMPAT)
 	$(BIN)/python -m pytest $(JUNIT) -m compat --verbose --timeout 900 tests/compat $(ARGS)
@@ -244,7 +249,7 @@ soak soak-tests: export RAYQUEUE_SEED ?= $(NEW_SEED)
 
 # Runs every test that belongs to no suite with its own target.
 soak-tests: $(TUTORIAL)
-	$(BIN)/python -m pytest $(JUNIT) --timeout 3600 -m "not compat and not multihost" --ignore tests/chaos --ignore tests/overload $(ARGS)
+	$(BIN)/python -m pytest $(JUNIT) --timeout 3600 -m "not compat and not multihost and not launcher" --ignore tests/chaos --ignore tests/overload $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio ASYNCIO_TESTS="$(ASYNCIO_TESTS) $(ASYNCIO_SOAK_TESTS)")
 
 # Runs SEEDS seeds of every simulation, starting at SEED. A failed simulation prints the command that reproduces it.

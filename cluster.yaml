@@ -1,38 +1,20 @@
 # Runs Ray and rayqueue on AWS, with three broker nodes and an autoscaling group of spot GPU workers.
-# This example has not been tested on AWS. See docs/deployment.md for details.
+# This file has run only on simulated machines. "Deploy on AWS" in docs/deployment.md is its guide.
 #
-# Set the region, the zone and the image IDs below. Then run these commands in the repository:
+# Create the roles rayqueue-head and rayqueue-worker as the guide shows. Set the region (in two places), the zone and the
+# image IDs below. Then run these commands in the repository:
 #
 #   make wheel
+#   source .venv/bin/activate
+#   pip install --constraint constraints.txt boto3
 #   ray up cluster.yaml
 #   ray exec cluster.yaml 'ray job logs --follow rayqueue-boot'
 #
-# Each `ray up` starts rayqueue in the background, and the last command shows the progress. Every node with the label
-# rayqueue=broker gets a broker. The GPU workers store no data, so the autoscaler can remove them when they are idle.
+# `ray down cluster.yaml` stops the instances and keeps their disks, and the next `ray up` starts them again.
 #
-# The web console and the metrics are on port 8092 of one broker node, which `rayqueue status` shows. Ray's security
-# group does not open that port to the outside, so forward it through the head and open http://localhost:8092:
-#
-#   ssh -i ~/.ssh/ray-autoscaler_us-west-2.pem -L 8092:BROKER_IP:8092 ubuntu@$(ray get-head-ip cluster.yaml | tail -1)
-#
-# `ray down cluster.yaml` stops the broker instances and keeps their disks, and the next `ray up` restores the cluster.
-# The launcher does not drain the nodes, so run `rayqueue shutdown` first if tiered topics must finish their uploads.
-#
-# THESE CHANGES REPLACE THE BROKERS' DISKS, because Ray then launches new instances for all brokers at once:
-#
-#   * Any change in the node_config of the type "broker", such as the image, the instance type or the volume's size.
-#   * A change of the subnets, the security group or the key pair, which Ray adds to node_config.
-#   * Any change in auth, including the contents of the SSH key. Another computer can have another key.
-#   * Another cluster_name, region, zone or name of the node type.
-#   * With `cache_stopped_nodes: false`, every `ray down`.
-#
-# The old volumes remain in your account. To change the brokers' machines, add a second node type with the same label,
-# and remove the old brokers with `rayqueue broker remove` before you remove their type. Changes of file_mounts, of the
-# commands and of the other node types keep the brokers' disks.
-#
-# Ray 2.61 and later require a Ray authentication token on every node. `ray up` creates one in ~/.ray/auth_token if
-# you have none, and copies it to the nodes. The nodes install the version of Ray in constraints.txt, so run `ray up`
-# with that version. `make wheel` installs it in .venv.
+# DO NOT CHANGE THE BROKERS' node_config OR THE SSH KEY AFTER THE FIRST `ray up`. Nothing happens at first. But once the
+# instances have stopped, `ray up` launches new brokers with empty disks. To get your data back, revert the change, and
+# run `ray down` and `ray up`. The guide lists all such changes, and shows how to move the brokers to other machines.
 
 cluster_name: rayqueue
 
@@ -59,10 +41,12 @@ available_node_types:
     node_config:
       InstanceType: m6i.xlarge
       ImageId: ami-00000000000000000  # Ubuntu 24.04
+      IamInstanceProfile: {Name: rayqueue-head}
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           Ebs: {VolumeSize: 100, VolumeType: gp3}
 
+  # Every node with the label rayqueue=broker gets a broker.
   broker:
     labels:
       rayqueue: broker
@@ -73,11 +57,13 @@ available_node_types:
     node_config:
       InstanceType: m6i.xlarge
       ImageId: ami-00000000000000000  # Ubuntu 24.04
+      IamInstanceProfile: {Name: rayqueue-worker}
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           # The volume outlives a terminated instance. Delete it yourself when you no longer need the data.
           Ebs: {VolumeSize: 500, VolumeType: gp3, DeleteOnTermination: false}
 
+  # These workers store no data, so the autoscaler removes them when they are idle.
   gpu-spot:
     labels:
       ray.io/market-type: spot
@@ -87,11 +73,16 @@ available_node_types:
     node_config:
       InstanceType: g6.xlarge
       ImageId: ami-00000000000000000  # Ubuntu 24.04 with the NVIDIA driver
+      IamInstanceProfile: {Name: rayqueue-worker}
       InstanceMarketOptions:
         MarketType: spot
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           Ebs: {VolumeSize: 100, VolumeType: gp3}
+
+# The brokers and your tasks take the region of your bucket from this variable.
+initialization_commands:
+  - echo 'export AWS_DEFAULT_REGION=us-west-2' >> ~/.bashrc
 
 # The brokers and the clients in your tasks need rayqueue, so the sdist is copied to every node.
 # Each node compiles the extension for its own platform. The extra `all` includes `ray[default]`, which the autoscaler needs.
@@ -102,11 +93,9 @@ file_mounts:
 
 # With the constraints, a node that starts months later gets the same version of every package as the first nodes.
 setup_commands:
-  - sudo install -d -o ubuntu -g ubuntu /var/lib/rayqueue
-  - sudo apt-get update -qq && sudo apt-get install -qq python3.12-venv python3.12-dev g++
-  - python3.12 -m venv ~/rayqueue-venv
-  - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
-    ~/rayqueue-venv/bin/pip install --quiet --force-reinstall --no-deps ~/rayqueue-dist/rayqueue-0.8.0.dev0.tar.gz
+  - sudo install -d -o "$USER" /var/lib/rayqueue
+  - sudo apt-get update -qq && sudo apt-get install -qq python3-venv python3-dev g++
+  - python3 -m venv ~/rayqueue-venv
   - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
     ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.8.0.dev0.tar.gz[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc

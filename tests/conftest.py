@@ -43,8 +43,10 @@ if importlib.metadata.version("ray").startswith("2.60."):
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
 # pyproject.toml selects these tests by default.
-FAST_TESTS = "not slow and not soak and not multihost and not compat"
-MARKER_OF_ANOTHER_SUITE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(slow|soak|multihost|compat)\b", re.MULTILINE)
+FAST_TESTS = "not slow and not soak and not multihost and not launcher and not compat"
+MARKER_OF_ANOTHER_SUITE = re.compile(
+    r"^pytestmark = \[?\s*pytest\.mark\.(slow|soak|multihost|launcher|compat)\b", re.MULTILINE
+)
 
 # Examples have no deadline, because their duration depends on the load of the machine.
 settings.register_profile(

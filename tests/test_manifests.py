@@ -1,7 +1,7 @@
 """Checks that the deployment files agree with each other, with rayqueue and with Ray's autoscaler.
 
 `tests/compat/test_kubernetes.py` validates the manifests, and `tests/multihost/test_deployment_files.py` runs commands
-of the files.
+of the files. `tests/launcher` runs the files of Ray's launcher.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.server.controller.placement import COORDINATOR_PORT_OFFSET
 from rayqueue.server.options import BrokerOptions, external_options
 from tests.support import manifests
-from tests.support.manifests import CLUSTER_YAML, DEPLOY
+from tests.support.manifests import CLUSTER_YAML, DEPLOY, MACHINES_YAML
 
 SPOT = {"ray.io/market-type": "spot"}
 
@@ -131,3 +131,37 @@ def test_cluster_yaml_has_three_persistent_brokers_and_autoscaling_spot_workers(
     workers = node_types["gpu-spot"]
     assert workers["labels"] == SPOT
     assert workers["min_workers"] == 0 < workers["max_workers"] <= config["max_workers"] - brokers["max_workers"]
+
+
+def test_every_node_of_cluster_yaml_has_the_region_and_a_role_from_the_guide() -> None:
+    config = yaml.safe_load(CLUSTER_YAML.read_text())
+    guide = (DEPLOY.parent / "docs/deployment.md").read_text()
+    (roles,) = re.findall(r"^for role in (.+); do$", guide, re.MULTILINE)
+    head_role, worker_role = roles.split()
+
+    for name, node_type in config["available_node_types"].items():
+        role = head_role if name == config["head_node_type"] else worker_role
+        assert node_type["node_config"]["IamInstanceProfile"] == {"Name": role}
+    (command,) = config["initialization_commands"]
+    assert f"'export AWS_DEFAULT_REGION={config['provider']['region']}'" in command
+
+
+def test_machines_yaml_differs_from_cluster_yaml_only_where_it_must() -> None:
+    from ray.autoscaler._private.util import prepare_config, validate_config
+
+    machines = yaml.safe_load(MACHINES_YAML.read_text())
+    validate_config(prepare_config(machines))
+    options = start_options(machines["head_start_ray_commands"][-1])
+    assert len(machines["provider"]["worker_ips"]) == options["min_nodes"]
+
+    expected = yaml.safe_load(CLUSTER_YAML.read_text())
+    node_types = ("available_node_types", "head_node_type", "max_workers", "idle_timeout_minutes")
+    region_and_boto3 = ("initialization_commands", "head_setup_commands")
+    for key in (*node_types, *region_and_boto3):
+        del expected[key]
+    expected["provider"] = machines["provider"]
+    expected["auth"]["ssh_private_key"] = machines["auth"]["ssh_private_key"]
+    head_commands = expected["head_start_ray_commands"]
+    head_commands[1] = head_commands[1].replace("; ", "; RAY_enable_autoscaler_v2=0 ")
+    expected["worker_start_ray_commands"][1] += " --labels=rayqueue=broker"
+    assert machines == expected

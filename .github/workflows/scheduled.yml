@@ -31,6 +31,7 @@ jobs:
           - { name: Compatibility, make: compat, packages: kcat maven postgresql }
           - { name: Coverage, make: coverage }
           - { name: Tests that need root, make: test-as-root, packages: iproute2 nftables redis-server, root: true }
+          - { name: Ray's launcher, make: test-launcher, packages: debian-archive-keyring debootstrap iproute2, root: true }
     runs-on: ubuntu-latest
     timeout-minutes: 350
     env:

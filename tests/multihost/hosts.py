@@ -118,7 +118,7 @@ class Network:
         self._hosts: list[Host] = []
         names = "".join(f"{_ip_address(number)} host{number}\n" for number in range(1, MAX_HOSTS + 1))
         (directory / "hosts").write_text(f"127.0.0.1 localhost\n{names}")
-        self._switch = _Namespaces(["--net"], "echo ready; cat > /dev/null")
+        self._switch = Namespaces(["--net"], "echo ready; cat > /dev/null")
         self._switch.configure_network("link add bridge0 type bridge", "link set bridge0 up")
 
     def add_host(self, python: str | Path = sys.executable, disk_from: Host | None = None) -> Host:
@@ -158,7 +158,7 @@ class Host:
     """
 
     def __init__(
-        self, number: int, parent_directory: Path, switch: _Namespaces, environment: Mapping[str, str], python: Path
+        self, number: int, parent_directory: Path, switch: Namespaces, environment: Mapping[str, str], python: Path
     ) -> None:
         self.name = f"host{number}"
         self.address = _ip_address(number)
@@ -167,7 +167,7 @@ class Host:
         self._switch = switch
         self._environment = environment
         self._python = python
-        self._namespaces: _Namespaces | None = None
+        self._namespaces: Namespaces | None = None
         self._interpreters: list[Interpreter] = []
 
     def __repr__(self) -> str:
@@ -183,7 +183,7 @@ class Host:
         for name in ("disk", "tmp"):
             (self.directory / name).mkdir(parents=True, exist_ok=True)
         options = ["--net", "--mount", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
-        self._namespaces = _Namespaces(options, _BOOT_SCRIPT, self.name, str(self.directory))
+        self._namespaces = Namespaces(options, _BOOT_SCRIPT, self.name, str(self.directory))
         self._switch.configure_network(
             f"link add {self.name} type veth peer name eth0 netns {self._namespaces.pid}",
             f"link set {self.name} master bridge0 up",
@@ -341,7 +341,7 @@ class Interpreter:
         self._process.wait(TIMEOUT_S)
 
 
-class _Namespaces:
+class Namespaces:
     """New namespaces, and the shell script that keeps them alive.
 
     The script must print one line when it is ready, and then read its standard input until the end.

@@ -9,6 +9,7 @@ import yaml
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CLUSTER_YAML = DEPLOY.parent / "cluster.yaml"
+MACHINES_YAML = DEPLOY / "machines.yaml"
 TOKEN = "token-from-the-secret"
 SECRETS = {"rayqueue-token": {"RAYQUEUE_TOKEN": TOKEN}}
 

@@ -1,0 +1,1 @@
+"""Runs the launcher files with Ray's cluster launcher on simulated machines. See `make test-launcher`."""

@@ -1,0 +1,39 @@
+"""Follows "Deploy on your own machines" in docs/deployment.md with deploy/machines.yaml."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.launcher.machines import Network
+from tests.launcher.operations import Operator, Rows, report
+from tests.support.manifests import MACHINES_YAML
+
+pytestmark = pytest.mark.launcher
+
+
+def test_machines_yaml_keeps_every_row(network: Network) -> None:
+    operator = Operator(network, MACHINES_YAML, {})
+    provider, key_file = operator.config["provider"], operator.config["auth"]["ssh_private_key"]
+    key = operator.run(f"ssh-keygen -q -t ed25519 -N '' -f {key_file} && cat {key_file}.pub")
+    head = network.add_machine("head", provider["head_ip"], authorized_key=key)
+    brokers = [
+        network.add_machine(f"broker{number}", address, authorized_key=key)
+        for number, address in enumerate(provider["worker_ips"])
+    ]
+    rows = Rows(head)
+
+    operator.up()
+    operator.wait_for_boot()
+    rows.check_and_write(brokers)
+
+    operator.down()
+    operator.up()
+    operator.wait_for_boot()
+    rows.check_and_write(brokers)
+
+    report("A broker's machine fails, and returns with an empty disk.")
+    operator.run_on_head("rayqueue config set broker.replacement.timeout.ms=20000")
+    brokers[0].power_off(keep_disk=False)
+    rows.check_and_write()
+    brokers[0].boot()
+    rows.check_and_write(brokers)
