@@ -213,8 +213,10 @@ ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults
   groups network_faults pandas producer producer_reports topic_changes
 ASYNCIO_TESTS += large_inputs schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
+ASYNCIO_PROPERTY_TEST := tests/clients/test_table_forms.py::test_every_form_stores_the_same_values_in_the_same_order
 test-asyncio: $(DEV)
-	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/*/acceptance/test_%.py) $(ARGS)
+	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/*/acceptance/test_%.py) \
+	  $(ASYNCIO_PROPERTY_TEST) $(ARGS)
 
 # These tests are skipped without root. They run one at a time, because each of them starts several Ray nodes.
 test-multihost: $(DEV)

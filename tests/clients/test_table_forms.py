@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -246,6 +247,25 @@ def calls_of_second_batch(env: Env, columns: int, form: Callable[[pa.Table], Any
 def test_batch_takes_no_step_for_each_column(env: Env, form: Callable[[pa.Table], Any], options: Any) -> None:
     narrow, wide = (calls_of_second_batch(env, columns, form, **options) for columns in (4, 100))
     assert wide < narrow + 10 and narrow < (400 if codec.NAME == "compiled" else 500)
+
+
+def test_copier_reads_small_tables_with_keys_as_one_table(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The copier takes a step for each column of each table that it reads."""
+    copiers = []
+
+    def spy_on_copier(topic: ProducerTopic, layout: Any) -> Mock:
+        copiers.append(Mock(wraps=find_copier(topic, layout)))
+        return copiers[-1]
+
+    find_copier = ProducerTopic.copier
+    monkeypatch.setattr(ProducerTopic, "copier", spy_on_copier)
+    topic = env.topic(schema={"id": int}, key_column="id", partitions=4)
+    producer = env.producer(linger_ms=60_000)
+    for start in range(0, 640, 32):
+        producer.produce_batch(topic, {"id": np.arange(start, start + 32)})
+    producer.flush(TIMEOUT)
+    assert [len(call.args[0]) for copier in copiers for call in copier.distribute.mock_calls] == [1]
+    assert sorted(read(env, topic, ["id"])["id"].to_pylist()) == list(range(640))
 
 
 def test_asyncio_producer_converts_small_batches_on_its_loop(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
