@@ -71,7 +71,7 @@ def report_instances() -> None:
         instance.id: {
             "node_type": {tag["key"]: tag["value"] for tag in instance.get_tags()}["ray-user-node-type"],
             "addresses": [instance.private_ip, instance.public_ip],
-            "key": ec2.key_pairs[instance.key_name].material_public,
+            "key": ec2.key_pairs[instance.key_name].material_public.decode(),
         }
         for instance in ec2.all_instances()
         if instance.state == "running"

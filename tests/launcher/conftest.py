@@ -17,7 +17,7 @@ from tests.multihost.hosts import missing_requirement
 
 @pytest.fixture(scope="session")
 def built_image() -> None:
-    """Builds the image. These tests run only on request, so they fail instead of being skipped if that is impossible."""
+    """Builds the image. These tests run only on request, so a missing requirement fails them."""
     if (problem := missing_requirement()) is not None:
         pytest.fail(problem, pytrace=False)
     if shutil.which("debootstrap") is None:

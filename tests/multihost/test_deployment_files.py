@@ -170,7 +170,7 @@ def test_pipeline_continues_when_all_pods_return_late_and_in_another_order(netwo
 
 
 def test_job_and_service_connect_to_the_cluster_that_the_launcher_starts(network: Network, tmp_path: Path) -> None:
-    # The other commands of cluster.yaml need AWS. One node is enough for this one.
+    # tests/launcher runs the other commands of cluster.yaml. One node is enough for this one.
     command = yaml.safe_load(CLUSTER_YAML.read_text())["head_start_ray_commands"][-1]
     command = command.replace("~/rayqueue-venv/bin/", "").replace("~/rayqueue-deploy", str(DEPLOY))
     command = command.replace("/var/lib", f"{DISK}/data").replace("--min-nodes 3", "--min-nodes 1")
