@@ -395,7 +395,7 @@ def start(
             including nodes that join later.
         min_nodes: The number of nodes for brokers to wait for, without a time limit. They are the nodes that match the
             selector, or else the stable nodes. An existing cluster waits only 20 more seconds once it has half of them
-            and a majority of its coordinators. The logger `rayqueue.cluster` shows what the call waits for.
+            and a majority of its coordinators. The logger `rayqueue.cluster` and `status` show what the call waits for.
             For an existing cluster, a rejected `config` and the failure of a minority of the brokers are then only
             warnings, so that a boot needs no operator.
         restore: How a start on empty disks uses the backup in `backup.uri`. By default, it continues a cluster that has
@@ -412,9 +412,10 @@ def start(
     Raises:
         ConfigError: A setting is invalid, no node matches the selector, a node lacks a compatible rayqueue, the
             data directory is inside a job's `working_dir`, or the cluster is running with another directory, selector
-            or token. Or `config` would shorten retention, would remove a protection, or lacks the token that you
-            supplied before. Or the backup needs another value of `restore`. Or `restore_at` is before the oldest
-            instant, or the disks are not empty for it. Or Ray cannot start a process in the job's runtime environment.
+            or token. Or another start is waiting with another directory or selector. Or `config` would shorten
+            retention, would remove a protection, or lacks the token that you supplied before. Or the backup needs
+            another value of `restore`. Or `restore_at` is before the oldest instant, or the disks are not empty for it.
+            Or Ray cannot start a process in the job's runtime environment.
         StorageError: The data directory is in use, is not writable, or is shared without working locks. Or the nodes
             with the metadata of an existing cluster are absent, and `min_nodes` is not set. Or the backup is
             unreachable or damaged, or another cluster has restored it. An existing cluster keeps running then.

@@ -21,6 +21,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any, TypeVar
@@ -125,6 +126,12 @@ class _ParentHandler(logging.handlers.QueueHandler):
         self.queue.send(record)  # type: ignore[attr-defined]
 
 
+def _interrupt_after_parent(connection: Connection) -> None:
+    """Interrupts this process when its parent is killed. A start would otherwise keep waiting, and block others."""
+    connection.poll(None)  # The parent sends nothing more, so only its end makes the socket readable.
+    os.kill(os.getpid(), signal.SIGINT)
+
+
 def run_child() -> None:
     """The main function of the process that `in_clean_job` starts. Its standard input is a socket to the parent."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # The parent may have been started with SIGINT ignored.
@@ -134,6 +141,7 @@ def run_child() -> None:
     logger.setLevel(logging.INFO)
     try:
         address, runtime_env, call = connection.recv()
+        threading.Thread(target=_interrupt_after_parent, args=[connection], name="parent-watcher", daemon=True).start()
         ray.init(address=address, runtime_env=runtime_env, log_to_driver=False, logging_level=logging.ERROR)
         connection.send(pickled_outcome(call))
     except KeyboardInterrupt:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -24,7 +26,8 @@ from rayqueue.actors.deployment import final_uploads, local_ray, nodes, ray_acto
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
-from rayqueue.actors.deployment.survey import Survey, WaitLog, take_survey, wait_for_nodes
+from rayqueue.actors.deployment.survey import EMPTY_DISK_CAUSES, Survey, take_survey, wait_for_nodes
+from rayqueue.actors.deployment.waiting_start import StartReporter, find_compatible_start
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -43,7 +46,7 @@ from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.health import ProcessReport
 from rayqueue.protocol.tiering import MissingUpload
 from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import ActorName
+from rayqueue.ray_api.named_actors import ActorName, WaitingStart
 from rayqueue.ray_api.private import uses_ray_client
 from rayqueue.ray_api.ray_client import on_cluster
 from rayqueue.server.controller.drains import RemoveBroker
@@ -238,8 +241,20 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
         _check_same_deployment(last, request)
         request = request.continuing(last)
     data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
+    process = f"process {os.getpid()} on host {socket.gethostname()}"
+    own = WaitingStart(process, data_dir, request.settings.node_selector, "It is looking at the nodes' disks.")
+    # Without the selector of the waiting start, this call could create a cluster that the other one cannot join.
+    if (waiting := find_compatible_start(request.name, own)) and own.node_selector is None:
+        request = replace(request, settings=replace(request.settings, node_selector=waiting.node_selector))
     # Only the first actors are created here. All others inherit the runtime environment from them.
-    return in_clean_job(partial(start_coordinators, request, data_dir, WaitLog().report))
+    return in_clean_job(partial(_start_visibly, request, own))
+
+
+def _start_visibly(request: StartRequest, own: WaitingStart) -> ClusterOverview:
+    with closing(StartReporter(request.name, own)) as reporter:
+        if request.is_unattended:
+            reporter.publish(own.reason)
+        return start_coordinators(request, own.data_dir, reporter.report)
 
 
 def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[str], None]) -> ClusterOverview:
@@ -283,6 +298,10 @@ def _wait_for_disks(
         with ray_actors.restore_lock(request.name, on_wait):
             survey = take()  # The previous holder of the lock may have filled the disks.
             if survey.needs_restore and not survey.obstacle(request.min_nodes or 1, is_overdue=False):
+                if any(node.has_cluster_file for node in survey.reports):
+                    log.warning(
+                        "The cluster has had other disks, and the present ones are empty. %s", EMPTY_DISK_CAUSES
+                    )
                 restore = RayRestore(survey, on_wait)
                 is_restored = restore.restore(settings, request.restore, request.brokers, request.restore_at_ms)
                 if not is_restored:  # Otherwise the loss of the restored nodes would lead to an empty cluster.

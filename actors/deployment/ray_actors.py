@@ -308,7 +308,7 @@ def maintenance_lock(cluster: str) -> Iterator[None]:
     Raises:
         ConfigError: Another caller holds the lock.
     """
-    lock = _try_lock(f"{cluster}/maintenance")
+    lock = try_lock(f"{cluster}/maintenance")
     if lock is None:
         raise ConfigError(f"A restart or an upgrade of cluster {cluster!r} is in progress. Wait for its end.")
     try:
@@ -320,8 +320,7 @@ def maintenance_lock(cluster: str) -> Iterator[None]:
 @contextlib.contextmanager
 def restore_lock(cluster: str, on_wait: Callable[[str], None]) -> Iterator[None]:
     """Waits until no other start restores a cluster, and keeps the others waiting during a block."""
-    own_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
-    while (lock := _try_lock(f"{cluster}/restore", scheduling_strategy=own_node)) is None:
+    while (lock := try_lock(f"{cluster}/restore")) is None:
         on_wait("Waiting for another start, which is restoring the cluster...")
         time.sleep(LOCK_POLL_INTERVAL_S)
     try:
@@ -330,17 +329,29 @@ def restore_lock(cluster: str, on_wait: Callable[[str], None]) -> Iterator[None]
         kill(lock)
 
 
-def _try_lock(name: str, **options: Any) -> Any | None:
-    """Takes a name with an actor, or returns None. The actor belongs to the caller, so it ends if the caller dies."""
+def try_lock(name: str, note: Any = None) -> Any | None:
+    """Takes a name with an actor, or returns None. The actor belongs to the caller, so it ends if the caller dies.
 
-    class MaintenanceLock:  # Ray pickles a nested class by value, so its worker does not need rayqueue.
-        pass
+    Other processes can `read` the note, and the caller can `write` a new one. It must consist of built-in types.
+    """
+
+    class Lock:  # Ray pickles a nested class by value, so its worker does not need rayqueue.
+        def __init__(self, note: Any) -> None:
+            self._note = note
+
+        def read(self) -> Any:
+            return self._note
+
+        def write(self, note: Any) -> None:
+            self._note = note
 
     if find(name) is not None:
         return None
-    remote: Any = ray.remote(MaintenanceLock)
+    remote: Any = ray.remote(Lock)
+    # On another node, the lock could be lost while its holder continues.
+    own_node = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
     try:
-        return remote.options(num_cpus=0, name=name, namespace=NAMESPACE, **options).remote()
+        return remote.options(num_cpus=0, name=name, namespace=NAMESPACE, scheduling_strategy=own_node).remote(note)
     except ray.exceptions.ActorAlreadyExistsError:  # Another caller has taken the name since the lookup.
         return None
 

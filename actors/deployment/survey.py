@@ -38,12 +38,21 @@ POLL_INTERVAL_S = 0.5
 LATE_NODES_S = 20.0
 # A node that has failed its probe is probed again after this time.
 REPROBE_INTERVAL_S = 30.0
+# A start assumes for this long that missing nodes are still booting. Until then it gives no advice for lost disks.
+NODE_BOOT_S = 600.0
 FIRST_WARNING_S = 10.0
 WARNING_INTERVAL_S = 60.0
 
+EMPTY_DISK_CAUSES = (
+    "A volume may not be mounted, or the machines may be new. Ray's launcher replaces the stopped machines after any "
+    "change of their node_config, such as the image or the instance profile, or of the SSH key, the subnets or the "
+    "security group. To get the old machines back, revert the change, and run 'ray down' and 'ray up'."
+)
+# A waiting start rejects other starts in another directory, and a boot would wait for the old disks again.
+_NEW_DIRECTORY = "run 'rayqueue shutdown', end any waiting start, and use another data directory from now on"
 _RESTORE_ADVICE = (
-    " To continue from the backup instead, run 'rayqueue shutdown', and start with backup.uri and another data "
-    "directory. That also restores the partitions that the remaining disks lack."
+    f" To continue from the backup instead, {_NEW_DIRECTORY}. A start with backup.uri then also restores the "
+    "partitions that the remaining disks lack."
 )
 
 
@@ -101,19 +110,22 @@ class Survey:
                 found.append(node)
         return found
 
-    def obstacle(self, min_nodes: int, is_overdue: bool) -> RayQueueError | None:
+    def obstacle(self, min_nodes: int, is_overdue: bool, expects_nodes: bool = False) -> RayQueueError | None:
         """Returns the reason why the cluster cannot start with these nodes, or None if it can.
 
         Args:
             min_nodes: The expected number of nodes for brokers.
             is_overdue: Whether an existing cluster has waited long enough for a minority of them.
+            expects_nodes: Whether the missing nodes are probably still booting.
         """
         if not self.reports:
             return ConfigError("All Ray nodes are shutting down. Wait until Ray has stopped, or add a node.")
+        count = len(self.broker_nodes())
+        joined = f"{count} of {min_nodes} nodes for brokers have joined Ray."
         if problem := self._missing_metadata():
             errors = [str(node.error) for node in self.broker_nodes() if node.error]
-            return StorageError(" ".join([problem, *errors]))
-        count = len(self.broker_nodes())
+            is_booting = expects_nodes and count < min_nodes
+            return StorageError(" ".join([problem, joined if is_booting else self._advice_for_metadata(), *errors]))
         # One broken node must not keep an existing cluster down. A new or a restored cluster needs all nodes.
         needed = math.ceil(min_nodes / 2) if self.cluster_id and self.replicas and is_overdue else min_nodes
         if count >= needed:
@@ -122,7 +134,7 @@ class Survey:
             condition = f"They must match the node selector {selector}, with the labels of 'ray start --labels'."
         else:
             condition = "Without a node selector, spot instances and GPU nodes count only if there is no stable node."
-        return ConfigError(f"{count} of {min_nodes} nodes for brokers have joined Ray. {condition}")
+        return ConfigError(f"{joined} {condition}")
 
     def _missing_metadata(self) -> str:
         if self.replicas:
@@ -131,11 +143,9 @@ class Survey:
             # A log without voters is empty or unreadable. Its coordinator reports that more precisely when it starts.
             if not membership.voters or present >= membership.majority:
                 return ""
-            advice = _RESTORE_ADVICE if self.settings.config().backup_uri else ""
             return (
                 f"The nodes have the metadata of {present} of the {len(membership.voters)} coordinators, and the "
-                f"cluster needs {membership.majority}. Start the other nodes. If their disks are lost permanently, "
-                f"run 'rayqueue quorum recover'.{advice}"
+                f"cluster needs {membership.majority}."
             )
         signs = []
         for node in self.reports:
@@ -148,9 +158,24 @@ class Survey:
             return ""
         return (
             f"A cluster exists according to {', '.join(signs) or 'its node monitor'}, but the nodes with its metadata "
-            "(coordinator-*/) have not joined Ray. Start them with their disks. If those disks are gone for good, run "
-            "'rayqueue shutdown', and start a new cluster in another data directory. With backup.uri, that start "
-            "restores the backup."
+            "(coordinator-*/) have not joined Ray."
+        )
+
+    def _advice_for_metadata(self) -> str:
+        """Returns the ways out of `_missing_metadata`."""
+        if self.replicas:
+            restore = _RESTORE_ADVICE if self.settings.config().backup_uri else ""
+            return (
+                f"Start the other nodes. If their disks are lost permanently, run 'rayqueue quorum recover'.{restore}"
+            )
+        workers = [node for node in self.broker_nodes() if not node.is_head]
+        if workers and all(node.is_usable and not node.has_data for node in workers):
+            first_step = f"The data directory is empty on all nodes for brokers. {EMPTY_DISK_CAUSES}"
+        else:
+            first_step = "Start them with their disks."
+        return (
+            f"{first_step} If the old disks are gone for good, {_NEW_DIRECTORY}. The next start then creates a new "
+            "cluster, or with backup.uri restores the backup."
         )
 
     def place_coordinators(self) -> dict[int, NodeReport]:
@@ -255,8 +280,9 @@ def wait_for_nodes(
     survey = take()
     taken_s = time.monotonic()
     late_nodes_deadline_s = taken_s + LATE_NODES_S
+    boot_deadline_s = taken_s + (0 if min_nodes is None else NODE_BOOT_S)
     is_overdue = False
-    while obstacle := survey.obstacle(min_nodes or 1, is_overdue):
+    while obstacle := survey.obstacle(min_nodes or 1, is_overdue, time.monotonic() < boot_deadline_s):
         if is_running():
             return None
         if min_nodes is None:

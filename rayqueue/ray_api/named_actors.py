@@ -61,6 +61,22 @@ class ActorName(NamedTuple):
         return cls(match[3] or match[1], int(match[2]), int(match[4] or -1))
 
 
+class WaitingStart(NamedTuple):
+    """A call of `rayqueue.start` that waits for nodes or restores a backup. See `actors.deployment.waiting_start`.
+
+    Attributes:
+        process: The process that has made the call, such as "process 4711 on host head-1".
+        data_dir: The data directory of the call, which may start with `~`.
+        node_selector: The argument of the call.
+        reason: What the call is waiting for, in full sentences.
+    """
+
+    process: str
+    data_dir: str
+    node_selector: dict[str, str] | None
+    reason: str
+
+
 def check_cluster_name(name: str) -> None:
     """Raises `ConfigError` if `name` is not a valid cluster name."""
     if not isinstance(name, str) or not _CLUSTER_NAME.fullmatch(name) or name in (".", ".."):
@@ -154,6 +170,25 @@ def find_all(cluster: str, role: str) -> dict[str, Any]:
     return find_each(name for name in actor_names(cluster) if ActorName.parse(name).role == role)
 
 
+def waiting_start_name(cluster: str) -> str:
+    """Returns the name of the actor that holds a cluster's `WaitingStart`."""
+    return f"{cluster}/start"
+
+
+def find_waiting_start(cluster: str, timeout_s: float = CALL_TIMEOUT_S) -> WaitingStart | None:
+    """Returns the start that is waiting to start a cluster, or None if there is none.
+
+    Raises:
+        RequestTimeout: There is such a start, but its actor did not respond in time.
+    """
+    if (handle := find(waiting_start_name(cluster))) is None:
+        return None
+    try:
+        return WaitingStart(*result(handle.read.remote(), "that describes a waiting start", timeout_s))
+    except BrokerNotAvailable:  # The start has ended since the lookup.
+        return None
+
+
 def invoke(handle: Any, method: str, *args: Any) -> Any:
     """Starts a call of an actor's method, and returns the reference to its result."""
     return handle.invoke.remote(method, *args)
@@ -221,9 +256,23 @@ def overview(name: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(OVERVIEW_RETRY_DELAY_S)
+    raise ClusterNotRunning(_explain_absence(name, max(0.1, deadline - time.monotonic())))
+
+
+def _explain_absence(name: str, timeout_s: float) -> str:
+    """Returns the message for a cluster without coordinators. It advises a start only if no other one is waiting."""
+    try:
+        waiting = find_waiting_start(name, timeout_s)
+    except RequestTimeout:
+        return f"The rayqueue cluster {name!r} is starting. Try again later."
+    if waiting is not None:
+        return (
+            f"The rayqueue cluster {name!r} is not running yet, but {waiting.process} is starting it in "
+            f"{waiting.data_dir}. {waiting.reason}"
+        )
     others = ", ".join(map(repr, cluster_names()))
     argument = "" if name == DEFAULT_CLUSTER else repr(name)
-    raise ClusterNotRunning(
+    return (
         f"The rayqueue cluster {name!r} is not running in this Ray cluster. "
         + (f"The running clusters are {others}. Select one with cluster= or --name. " if others else "")
         + f"To start it, call rayqueue.start({argument}) or run {advised('start', name=name_argument(name))}. "

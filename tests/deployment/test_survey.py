@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from rayqueue._internal.commands import ADVISED_COMMAND
 from rayqueue.actors.deployment import lifecycle, nodes, survey
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.survey import Survey
@@ -109,6 +110,38 @@ def test_start_waits_only_with_min_nodes_and_joins_a_concurrent_start(monkeypatc
         wait(None, is_running=False)
     assert wait(3, is_running=True) is None
     assert len(wait(3, is_running=False).replicas) == 3
+
+
+HEAD_OF_A_CLUSTER = replace(node("head"), has_cluster_file=True)
+
+
+def first_reason(*joined: NodeReport) -> str:
+    """Returns the first reason that a start for three nodes reports."""
+
+    def stop(reason: str) -> None:
+        raise InterruptedError(reason)
+
+    with pytest.raises(InterruptedError) as stopped:
+        survey.wait_for_nodes(lambda: survey_of(*joined), 3, lambda: False, stop)
+    return str(stopped.value)
+
+
+@pytest.mark.parametrize("joined", [(), (node("a", 0),), (node("x"),)], ids=["no node", "one node", "one empty node"])
+def test_start_advises_no_recovery_until_the_nodes_have_had_time_to_boot(monkeypatch, joined):
+    assert not ADVISED_COMMAND.search(first_reason(HEAD_OF_A_CLUSTER, *joined))
+    monkeypatch.setattr(survey, "NODE_BOOT_S", 0)
+    assert ADVISED_COMMAND.search(first_reason(HEAD_OF_A_CLUSTER, *joined))
+
+
+def test_start_advises_a_recovery_at_once_if_all_nodes_have_joined():
+    reason = first_reason(HEAD_OF_A_CLUSTER, node("a", 0), *EMPTY_NODES[:2])
+    assert "'rayqueue quorum recover'" in reason and survey.EMPTY_DISK_CAUSES not in reason
+
+
+def test_start_that_finds_only_empty_disks_names_the_causes():
+    assert survey.EMPTY_DISK_CAUSES in first_reason(HEAD_OF_A_CLUSTER, *EMPTY_NODES)
+    unreadable = replace(node("z"), is_usable=False)
+    assert survey.EMPTY_DISK_CAUSES not in first_reason(HEAD_OF_A_CLUSTER, *EMPTY_NODES[:2], unreadable)
 
 
 @pytest.mark.parametrize("error", [BrokerNotAvailable("No response."), ConfigError("Cannot set up the runtime_env.")])
