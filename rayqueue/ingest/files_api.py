@@ -226,7 +226,8 @@ def _inspect(options: FileOptions, wants_schema: bool) -> tuple[bool, pa.Schema 
             return ConfigError(f"{error}. Pass a directory that exists, and that all workers can read.")
         return ConfigError(
             f"{error}. Check the URI, and the credentials in the environment of Ray's workers. You can pass them as "
-            "runtime_env={'env_vars': {...}}."
+            "runtime_env={'env_vars': {...}}. For a public bucket, set AWS_SKIP_SIGNATURE, GOOGLE_SKIP_SIGNATURE or "
+            "AZURE_SKIP_SIGNATURE to 'true' there."
         )
 
 

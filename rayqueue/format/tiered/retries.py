@@ -9,7 +9,8 @@ its threads, so a timeout or Ctrl-C leaves no thread waiting.
 #   random write id in its metadata. A repeated conditional write succeeds if the existing object has its id.
 # Reason: obstore's retries cannot follow the timeout of an operation or Ctrl-C, and they report a lost response as a
 #   conflict.
-# Cost: The classification parses obstore's messages. `tests/backup/test_cloud_stores.py` notices a change of them.
+# Cost: The classification parses obstore's messages. `test_cloud_stores.py` and `test_cloud_credentials.py` in
+#   `tests/backup` notice a change of them.
 
 from __future__ import annotations
 
@@ -17,6 +18,7 @@ import contextvars
 import logging
 import random
 import re
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -42,6 +44,7 @@ WARNING_DELAY_S = 5.0
 # The kind of a failure is a part of its message, because only that survives the RPCs and the errors that wrap it.
 UNAVAILABLE = "The store is unavailable"
 _REJECTED = "The store has rejected the request"
+_NO_CREDENTIALS = "has found no credentials"
 
 _STATUS = re.compile(r"status code: (\d{3})")
 _CODE = re.compile(r'(?:<Code>|\(code: |"(?:reason|error)": ?")([\w.]{1,80})[<)"]')
@@ -50,19 +53,58 @@ _TEMPORARY_STATUS = re.compile("408|429|5(?!01)..")
 _TEMPORARY_CODES = {"ConditionalRequestConflict", "InternalError", "OperationAborted", "RequestTimeout", "SlowDown"}
 # The client refuses plain HTTP or a certificate, or it has no credentials and finds no metadata service of a cloud.
 _MISCONFIGURED = re.compile(r"builder error|InvalidData|169\.254\.169\.254|metadata\.google\.internal")
+# obstore has no type for a failure to get credentials. Its message begins with the cloud and the step that has failed.
+_CREDENTIALS_FAILURE = re.compile(
+    r"""Generic\ (?P<cloud>S3|GCS|MicrosoftAzure)\ error:\ (
+        Error\ performing\ \w+\ \w+://[^/]+/(latest/(api/token|meta-data/)|v\d/credentials)  # EC2, ECS and EKS.
+      | (?<=S3\ error:\ )Error\ performing\ POST\ REDACTED  # A web identity. Azure also hides the URLs of the store.
+      | [\w ]*(token\ (request|response|file)|service\ account\ file|credential\ error) | 'az\ account
+      | Missing\ \w*AccessKey | Account\ must\ be\ specified
+    )""",
+    re.VERBOSE,
+)
+_CREDENTIALS_ADVICE = {
+    "S3": "Give it an IAM role, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+    "GCS": "Give it a service account, or set GOOGLE_APPLICATION_CREDENTIALS",
+    "MicrosoftAzure": "Set AZURE_STORAGE_ACCOUNT_NAME, and without a managed identity also AZURE_STORAGE_ACCOUNT_KEY",
+}
+_WRONG_REGION = re.compile(
+    "Generic S3 error: .*(redirect without LOCATION|<Code>(AuthorizationHeaderMalformed|IllegalLocationConstraint))",
+    re.DOTALL,
+)
+_WHERE_TO_SET = "Ray's processes need the variables in the environment of 'ray start'"
 
 
 def reason_of(error: Exception) -> str:
-    """Describes an error of obstore. Of a response it keeps the status and the code, as the rest can name a key."""
+    """Describes an error of obstore. Of a response it keeps the status and the code, as the rest can name a key.
+
+    A failure to get credentials is never a rejection, because the store has received no request. Some examples::
+
+        The store has rejected the request (403 AccessDenied)
+        The store is unavailable (503 SlowDown)
+        The host node-1 has found no credentials (its identity service has responded with 404). Give it ...
+    """
     text = str(error)
     status = "".join(_STATUS.findall(text)[:1])
     code = "".join(_CODE.findall(text)[:1])
-    if status or code:
-        kind = UNAVAILABLE if _TEMPORARY_STATUS.fullmatch(status) or code in _TEMPORARY_CODES else _REJECTED
-        return f"{kind} ({' '.join(filter(None, [status, code]))})"
-    reason = without_secrets(first_line(error).partition("<")[0]).strip(" :.")
-    if "HTTP error" in reason and not _MISCONFIGURED.search(text):
-        return f"{UNAVAILABLE} ({reason})"
+    if response := " ".join(filter(None, [status, code])):
+        detail = response
+        is_temporary = bool(_TEMPORARY_STATUS.fullmatch(status)) or code in _TEMPORARY_CODES
+    else:
+        detail = without_secrets(first_line(error).partition("<")[0]).strip(" :.")
+        is_temporary = "HTTP error" in detail and not _MISCONFIGURED.search(text)
+    host = socket.gethostname()
+    if match := _CREDENTIALS_FAILURE.match(text):
+        detail = detail.partition(" error: ")[2] or f"its identity service has responded with {response}"
+        if is_temporary:
+            return f"{UNAVAILABLE}, because the host {host} has failed to get credentials ({detail})"
+        advice = _CREDENTIALS_ADVICE[match["cloud"]]
+        return f"The host {host} {_NO_CREDENTIALS} ({detail}). {advice}. {_WHERE_TO_SET}"
+    if is_temporary:
+        return f"{UNAVAILABLE} ({detail})"
+    reason = f"{_REJECTED} ({response})" if response else detail
+    if _WRONG_REGION.match(text):
+        return f"{reason}. Set AWS_REGION to the bucket's region on the host {host}. {_WHERE_TO_SET}"
     return reason
 
 
@@ -74,6 +116,11 @@ def is_unavailable(error: Exception | str) -> bool:
 def is_rejected(error: Exception | str) -> bool:
     """Returns whether the cause of an error is a lasting refusal of a cloud store, such as 403 or a missing bucket."""
     return _REJECTED in str(error)
+
+
+def lacks_credentials(error: Exception | str) -> bool:
+    """Returns whether the cause of an error is a host that has no credentials for a cloud store."""
+    return _NO_CREDENTIALS in str(error)
 
 
 @dataclass

@@ -9,7 +9,7 @@ from functools import partial
 
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, count_batches, extents_by_object
-from rayqueue.format.tiered.retries import StorePool, is_unavailable
+from rayqueue.format.tiered.retries import StorePool, is_unavailable, lacks_credentials
 from rayqueue.server.backup.pieces import missing_ranges
 from rayqueue.server.backup.relocation import state_to_verify
 from rayqueue.server.backup.restore import ChosenBackup, previous_entry
@@ -107,7 +107,8 @@ class Verifier:
             for problem in pool.map(verify, extents_by_object(index.logs).values()):
                 self._count(result, problem)
         for uri, _, problem in verify_tiered(state, self._intact_tiered):
-            if is_unavailable(problem):  # An outage is no damage, and each further file would wait for it again.
+            # Neither is a sign of damage, and each further file would fail in the same way.
+            if is_unavailable(problem) or lacks_credentials(problem):
                 raise RemoteStorageError(problem)
             self._count(result, problem)
             if not problem:
