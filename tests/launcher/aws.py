@@ -66,8 +66,9 @@ class SimulatedAws:
             if machine.is_running and name not in running:
                 machine.power_off()
             elif not machine.is_running and name in running:
-                machine.boot()
+                machine.boot(running[name]["public_ip"])  # Each start gives an instance a new one.
         for name, instance in running.items():
             if name not in self._node_types:
-                self._network.add_machine(name, *instance["addresses"], authorized_key=instance["key"])
+                addresses = instance["private_ip"], instance["public_ip"]
+                self._network.add_machine(name, *addresses, authorized_key=instance["key"])
                 self._node_types[name] = instance["node_type"]

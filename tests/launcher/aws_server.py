@@ -70,7 +70,8 @@ def report_instances() -> None:
     running = {
         instance.id: {
             "node_type": {tag["key"]: tag["value"] for tag in instance.get_tags()}["ray-user-node-type"],
-            "addresses": [instance.private_ip, instance.public_ip],
+            "private_ip": instance.private_ip,
+            "public_ip": instance.public_ip,
             "key": ec2.key_pairs[instance.key_name].material_public.decode(),
         }
         for instance in ec2.all_instances()

@@ -69,11 +69,11 @@ class Network:
         assert _links(self._switch) == set(), "The switch must begin without a link to any other network."
         self._switch.configure_network("link add bridge0 type bridge", "link set bridge0 up")
 
-    def add_machine(self, name: str, *addresses: str, authorized_key: str = "") -> Machine:
-        """Boots a new machine. It sends from the first address, and the user can log in with the SSH key."""
-        machine = Machine(self._directory / name, addresses, authorized_key, self._switch, self.environment)
+    def add_machine(self, name: str, address: str, second_address: str = "", *, authorized_key: str = "") -> Machine:
+        """Boots a new machine. The user can log in with the SSH key."""
+        machine = Machine(self._directory / name, address, authorized_key, self._switch, self.environment)
         self.machines[name] = machine
-        machine.boot()
+        machine.boot(second_address)
         return machine
 
     def close(self) -> None:
@@ -89,23 +89,20 @@ class Machine:
 
     Attributes:
         name: The host name.
-        address: The first IP address.
-        disk: The files that differ from the image, such as Ray's logs in `tmp/ray`.
+        address: The IP address from which it sends.
     """
 
     def __init__(
         self,
         directory: Path,
-        addresses: tuple[str, ...],
+        address: str,
         authorized_key: str,
         switch: Namespaces,
         environment: Mapping[str, str],
     ) -> None:
         self.name = directory.name
-        self.address = addresses[0]
-        self.disk = directory / "disk"
+        self.address = address
         self._directory = directory
-        self._addresses = addresses
         self._authorized_key = authorized_key
         self._switch = switch
         self._environment = environment
@@ -116,8 +113,8 @@ class Machine:
     def is_running(self) -> bool:
         return self._namespaces is not None
 
-    def boot(self) -> None:
-        """Starts the machine and connects it to the network. It keeps its addresses and its disk across reboots."""
+    def boot(self, second_address: str = "") -> None:
+        """Starts the machine and connects it to the network. It keeps its first address and its disk across reboots."""
         assert self._namespaces is None, f"{self.name} is already running."
         for name in ("disk", "overlay", "root"):
             (self._directory / name).mkdir(parents=True, exist_ok=True)
@@ -139,7 +136,7 @@ class Machine:
         self._namespaces.configure_network(
             "link set lo up",
             f"link set eth0 address {mac_address} up",
-            *(f"address add {address}/32 dev eth0" for address in self._addresses),
+            *(f"address add {address}/32 dev eth0" for address in (self.address, second_address) if address),
             f"route add default dev eth0 src {self.address}",
         )
         assert _links(self._namespaces) == {"lo", "eth0"}, f"{self.name} must have no link but that to the switch."

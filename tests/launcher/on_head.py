@@ -6,6 +6,7 @@ The other arguments and the result, which is the last line of the output, are JS
 from __future__ import annotations
 
 import json
+import os
 import sys
 
 import ray
@@ -39,13 +40,14 @@ def describe() -> dict[str, object]:
 
 
 def list_in_gpu_task(directory: str) -> list[str]:
-    """Lists a directory of S3 as a user's task would, with pyarrow's defaults."""
+    """Lists a directory of S3 as a user's task would, with the credentials and the region that pyarrow finds."""
 
     @ray.remote(num_gpus=1)
     def list_directory() -> list[str]:
         from pyarrow import fs
 
-        return [one.path for one in fs.S3FileSystem().get_file_info(fs.FileSelector(directory))]
+        s3 = fs.S3FileSystem(endpoint_override=os.environ["AWS_ENDPOINT_URL"])
+        return [one.path for one in s3.get_file_info(fs.FileSelector(directory))]
 
     ray.init("auto", log_to_driver=False)
     return ray.get(list_directory.remote())

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.launcher.machines import Network
+from rayqueue.testing import wait_until
+from tests.launcher.machines import TIMEOUT_S, Network
 from tests.launcher.operations import Operator, Rows, report
 from tests.support.manifests import MACHINES_YAML
 
@@ -31,9 +32,18 @@ def test_machines_yaml_keeps_every_row(network: Network) -> None:
     operator.wait_for_boot()
     rows.check_and_write(brokers)
 
+    report("A broker's machine reboots.")
+    brokers[1].power_off()
+    rows.check_and_write()
+    brokers[1].boot()
+    rows.check_and_write(brokers)
+
     report("A broker's machine fails, and returns with an empty disk.")
     operator.run_on_head("rayqueue config set broker.replacement.timeout.ms=20000")
     brokers[0].power_off(keep_disk=False)
     rows.check_and_write()
     brokers[0].boot()
+    wait_until(lambda: "uninitialized" in operator.run_on_head("ray status"), TIMEOUT_S, "the autoscaler to give up")
+    operator.up()
+    operator.wait_for_boot()
     rows.check_and_write(brokers)
