@@ -59,11 +59,16 @@ def test_cluster_yaml_keeps_every_row_and_has_a_backup(aws: SimulatedAws, operat
     operator.wait_for_boot()
     rows.check_and_write(brokers)
 
-    report("A changed node_config gives the brokers empty disks.")
+    report("A changed node_config has no effect while the instances are running.")
     node_config = operator.config["available_node_types"]["broker"]["node_config"]
     instance_type = node_config["InstanceType"]
-    operator.down()
     node_config["InstanceType"] = "m6i.2xlarge"
+    operator.up()
+    operator.wait_for_boot()
+    rows.check_and_write(brokers)
+
+    report("After they have stopped, the change gives the brokers empty disks.")
+    operator.down()
     operator.up()
     wait_until(lambda: "node_config" in boot_log(head), TIMEOUT_S, "the boot to name the cause")
     assert len(set(aws.running("broker")) - set(brokers)) == 3

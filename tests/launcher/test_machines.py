@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from rayqueue.testing import wait_until
-from tests.launcher.machines import TIMEOUT_S, Network
+from tests.launcher.machines import TIMEOUT_S, Machine, Network
 from tests.launcher.operations import Operator, Rows, report
 from tests.support.manifests import MACHINES_YAML
 
@@ -47,3 +47,10 @@ def test_machines_yaml_keeps_every_row(network: Network) -> None:
     operator.up()
     operator.wait_for_boot()
     rows.check_and_write(brokers)
+
+    operator.down()  # It stops only the head.
+    wait_until(lambda: not any(map(runs_ray, [head, *brokers])), TIMEOUT_S, "Ray to end on all machines")
+
+
+def runs_ray(machine: Machine) -> bool:
+    return "raylet" in machine.run("ps -e -o comm=").split()
