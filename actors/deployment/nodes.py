@@ -24,7 +24,6 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
 from rayqueue._internal.error_text import first_line
-from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.listeners import WILDCARD_HOSTS, value_for_node
@@ -165,7 +164,7 @@ def call_on_node(node: NodeReport, python_path: str, function: Callable[..., Any
     def call(function: Callable[..., Any], *args: Any) -> Portable:
         return Portable(function(*args))
 
-    task = run_on_node(node.node_id, python_path, call, by_stable_name(function), *map(Portable, args))
+    task = run_on_node(node.node_id, python_path, call, function, *map(Portable, args))
     return named_actors.result(task, f"{function.__name__} on node {node}", PROBE_TIMEOUT_S)
 
 
@@ -290,9 +289,9 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for package in SERVER_PACKAGES:
                 importlib.import_module(package)
-            # The node may have the previous release, so these imports use stable names.
+            # The node may have the previous release, which must have each of these names.
             from rayqueue._internal.dependencies import find_problems_of_node
-            from rayqueue.actors.cpus import usable_cpus  # type: ignore[import-not-found]
+            from rayqueue.actors.runtime.cpus import usable_cpus
             from rayqueue.errors import UnsupportedVersion
             from rayqueue.protocol.features import THIS_RELEASE
             from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token
@@ -542,8 +541,7 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
         # The actors got rayqueue through `python_path`, and this task runs without their runtime environment.
         if importlib.util.find_spec("rayqueue") is None:
             sys.path.append(python_path)
-        # The node may have the previous release, which knows the module only by its stable name.
-        from rayqueue.actors.process import wait_for_ray_workers  # type: ignore[import-not-found]
+        from rayqueue.actors.runtime.process import wait_for_ray_workers
 
         return list(wait_for_ray_workers(pids, timeout_s))
 

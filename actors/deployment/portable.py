@@ -3,7 +3,7 @@
 A client finds its cluster through Ray, `rayqueue upgrade` inspects actors of the previous release, and Ray restarts an
 actor with arguments that the previous release has pickled. Plain pickling fails in all these cases as soon as a class
 gains a field. `Portable` therefore pickles the fields by name. The receiver gives a missing field its default, and it
-omits the fields and the classes that it does not know. A class is identified by its stable name, so it can move.
+omits the fields and the classes that it does not know.
 
 That suits descriptions and options. A request whose fields must not be omitted belongs in an RPC.
 
@@ -20,7 +20,6 @@ from typing import Any
 
 import msgspec
 
-from rayqueue._internal.stable_names import StableReference, stable_name
 from rayqueue.config.settings import Config
 
 
@@ -38,8 +37,6 @@ class Portable:
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, type) and stable_name(value) != (value.__module__, value.__qualname__):
-            return StableReference(value).__reduce__()
         kind = type(value)
         if isinstance(value, msgspec.Struct):
             fields = msgspec.structs.asdict(value)
@@ -47,7 +44,7 @@ class _Pickler(pickle.Pickler):
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind)}
         else:
             return NotImplemented
-        return rebuild, (*stable_name(kind), fields)
+        return rebuild, (kind.__module__, kind.__qualname__, fields)
 
 
 def rebuild(module: str, name: str, fields: dict[str, Any]) -> Any:

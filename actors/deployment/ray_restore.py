@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
 import ray
 
-from rayqueue._internal.stable_names import by_stable_name
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.restore import (
     ClusterRestore,
@@ -54,8 +52,7 @@ class RayRestore:
         for node in survey.reports:
             # An earlier restore was interrupted before these brokers could start.
             if node.unused_brokers:
-                discard = by_stable_name(discard_unused)  # The node may have the previous release.
-                self._run([(node.node_id, partial(operator.call, discard, node.data_dir))])
+                self._run([(node.node_id, partial(discard_unused, node.data_dir))])
         if chosen is None:
             return False
         survey.check_locks()

@@ -1,34 +1,30 @@
-"""Keeps the name under which a class was released after the class has moved to another module.
+"""Keeps the former name of a class importable after the class has moved to another module.
 
-A pickle names a class by its module. Pickles cross Ray between neighbouring releases, and a queue stores them. The
-*stable name* of a class is therefore its path in the first release that pickled it. Two rules apply:
-
-* This release can import every stable name, although the module may no longer exist.
-* `Portable` and the queue's handles write only stable names, so the previous release can read their pickles.
+A pickle names a class by its module. Pickles cross Ray between neighbouring releases, and a queue stores them. This
+release writes the present names, and it can import every former name, although the module may no longer exist.
 
 When you move or rename such a class, add it to `_MOVED`. If its whole module moves, add that to `_MOVED_MODULES`. The
-same applies to a function that another node calls. `tests/formats` fails if a published name is missing.
+same applies to a function that another node calls. `tests/formats` fails if a published name is missing. The previous
+release must also be able to read the new pickles, so a class needs its new name one release before it moves there.
 """
 
 # Decision: `_internal/stable_names.py` lists the classes that an earlier release pickled or documented under another
-#   path. An import hook resolves those paths, and `Portable` and the queue's handles write them. The old modules do not
-#   exist as files.
-# Reason: Ray and queues keep pickles across an upgrade, and both releases must read them. Release 0.6 writes these
-#   paths. Empty modules at the old paths would show a reader two layouts.
+#   path. An import hook resolves those paths. The old modules do not exist as files.
+# Reason: Ray and queues keep pickles across an upgrade. Release 0.7 writes these paths. Empty modules at the old paths
+#   would show a reader two layouts.
 # Cost: A type checker does not find the old paths.
 
 from __future__ import annotations
 
 import importlib.util
-import pkgutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-# Each entry contains the module of the stable names, the present module, and the names of the classes.
+# Each entry contains the module of the former names, the present module, and the names of the classes.
 _MOVED = [
     ("rayqueue.client.share.async_queue", "rayqueue.aio.queue", ["Queue"]),
     ("rayqueue.client.share.queue_handle", "rayqueue.client.queue.handle", ["QueueHandle"]),
@@ -69,39 +65,10 @@ _MOVED_MODULES = {
     "rayqueue.actors.restore": "rayqueue.actors.deployment.restore",
     "rayqueue.actors.supervisor": "rayqueue.actors.runtime.supervisor",
 }
-_FORMER_MODULES = {present: former for former, present in _MOVED_MODULES.items()}
-
-
-def stable_name(kind: Callable[..., Any]) -> tuple[str, str]:
-    """Returns the module and the name by which every release knows a class or a function."""
-    for former_module, present_module, names in _MOVED:
-        if kind.__module__ == present_module and kind.__qualname__ in names:
-            return former_module, kind.__qualname__
-    return _FORMER_MODULES.get(kind.__module__, kind.__module__), kind.__qualname__
-
-
-class StableReference:
-    """Stands for a class or a function in a pickle. The receiver gets its own one, which has the stable name."""
-
-    def __init__(self, kind: Callable[..., Any]) -> None:
-        self._name = ":".join(stable_name(kind))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pkgutil.resolve_name, (self._name,)
-
-
-def reduce_by_stable_name(instance: object, state: dict[str, Any]) -> tuple[Any, ...]:
-    """Implements `__reduce__` for an instance of a class that has moved."""
-    return object.__new__, (StableReference(type(instance)),), state
-
-
-def by_stable_name(kind: Callable[..., Any]) -> Any:
-    """Returns a `StableReference` if a class or a function has moved. Any other one is pickled as usual."""
-    return kind if stable_name(kind) == (kind.__module__, kind.__qualname__) else StableReference(kind)
 
 
 class _FormerModules:
-    """Imports the modules that exist only in stable names. Python uses it after it has failed to find a file."""
+    """Imports the modules that exist only in former names. Python uses it after it has failed to find a file."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         for former_module in (*_MOVED_MODULES, *(entry[0] for entry in _MOVED)):
@@ -127,5 +94,5 @@ def _moved_class(module: str, name: str) -> Any:
 
 
 def make_importable() -> None:
-    """Lets this process import the stable names whose modules no longer exist."""
+    """Lets this process import the former names whose modules no longer exist."""
     sys.meta_path.append(_FormerModules())

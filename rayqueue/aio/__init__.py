@@ -17,10 +17,6 @@ if TYPE_CHECKING:
 
 __all__ = ["AdminClient", "Consumer", "Producer", "Queue", "ShareConsumer"]
 
-# A pickle names a class by its module, and release 0.6 has these classes only here.
-for _client in (AdminClient, Consumer, Producer, ShareConsumer):
-    _client.__module__ = __name__
-
 if not TYPE_CHECKING:  # A type checker that sees a module-level __getattr__ accepts every misspelled name.
 
     def __getattr__(name: str) -> Any:

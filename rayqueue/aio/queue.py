@@ -6,7 +6,6 @@ from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
 from typing import Any, Generic, Literal, TypeVar
 
-from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run_async
 from rayqueue.client.queue.optional_ray import is_object_ref
 from rayqueue.operations.dead_letters import resend_dead_letters
@@ -53,9 +52,6 @@ class Queue:
 
     def __repr__(self) -> str:
         return f"aio.Queue(name={self.name!r})"
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_by_stable_name(self, vars(self))
 
     async def qsize(self) -> int:
         """Returns the number of items that wait for a consumer or for the end of a delay."""

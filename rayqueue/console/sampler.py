@@ -471,7 +471,7 @@ def _topic_samples(
             status=status,
             records=add_known(descriptions.count_records(one, skipped) for one in found) if is_complete else None,
             size=sum(one.size for one in found) if is_complete else None,
-            disk_size=sum(one.known_disk_size for one in found) if is_complete else None,
+            disk_size=sum(one.disk_size or 0 for one in found) if is_complete else None,
             compression_backlog=sum(one.compression_backlog for one in found) if is_complete else None,
             rows_per_batch=rows_per_batch,
             bytes_per_record=bytes_per_record,

@@ -10,7 +10,6 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from rayqueue._internal.commands import advised
-from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.protocol.ledger import KAFKA_SCHEME, FileState
 from rayqueue.protocol.stages import FINAL_STATES, split_targets
 
@@ -178,9 +177,6 @@ class StageStatus:
         """Returns a dict that can be serialized as JSON."""
         derived = {"kind": self.kind, "targets": list(self.targets), "waiting_dead_letters": self.waiting_dead_letters}
         return {**asdict(self), **derived, "deployments": list(self.deployments)}
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_by_stable_name(self, vars(self))
 
 
 # Release 0.4 has documented the results of the admin client under this name.

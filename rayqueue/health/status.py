@@ -379,7 +379,7 @@ class ClusterStatus:
     """The state of a cluster at one moment. Print it for a summary.
 
     Attributes:
-        name: The name of the cluster. It is `""` if processes of release 0.6 were queried by address.
+        name: The name of the cluster.
         cluster_id: The cluster's unique id.
         bootstrap_servers: The broker addresses for clients. They are those of the external listener if the cluster has
             one, unless it was queried through its internal listener.

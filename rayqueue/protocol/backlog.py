@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Annotated
 
 from msgspec.structs import replace
 
 from rayqueue.protocol.api import Api, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 UNLIMITED = 1 << 62
 HIDDEN_TOPIC = "a topic that you may not describe"
@@ -64,7 +63,7 @@ class BacklogResult(ApiMessage):
     is_readable: bool = False
     error: int = 0
     message: str = ""
-    disk_share: Annotated[float, Since(6, ignorable=True)] = 1.0
+    disk_share: float = 1.0
 
 
 class MeasureBacklogResponse(ApiMessage):

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.format.backup import Extent, PartitionKey, Piece, SegmentTimes
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.health import BackupReport
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # From the active coordinator to the replica actors
 
@@ -85,7 +83,7 @@ class WantedLog(ApiMessage):
     partition: int
     ranges: list[tuple[int, int]]
     producers_offset: int | None
-    may_compress: Annotated[bool, Since(6, ignorable=True)] = False
+    may_compress: bool = False
 
 
 class UploadRequest(ApiMessage):

@@ -9,7 +9,6 @@ import enum
 from typing import Annotated, Any
 
 import msgspec
-from msgspec.structs import replace
 
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
@@ -18,10 +17,6 @@ from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
-# The settings that the previous release does not know. Its highest feature level is the lowest one of this release.
-_NEW_SETTINGS = {
-    name for name, setting in BrokerConfig.all_settings().items() if setting.level > THIS_RELEASE.min_level
-}
 
 # --- Metadata ---
 
@@ -121,11 +116,6 @@ class PartitionInfo(ApiMessage):
         return not set(self.replicas) - set(self.adding) <= set(self.isr)
 
 
-def without_new_settings(values: dict[str, str]) -> dict[str, str]:
-    """Returns the topic settings and the cluster settings that the previous release knows. It rejects all others."""
-    return {name: value for name, value in values.items() if name not in _NEW_SETTINGS}
-
-
 class TopicInfo(ApiMessage):
     """The metadata of a topic.
 
@@ -140,7 +130,7 @@ class TopicInfo(ApiMessage):
         queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
             setting.
         is_restored: Whether the topic has come from the files of another cluster, without its groups.
-        max_request_bytes: The cluster's `socket.request.max.bytes`. For a broker of release 0.6, it is 0.
+        max_request_bytes: The cluster's `socket.request.max.bytes`.
     """
 
     name: str
@@ -155,7 +145,7 @@ class TopicInfo(ApiMessage):
     is_read_only: bool = False
     queue_format: str = ""
     is_restored: bool = False
-    max_request_bytes: Annotated[int, Since(6, ignorable=True)] = 0
+    max_request_bytes: int = BrokerConfig.defaults()["socket_request_max_bytes"]
 
     @property
     def is_queue(self) -> bool:
@@ -171,11 +161,6 @@ class TopicInfo(ApiMessage):
     def key_column(self) -> str:
         """The key column of a typed topic, or ""."""
         return self.schema.key_column
-
-    def for_older_peer(self) -> TopicInfo:
-        """Returns a copy without the settings that the previous release does not know."""
-        configs = without_new_settings(self.configs)
-        return replace(self, configs=configs, overrides=[name for name in self.overrides if name in configs])
 
 
 class TopicFilter(ApiMessage):
@@ -422,10 +407,6 @@ class ClusterConfigResponse(ChangeResponse):
 
     values: dict[str, str]
     token: TokenSource
-
-    def for_older_peer(self) -> ClusterConfigResponse:
-        """Returns a copy without the settings that the previous release does not know."""
-        return replace(self, values=without_new_settings(self.values))
 
 
 # --- Partitions ---

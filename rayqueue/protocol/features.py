@@ -27,7 +27,7 @@ FIRST_LEVEL = 1
 # The release that raises a cluster from each level that is too low to the next level.
 _RAISED_BY = {1: "release 0.3", 2: "release 0.4", 3: "release 0.5"}
 # The oldest release whose processes can exchange messages with those of this release.
-_OLDEST_PEER = (0, 6)
+_OLDEST_PEER = (0, 7)
 
 
 class Release(FrozenApiMessage, frozen=True):

@@ -167,8 +167,8 @@ class ProcessReport(ApiMessage):
     share_problems: list[ShareProblem] = []
     queues: list[QueueReport] = []
     restarts: tuple[Restart, ...] = ()
-    cluster_name: Annotated[str, Since(6, ignorable=True)] = ""
-    compression_failures: Annotated[dict[str, str], Since(6, ignorable=True)] = {}
+    cluster_name: str = ""
+    compression_failures: dict[str, str] = {}
     disk_free_bytes: Annotated[int | None, Since(7, ignorable=True)] = None
 
 
@@ -222,7 +222,7 @@ class ControllerReport(ApiMessage):
     feature_level: int = FIRST_LEVEL
     obstacles: tuple[str, ...] = ()
     backup: BackupReport | None = None
-    fenced_brokers: Annotated[tuple[Process, ...], Since(6, ignorable=True)] = ()
+    fenced_brokers: tuple[Process, ...] = ()
 
 
 class ProcessHealth(ApiMessage):

@@ -52,8 +52,6 @@ UInt48 = Annotated[int, msgspec.Meta(ge=0, le=2**48 - 1)]
 MAX_DECOMPRESSED_REQUEST_BYTES = 64 << 20
 # The correlation id of a response that has a `SchemaNotice`. The ids of requests are not negative.
 NOTICE_CORRELATION_ID = -1
-# The first version of Produce in which a leader sends such responses.
-NOTICE_VERSION = 6
 
 
 class ProduceBatch(ApiMessage, gc=False):
@@ -64,7 +62,7 @@ class ProduceBatch(ApiMessage, gc=False):
         attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
         schema_version: The version of the topic's schema with which the producer encoded the batch.
-        position: Unused. It keeps the layout of release 0.6.
+        position: Unused. It keeps the layout of release 0.7.
         size: Unused, like `position`.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
@@ -94,7 +92,7 @@ class ProduceBatch(ApiMessage, gc=False):
     transactional_id: Name = ""
     adds_partition: bool = False
     delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_DELAY_MS)] = 0
-    schema_check: Annotated[SchemaCheck, Since(6, ignorable=True)] = SchemaCheck.NONE
+    schema_check: SchemaCheck = SchemaCheck.NONE
 
 
 class ProduceRequest(ApiMessage, gc=False):
@@ -145,7 +143,7 @@ class ProduceResponse(ApiMessage, gc=False):
 
     results: list[ProduceResult]
     throttle_ms: int = 0
-    notice: Annotated[SchemaNotice | None, Since(6)] = None
+    notice: SchemaNotice | None = None
 
 
 # Fetching
@@ -168,7 +166,7 @@ class FetchPartition(ApiMessage):
         column_mask: The columns that the consumer reads, as `format.log.pruning` describes, or empty for all. The
             server may omit the others.
         credit: The bytes that the server may send for this subscription, or None for no limit. Batches use both this
-            credit and that of the session. A server of release 0.6 applies only the latter.
+            credit and that of the session.
     """
 
     subscription: int
@@ -181,7 +179,7 @@ class FetchPartition(ApiMessage):
     read_committed: bool = False
     last_epoch: int = -1
     column_mask: Annotated[bytes, msgspec.Meta(max_length=MAX_COLUMN_MASK_BYTES)] = b""
-    credit: Annotated[UInt48 | None, Since(6, ignorable=True)] = None
+    credit: UInt48 | None = None
 
 
 class MappedReads(ApiMessage):
@@ -207,7 +205,7 @@ class FetchRequest(ApiMessage):
     remove: LongList[int]
     credit: int
     mapped_reads: ShortList[MappedReads] = []
-    subscription_credits: Annotated[ShortList[tuple[int, UInt48]], Since(6, ignorable=True)] = []
+    subscription_credits: ShortList[tuple[int, UInt48]] = []
 
 
 class FetchPart(ApiMessage, gc=False):
@@ -639,7 +637,7 @@ class LogDescription(ApiMessage):
         local_start: The first offset on the disk. It is above `log_start` if earlier records are in the object store.
         usage: The usage of the segments after the last marker, or None if the log has a sparse segment. For a log with
             markers, `SkippedResult` has the complete figures.
-        disk_size: The size of the segments and their indexes on the disk. A server of 0.6 does not send it.
+        disk_size: The size of the segments and their indexes on the disk.
         compression_backlog: The plain size of the closed segments that wait to be compressed, with their indexes.
     """
 
@@ -656,13 +654,8 @@ class LogDescription(ApiMessage):
     last_marker_offset: int
     local_start: int = 0
     usage: DiskUsage | None = None
-    disk_size: Annotated[int | None, Since(6, ignorable=True)] = None
-    compression_backlog: Annotated[int, Since(6, ignorable=True)] = 0
-
-    @property
-    def known_disk_size(self) -> int:
-        """The `disk_size`, or the `size` for a server of 0.6, which compresses no segments."""
-        return self.size if self.disk_size is None else self.disk_size
+    disk_size: int | None = None
+    compression_backlog: int = 0
 
 
 class DescribeLogsRequest(ApiMessage):

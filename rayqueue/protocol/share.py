@@ -142,7 +142,7 @@ class ShareFetchResponse(ApiMessage, gc=False):
         throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
             ignored the request.
         time_limit_ms: The time after which these deliveries fail even if their locks are renewed, or -1.
-        feature_level: Unused. It keeps its position, because release 0.6 sends it.
+        feature_level: Unused. It keeps its position, because release 0.7 sends it.
     """
 
     parts: list[SharePart]

@@ -228,7 +228,7 @@ class UpdateStageRequest(ApiMessage):
 
     Attributes:
         deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
-        only_if_missing: Unused. It keeps its position, because release 0.6 sends it with the value False.
+        only_if_missing: Unused. It keeps its position, because release 0.7 sends it with the value False.
         deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
             if another deployment has replaced it.
         report: The supervisor's periodic report.

@@ -90,7 +90,7 @@ class PrepareShutdownRequest(ApiMessage):
     """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`.
 
     Attributes:
-        rejects_commits: Unused. It keeps its position, because release 0.6 sends it.
+        rejects_commits: Unused. It keeps its position, because release 0.7 sends it.
         cleans_up: Whether the process first finishes the periodic work that is due, such as retention.
     """
 
@@ -301,7 +301,7 @@ class RestoreTopicResponse(ChangeResponse):
         groups: By group, the reason why its offsets were not restored. The key "*" stands for all groups.
         subjects: The subjects of the schema registry that were stored with it.
         is_exact: Whether the owner had shut down cleanly, so that no record is missing.
-        expired_offsets: Unused. It keeps its position, because release 0.6 sends it.
+        expired_offsets: Unused. It keeps its position, because release 0.7 sends it.
     """
 
     uri: str

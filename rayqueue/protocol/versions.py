@@ -8,8 +8,6 @@ version that both ends support. A released struct changes in only one way, by a 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
 `ignorable`. A receiver rejects a field that it does not know.
-
-If a peer with the oldest version would reject some values of a struct, its method `for_older_peer` removes them.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from rayqueue._internal.since import Since as Since
 from rayqueue.errors import UnsupportedVersion
 
 # The range that this release supports. It includes the newest version of the previous release.
-OLDEST_VERSION = 5
+OLDEST_VERSION = 6
 NEWEST_VERSION = 7
 
 
@@ -60,8 +58,6 @@ def in_version(value: Any, version: int) -> Any:
 
 
 def _fields_in_version(message: msgspec.Struct, version: int) -> list[Any]:
-    if version == OLDEST_VERSION and hasattr(message, "for_older_peer"):
-        message = message.for_older_peer()
     tag = message.__struct_config__.tag
     values = [] if tag is None else [tag]
     for field, since in versioned_fields(type(message)):

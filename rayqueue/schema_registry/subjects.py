@@ -411,7 +411,7 @@ class Registry:
         versions = [*self.versions_to_check(subject), *map(self.referenced, references)]
         fingerprints = [self.schemas[version.schema_id].fingerprint for version in versions]
         inputs: list[object] = [self.compatibility(subject), fingerprints]
-        if self.policy(subject) is not CompatibilityPolicy.STRICT:  # A process of release 0.6 must get the same hash.
+        if self.policy(subject) is not CompatibilityPolicy.STRICT:  # A process of release 0.7 must get the same hash.
             inputs.append(self.policy(subject))
         return hashlib.sha256(msgspec.msgpack.encode(inputs)).digest()
 

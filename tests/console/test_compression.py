@@ -7,14 +7,10 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import msgspec
 import pytest
 
 import rayqueue
 from rayqueue._internal.files import AppendFile, Piece
-from rayqueue.client.admin.descriptions import describe_partition
-from rayqueue.protocol.replica import LogDescription
-from rayqueue.protocol.versions import OLDEST_VERSION, in_version
 from rayqueue.server.replication import log_compression
 from rayqueue.testing import InProcessCluster, wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
@@ -108,16 +104,3 @@ def test_failing_compression_is_reported_once_for_each_broker(env: Monitored, mo
     errors.clear()
     wait_until(lambda: env.admin.describe_health().healthy)
     assert env.scrape().total("rayqueue_compression_failing") == 0
-
-
-def test_server_of_the_previous_release_has_its_plain_size_on_disk(env: Monitored) -> None:
-    env.admin.create_topic("events")
-    env.produce("events", [1_700_000_000_000])
-    sample = env.sample_when(lambda sample: "events" in sample.topics and sample.topics["events"].size)
-    sent = msgspec.msgpack.encode(in_version(sample.logs["events", 0], OLDEST_VERSION))
-
-    log = msgspec.msgpack.decode(sent, type=LogDescription)
-    partition = describe_partition(sample.topics["events"].info.partitions[0], log, {})
-
-    assert log.disk_size is None
-    assert (partition.disk_size, partition.compression_backlog) == (partition.size, 0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import re
 import sys
 from dataclasses import dataclass
 from typing import Any
@@ -13,8 +12,6 @@ import pytest
 
 from rayqueue.actors.deployment.portable import Portable, rebuild
 from rayqueue.config.broker import BrokerConfig, LiveConfig
-from rayqueue.metadata.records import SettingsRecord
-from rayqueue.metadata.voter import Voter
 
 
 class Report(msgspec.Struct):
@@ -47,21 +44,6 @@ def test_receiver_omits_unknown_fields_and_defaults_missing_ones(monkeypatch, se
     pickled = pickle.dumps(Portable({"values": [sent("a", Unknown())]}))
     monkeypatch.setattr(sys.modules[__name__], sent.__name__, received)
     assert pickle.loads(pickled) == {"values": [received("a")]}
-
-
-def modules_named_in(pickled: bytes) -> set[str]:
-    return set(re.findall(r"rayqueue(?:\.[a-z_]+)+", pickled.decode("latin-1")))
-
-
-def test_moved_classes_cross_ray_under_their_stable_names():
-    value = [SettingsRecord(1, {"retention.ms": "5"}), Voter(1, "directory")]
-    pickled = pickle.dumps(Portable(value))
-    received = pickle.loads(pickled)
-    assert received == value
-    assert list(map(type, received)) == [SettingsRecord, Voter]
-    assert not any(module.startswith("rayqueue.metadata") for module in modules_named_in(pickled))
-    assert b"rayqueue.server.coordination.metadata" in pickled
-    assert b"rayqueue.server.raft.messages:Voter" in pickled
 
 
 def test_settings_that_the_sender_lacks_have_their_defaults():

@@ -17,15 +17,16 @@ import pytest
 import ray.cloudpickle
 
 from rayqueue import aio
-from rayqueue._internal.stable_names import stable_name
 from rayqueue.actors import deployment
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.controller import METADATA, MetadataRequest
-from rayqueue.protocol.versions import OLDEST_VERSION
 from tests.controller.unit.harness import Harness
 from tests.deployment.builds import NEXT_SETTING, PREVIOUS_RPC_VERSION, Build, previous_release
+from tests.formats import rules
+from tests.formats.describe import present_path
+from tests.formats.layouts import current_layouts
 
 # The position of the function among the arguments of `run_on_node` and `call_on_node`.
 FUNCTION_ARGUMENT = 2
@@ -44,13 +45,13 @@ def old(tmp_path_factory) -> Build:
     return previous_release(tmp_path_factory.mktemp("releases") / "old")
 
 
-def sent_functions(tree: ast.AST) -> Iterator[tuple[ast.expr, bool]]:
-    """Yields each function that some code sends to a node, and whether it is sent by its stable name."""
+def sent_functions(tree: ast.AST) -> Iterator[ast.expr]:
+    """Yields each function that some code sends to a node."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Call):
             callee, *arguments = node.args if ast.unparse(node.func) == "partial" else [node.func, *node.args]
             if ast.unparse(callee).endswith(("run_on_node", "call_on_node")):
-                yield arguments[FUNCTION_ARGUMENT], ast.unparse(callee).endswith("call_on_node")
+                yield arguments[FUNCTION_ARGUMENT]
 
 
 def imported_paths(tree: ast.AST) -> dict[str, str]:
@@ -59,7 +60,7 @@ def imported_paths(tree: ast.AST) -> dict[str, str]:
     return {one.asname or one.name: f"{node.module}:{one.name}" for node in statements for one in node.names}
 
 
-def global_paths(tree: ast.AST, module: ModuleType, is_stable: bool = False) -> Iterator[str]:
+def global_paths(tree: ast.AST, module: ModuleType) -> Iterator[str]:
     """Yields the functions and classes that some code takes from its module. A pickle refers to them by their paths."""
     for node in ast.walk(tree):
         value = None
@@ -68,7 +69,7 @@ def global_paths(tree: ast.AST, module: ModuleType, is_stable: bool = False) -> 
         elif isinstance(node, ast.Attribute):
             value = getattr(vars(module).get(ast.unparse(node.value)), node.attr, None)
         if isinstance(value, type | FunctionType):
-            yield ":".join(stable_name(value)) if is_stable else f"{value.__module__}:{value.__qualname__}"
+            yield f"{value.__module__}:{value.__qualname__}"
 
 
 def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
@@ -76,7 +77,7 @@ def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
     for caller in ast.parse(Path(str(module.__file__)).read_text()).body:
         nested = {node.name: node for node in ast.walk(caller) if isinstance(node, ast.FunctionDef)}
         imported = imported_paths(caller)
-        for function, is_stable in sent_functions(caller):
+        for function in sent_functions(caller):
             name = ast.unparse(function)
             owner, _, attribute = name.partition(".")
             if name in nested:  # Ray sends the code of a nested function.
@@ -84,10 +85,9 @@ def paths_on_other_nodes(module: ModuleType) -> Iterator[str]:
                     yield from imported_paths(statement).values()
                     yield from global_paths(statement, module)
             elif owner in imported:
-                path = f"{imported[owner].replace(':', '.')}:{attribute}" if attribute else imported[name]
-                yield ":".join(stable_name(pkgutil.resolve_name(path))) if is_stable else path
+                yield f"{imported[owner].replace(':', '.')}:{attribute}" if attribute else imported[name]
             else:
-                yield from global_paths(function, module, is_stable)
+                yield from global_paths(function, module)
 
 
 @pytest.mark.slow
@@ -97,12 +97,21 @@ def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old
     paths = {path for module in modules for path in paths_on_other_nodes(module) if path.startswith("rayqueue")}
     # The search finds an import inside a sent function, a global name inside one, and a function that is sent by name.
     assert paths >= {
-        "rayqueue.actors.process:wait_for_ray_workers",
+        "rayqueue.actors.runtime.process:wait_for_ray_workers",
         "rayqueue.actors.deployment.portable:Portable",
-        "rayqueue.actors.coordinator_directory:inspect_replica",
-        "rayqueue.actors.coordinator_directory:recover_quorum",
-        "rayqueue.actors.coordinator_directory:settings_for_start",
+        "rayqueue.actors.runtime.coordinator_directory:inspect_replica",
+        "rayqueue.actors.runtime.coordinator_directory:recover_quorum",
+        "rayqueue.actors.runtime.coordinator_directory:settings_for_start",
     }
+    old.python("-c", IMPORT, *sorted(paths))
+
+
+def test_previous_release_has_the_present_name_of_each_published_class(old: Build):
+    """A pickle of the checkout has these names."""
+    names = [name for name in current_layouts() if name.startswith(("portable ", "pickle ", "class ", "function "))]
+    published = rules.published_paths(rules.read_releases())
+    paths = {present_path(pkgutil.resolve_name(path)) for path in published if any(path in name for name in names)}
+    assert {"rayqueue.metadata.voter:Voter", "rayqueue.aio.producer:Producer"} <= paths
     old.python("-c", IMPORT, *sorted(paths))
 
 
@@ -153,8 +162,6 @@ def test_stages_of_the_previous_release_accept_the_settings_of_a_topic(old: Buil
     cluster.create("overrides", **{"segment.compression": "none"})
     response = cluster.call(MetadataRequest(["inherits", "overrides"]))
     assert [topic.configs["segment.compression"] for topic in response.topics] == ["zstd", "none"]
-    first, second = METADATA.decode_response(METADATA.encode(response, OLDEST_VERSION)).topics
-    assert (second.configs, second.overrides) == (first.configs, [])
     _, second = METADATA.decode_response(METADATA.encode(response, PREVIOUS_RPC_VERSION)).topics
     old.python("-c", PARSE, json.dumps(second.configs))
 

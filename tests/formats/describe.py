@@ -18,7 +18,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal.stable_names import stable_name
+from rayqueue._internal import stable_names
 from rayqueue.config.settings import Config
 from rayqueue.metadata.records import IGNORABLE_SETTINGS, ClusterRecord
 from rayqueue.protocol.features import THIS_RELEASE
@@ -132,8 +132,10 @@ def lenient_json(name: str, kind: type[msgspec.Struct]) -> Layouts:
 
 
 def stable_path(kind: type) -> str:
-    """Returns the stable name of a class in the form that `pkgutil.resolve_name` accepts."""
-    return ":".join(stable_name(kind))
+    """Returns the path that a class had before any move, in the form that `pkgutil.resolve_name` accepts."""
+    modules = {present: former for former, present in stable_names._MOVED_MODULES.items()}
+    modules |= {present: former for former, present, names in stable_names._MOVED if kind.__qualname__ in names}
+    return f"{modules.get(kind.__module__, kind.__module__)}:{kind.__qualname__}"
 
 
 def present_path(value: Any) -> str:
@@ -217,11 +219,10 @@ def _describe_named_tuple(kind: type, path: Callable[[type], str]) -> str:
 def plain_pickle(kind: type) -> Layouts:
     """Yields the layouts of a dataclass or a named tuple that is pickled without `Portable`.
 
-    Such a pickle names the present module, so the class can move only if its `__reduce__` writes the stable name. A
-    named tuple cannot get a field. Loading a dataclass calls no constructor, so only a class attribute can replace a
+    A named tuple cannot get a field. Loading a dataclass calls no constructor, so only a class attribute can replace a
     missing field. A `default_factory` cannot.
     """
-    name = f"pickle {stable_path(kind) if '__reduce__' in vars(kind) else present_path(kind)}"
+    name = f"pickle {stable_path(kind)}"
     if issubclass(kind, tuple):
         yield name, _describe_named_tuple(kind, present_path)
         return
@@ -240,7 +241,7 @@ def dict_of_fields(name: str, kind: type) -> Layouts:
 
 
 def pickled_attributes(instance: object) -> Layouts:
-    """Yields the layouts of an object whose pickle has its stable name and a dict of attributes."""
+    """Yields the layouts of an object whose pickle has its class and a dict of attributes."""
     name = f"pickle {stable_path(type(instance))}"
     yield name, "attributes by name"
     for attribute, value in instance.__reduce_ex__(4)[2].items():

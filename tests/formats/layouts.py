@@ -27,7 +27,7 @@ import rayqueue.aio
 import rayqueue.protocol
 import rayqueue.serve
 from rayqueue import errors
-from rayqueue._internal import dependencies
+from rayqueue._internal import dependencies, stable_names
 from rayqueue.actors.deployment import local_ray, nodes, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.actors.runtime import coordinator_directory, cpus
@@ -382,7 +382,8 @@ def _pickled_clients() -> Layouts:
     for kind in (rayqueue.Queue, rayqueue.Producer, rayqueue.AdminClient, stage_api.Stage):
         yield f"class {describe.present_path(kind)}", "importable"
     for kind in (rayqueue.aio.AdminClient, rayqueue.aio.Producer):
-        yield f"class {describe.stable_path(kind)}", "importable"
+        yield f"class rayqueue.aio:{kind.__name__}", "importable"
+        yield f"class {describe.present_path(kind)}", "importable"
     yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
     constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
     yield f"pickle {describe.present_path(constructor)}", repr(arguments)
@@ -391,6 +392,9 @@ def _pickled_clients() -> Layouts:
         yield f"class {describe.present_path(kind)}", "importable"
     yield f"class {describe.stable_path(BacklogMonitor)}", "importable"
     yield f"class {describe.stable_path(QuorumRecovery)}", "importable"
+    # The pickles have the present names of the classes that have moved, so a further move must keep those too.
+    for _, module, classes in stable_names._MOVED:
+        yield from ((f"class {module}:{name}", "importable") for name in classes)
 
 
 def current_layouts() -> dict[str, str]:

@@ -20,7 +20,7 @@ import msgspec
 
 from rayqueue.protocol.api import HANDSHAKE, Api
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
-from tests.formats.describe import FIELD, OPTIONAL, stable_path
+from tests.formats.describe import FIELD, OPTIONAL
 
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
@@ -167,16 +167,13 @@ def published_paths(releases: Sequence[PublishedRelease]) -> set[str]:
 
 
 def broken_paths(paths: Iterable[str]) -> list[str]:
-    """Returns the paths that cannot be imported, or that lead to a class with another stable name."""
+    """Returns the paths that cannot be imported."""
     broken = []
     for path in sorted(paths):
         try:
-            value = pkgutil.resolve_name(path)
+            pkgutil.resolve_name(path)
         except (ImportError, AttributeError):
             broken.append(path)
-        else:
-            if isinstance(value, type) and stable_path(value) != path:
-                broken.append(path)
     return broken
 
 

@@ -43,7 +43,7 @@ def test_published_names_can_be_imported(releases):
     assert rules.broken_paths(rules.published_paths(releases)) == []
 
 
-def test_every_stable_name_is_published(releases):
+def test_every_former_name_is_published(releases):
     """Otherwise no test would notice the removal of its entry."""
     moved = {f"{module}:{name}" for module, _, names in stable_names._MOVED for name in names}
     assert moved <= rules.published_paths(releases)

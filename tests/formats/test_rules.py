@@ -175,16 +175,16 @@ def test_plain_pickle_cannot_contain_a_class_that_the_previous_release_lacks():
     assert broken_rules(layouts(NAME), layouts(NAME, ("policy", Policy | None, None))) == {Rule.UNKNOWN_CLASS}
 
 
-def test_stable_name_lets_only_a_portable_class_move(monkeypatch):
+def test_class_can_move_only_if_its_former_name_is_kept(monkeypatch):
     before, after = (dataclass(NAME, module=module) for module in ("tests.before", "tests.after"))
     assert broken_rules(describe.portable_classes([before]), describe.portable_classes([after])) == {Rule.REMOVED}
     monkeypatch.setattr(stable_names, "_MOVED", [("tests.before", "tests.after", ["Example"])])
     assert broken_rules(describe.portable_classes([before]), describe.portable_classes([after])) == set()
-    assert broken_rules(describe.plain_pickle(before), describe.plain_pickle(after)) == {Rule.REMOVED}
+    assert broken_rules(describe.plain_pickle(before), describe.plain_pickle(after)) == set()
 
 
-def test_path_that_is_missing_or_is_not_the_stable_name_is_found():
-    broken = ["rayqueue.errors:Missing", "rayqueue.metadata.voter:Voter", "rayqueue.missing:Voter"]
+def test_path_that_is_missing_is_found():
+    broken = ["rayqueue.errors:Missing", "rayqueue.missing:Voter"]
     assert rules.broken_paths([*broken, "rayqueue.server.raft.messages:Voter"]) == broken
 
 
@@ -198,8 +198,8 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
     monkeypatch.setattr(StageSpec, "transactional_id", lambda spec, slot: spec.group_id)
     monkeypatch.delattr(StageStatus, "is_blocked")
     monkeypatch.setattr(stable_names, "_MOVED", [entry for entry in stable_names._MOVED if "Voter" not in entry[2]])
-    reduce = QueueHandle.__reduce__
-    monkeypatch.setattr(QueueHandle, "__reduce__", lambda self: (*reduce(self)[:2], reduce(self)[2] | {"added": 0}))
+    get_state = QueueHandle.__getstate__
+    monkeypatch.setattr(QueueHandle, "__getstate__", lambda self: get_state(self) | {"added": 0})
     assert set(rules.violations(rules.read_releases(), current_layouts())) >= {
         ("error rayqueue.errors:ConfigError", Rule.CHANGED),
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),

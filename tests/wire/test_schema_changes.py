@@ -138,7 +138,7 @@ def test_leader_rejects_an_outdated_batch_unless_it_is_a_duplicate_or_asks_for_n
         topic.topic_id, rows.serialize(), producer=(7, 0, 0), schema_version=1, schema_check=SchemaCheck.NAMES
     )
     second = replace(first, producer=(7, 0, 1))
-    notified, of_release_0_6 = wire.connect(topic), wire.connect(topic)
+    notified, unchecked = wire.connect(topic), wire.connect(topic)
     assert produce(notified, first).base_offset == 0
 
     swap = (RenameField(1, "place"), RenameField(2, "a"))
@@ -151,4 +151,4 @@ def test_leader_rejects_an_outdated_batch_unless_it_is_a_duplicate_or_asks_for_n
     duplicate = produce(notified, first)
     assert (duplicate.error, duplicate.base_offset) == (0, 0)
     assert produce(notified, second).error == errors.UnknownSchemaVersion.code
-    assert produce(of_release_0_6, replace(second, schema_check=SchemaCheck.NONE)).base_offset == 1
+    assert produce(unchecked, replace(second, schema_check=SchemaCheck.NONE)).base_offset == 1

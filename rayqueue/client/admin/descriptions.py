@@ -96,7 +96,7 @@ class PartitionDescription:
         tiered_offset: The offset after the last uploaded record, or `None` if the topic is not tiered.
         remote_size: The size of the partition's files in the object store in bytes, or `None` if it is not tiered.
         disk_size: The space that the segments and their indexes take on the leader's disk, in bytes. It is below `size`
-            if segments are compressed. For a server of release 0.6, it equals `size`.
+            if segments are compressed.
         compression_backlog: The plain size of the leader's closed segments that wait to be compressed, in bytes. It
             includes their indexes.
     """
@@ -743,7 +743,7 @@ def describe_partition(info: PartitionInfo, log: LogDescription | str, skipped: 
         local_start_offset=log.local_start,
         end_offset=log.high_watermark,
         size=log.size,
-        disk_size=log.known_disk_size,
+        disk_size=log.disk_size,
         compression_backlog=log.compression_backlog,
         segments=log.segments,
         path=log.path,

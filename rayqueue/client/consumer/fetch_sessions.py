@@ -14,7 +14,7 @@ As in HTTP/2 (RFC 9113, section 5.2), a batch needs two kinds of credit:
 
 # Decision: Each subscription has a credit, in addition to its session.
 # Reason: With one credit, the server cannot know whose buffer is empty, and a paused partition keeps receiving.
-# Cost: A server of release 0.6 ignores it. The memory is still bounded then, but a quiet partition can wait longer.
+# Cost: The consumer and the server keep two accounts for each batch.
 #
 # Decision: A session gets more than its idle credit only for batches that its server is known to have.
 # Reason: Credit cannot be taken back, so the unused credit of an idle server would be lost to the busy ones.

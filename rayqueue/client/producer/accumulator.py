@@ -111,8 +111,6 @@ _RECORD_SETTINGS = (
 # The row number with which a waiter waits for all records of a topic batch.
 ALL_ROWS = -1
 
-# The default of the cluster's `socket.request.max.bytes`.
-DEFAULT_MAX_REQUEST_BYTES = 100 << 20
 # The limit for collecting records of a topic with many partitions. It bounds the time to partition one topic batch.
 MAX_TOPIC_BATCH_BYTES = 4 << 20
 # `SendPolicy` holds an open batch for at most this long after `linger.ms`.
@@ -280,9 +278,7 @@ class ProducerTopic:
             self._adopt_schema()
         self.partition_count = len(info.partitions)
         max_message_bytes = int(settings.get("max.message.bytes", 1 << 20))
-        # A broker of release 0.6 omits the cluster's limit, but it has rejected any larger `max.message.bytes`.
-        assumed_bytes = max(DEFAULT_MAX_REQUEST_BYTES, max_message_bytes + self.metadata_size)
-        max_request_bytes = info.max_request_bytes or assumed_bytes
+        max_request_bytes = info.max_request_bytes
         self.server_limits = {"socket.request.max.bytes": max_request_bytes, "max.message.bytes": max_message_bytes}
         # The cluster's limit applies to a whole batch, whose padding is smaller than its metadata.
         self.max_record_size = min(max_message_bytes, max_request_bytes - self.metadata_size, config.buffer_memory)

@@ -68,7 +68,6 @@ from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
 from rayqueue.protocol.replica import (
     MAX_DECOMPRESSED_REQUEST_BYTES,
     NOTICE_CORRELATION_ID,
-    NOTICE_VERSION,
     PRODUCE,
     ProduceBatch,
     ProduceRequest,
@@ -573,8 +572,7 @@ class Sender:
             topic = queue.topic
             if topic.typed:
                 header.schema_check = topic.schema_check
-                if topic.notifier is not connection and _sends_notices(connection):
-                    topic.notifier = connection
+                topic.notifier = connection
             headers.append(header)
             self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
             batch.open_attempts += 1
@@ -652,8 +650,6 @@ class Sender:
                     self._fail_overtaken(queue, batch)
                 queue.failures = 0
                 queue.last_error = None
-                if result.schema_version > queue.topic.schemas.latest:  # A leader of release 0.6 sends no notice.
-                    self._on_announced_version(queue.topic, result.schema_version)
                 if request.sent_at > queue.topic.last_seen:
                     queue.topic.last_seen = request.sent_at
             if queue.slices or queue.sequence.batches:
@@ -795,11 +791,6 @@ def _may_have_valid_part(
     # Any other error of the schema applies to every record of a slice, which would then fail one at a time.
     is_failed_conversion = isinstance(error, SchemaMismatch) and topic.is_outdated(batch.schema_version)
     return is_failed_conversion and topic.can_convert_some_record(batch)
-
-
-def _sends_notices(connection: NodeConnection) -> bool:
-    """Returns whether the leader of an open connection announces schema changes. One of release 0.6 does not."""
-    return negotiate_version(PRODUCE, connection.handshake) >= NOTICE_VERSION
 
 
 def _apply_identity(queue: PartitionQueue, identity: FixedIdentity) -> None:

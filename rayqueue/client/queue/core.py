@@ -460,7 +460,7 @@ class QueueCore:
     def _exceeded_limit(self, items: EncodedItems) -> int | None:
         """Returns `socket.request.max.bytes` if the leader would close the connection instead of reading the items."""
         topic = self._metadata.topics.get(self.name)
-        limit = 0 if topic is None else topic.max_request_bytes  # A broker of release 0.6 omits it.
+        limit = 0 if topic is None else topic.max_request_bytes
         return limit if limit and len(items.message) > limit + SMALL_FRAME_BYTES // 2 else None
 
     async def _send(self, put: Put) -> ProduceResponse:

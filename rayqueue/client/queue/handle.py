@@ -30,7 +30,6 @@ from msgspec.structs import replace
 
 from rayqueue._internal.clock import monotonic_s
 from rayqueue._internal.interrupts import is_exit_on_signal
-from rayqueue._internal.stable_names import reduce_by_stable_name
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
@@ -254,8 +253,8 @@ class QueueHandle:
         handle.is_unnamed = name is None
         return handle
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return reduce_by_stable_name(self, {**vars(self), "_format": None, "_session": None})
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_format": None, "_session": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _format=item_format(state["format_name"]))

@@ -43,7 +43,7 @@ class SchemaCheck(enum.IntEnum):
     The leader converts any other batch of an older version by field id.
 
     Attributes:
-        NONE: No change. A producer of release 0.6 would repeat the rejected batch until it expires.
+        NONE: No change. The batch is untyped, or its sender cannot convert it again.
         NAMES: A change that has given a name another meaning.
         VERSION: Every change, because the producer has ignored data under a name that a new column may have.
     """

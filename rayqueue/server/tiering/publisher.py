@@ -7,14 +7,20 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from rayqueue.config.broker import BrokerConfig
 from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor
 from rayqueue.format.tiered.store import optional_cleanup
 from rayqueue.metadata.records import FIRST_GENERATION, RemoteLogRecord
 from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.controller import without_new_settings
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.process import ServerProcess
 from rayqueue.server.tiering.restore import RETENTION_SETTINGS
 from rayqueue.server.tiering.subjects import SubjectUploader
+
+# A descriptor omits these settings, because a cluster at the lowest feature level may restore the topic.
+_SETTINGS_OF_HIGHER_LEVELS = {
+    name for name, setting in BrokerConfig.all_settings().items() if setting.level > THIS_RELEASE.min_level
+}
 
 
 class _Publication(NamedTuple):
@@ -85,6 +91,6 @@ def first_descriptor(state: ClusterState, topic: Topic) -> TopicDescriptor:
         partitions=len(topic.partitions),
         replication_factor=topic.replication_factor,
         schema=topic.schema,
-        overrides=without_new_settings(topic.overrides),  # A cluster of the previous release may read the topic.
+        overrides={name: value for name, value in topic.overrides.items() if name not in _SETTINGS_OF_HIGHER_LEVELS},
         retention={name: configs[name] for name in RETENTION_SETTINGS},
     )

@@ -7,7 +7,6 @@ identifies the deployment, so even a supervisor that does not respond can be att
 from __future__ import annotations
 
 import json
-import operator
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -15,7 +14,6 @@ from typing import Any, NamedTuple
 import ray
 
 from rayqueue._internal.error_text import last_line
-from rayqueue._internal.stable_names import StableReference
 from rayqueue.errors import RayQueueError, RequestTimeout, StageFailed, StageNotFound
 from rayqueue.ray_api import environments, private
 from rayqueue.ray_api.ray_client import on_cluster
@@ -60,10 +58,6 @@ class SupervisorName(NamedTuple):
     def is_same_stage(self, other: SupervisorName) -> bool:
         """Returns whether two deployments store their progress in the same group."""
         return self.group_id == other.group_id and self.cluster_id == other.cluster_id
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Lets the previous release load a pickled `Stage`, which contains this name."""
-        return operator.call, (StableReference(SupervisorName), *self)
 
 
 def actor_names() -> list[str]:

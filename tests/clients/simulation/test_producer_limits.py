@@ -12,13 +12,10 @@ import numpy as np
 import pytest
 
 from rayqueue.client.network.scheduler import ScheduledTask
-from rayqueue.client.producer.accumulator import ProducerTopic, TableBatch
+from rayqueue.client.producer.accumulator import TableBatch
 from rayqueue.client.producer.core import MEMORY_GRANT_S, WouldBlock
-from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import BufferFull, RecordTooLarge
 from rayqueue.format.codec import partition_of
-from rayqueue.format.schema.schema_changes import UNTYPED
-from rayqueue.protocol.controller import TopicInfo
 from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer
 from tests.clients.simulation.test_producer import connected, interrupt, record_counts
 
@@ -338,13 +335,6 @@ def test_serializer_that_has_consumed_a_large_object_does_not_run_again(role: st
     with pytest.raises(RecordTooLarge):
         rows = [{"value": None, role: upload}]
         producer._call(partial(producer.core.prepare_table, producer.core.topics[TOPIC], rows, None, None))
-
-
-def test_topic_limit_applies_if_a_broker_of_release_0_6_omits_the_limit_of_the_cluster() -> None:
-    info = TopicInfo(TOPIC, bytes(16), UNTYPED, {"max.message.bytes": str(200 << 20)}, [])
-    topic = ProducerTopic(info, ProducerConfig.parse({"buffer_memory": "1GiB"}))
-
-    assert topic.max_record_size == 200 << 20 < topic.max_message_size
 
 
 # A topic that was created again

@@ -69,7 +69,6 @@ class Servers:
         self,
         ends: list[int],
         servers: int = 1,
-        is_old: bool = False,
         round_trip_s: float = 0.0,
         options: ConsumerOptions = DEFAULT_OPTIONS,
         **settings: Any,
@@ -79,7 +78,6 @@ class Servers:
         self.withholding: set[int] = set()
         self.returned: Counter[int] = Counter()
         self._servers = servers
-        self._is_old = is_old
         self._round_trip_s = round_trip_s
         self._sessions: dict[FakeTransport, Session] = {}
         config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
@@ -139,7 +137,7 @@ class Servers:
             transport.respond(session.stream, FetchResponse([part]), [data])
 
     def _can_send(self, wanted: FetchPartition) -> bool:
-        return wanted.offset < self.ends[wanted.partition] and (self._is_old or wanted.credit > 0)
+        return wanted.offset < self.ends[wanted.partition] and wanted.credit > 0
 
     def set_ends(self, ends: dict[int, int]) -> None:
         for partition, end in ends.items():
@@ -194,13 +192,9 @@ def start() -> Iterator[Callable[..., Servers]]:
         servers.network.scheduler.cancel_all()
 
 
-old_and_new = pytest.mark.parametrize("is_old", [False, True], ids=["current servers", "servers of 0.6"])
-
-
-@old_and_new
 @pytest.mark.parametrize(("partitions", "count"), [(200, 1), (200, 20), (8, 8)])
-def test_fetch_max_bytes_bounds_all_connections_together(start, is_old: bool, partitions: int, count: int):
-    servers = start([BACKLOG] * partitions, count, is_old, fetch_max_bytes=2 * MIB)
+def test_fetch_max_bytes_bounds_all_connections_together(start, partitions: int, count: int):
+    servers = start([BACKLOG] * partitions, count, fetch_max_bytes=2 * MIB)
     peak = 0
     for _ in range(80):
         peak = max(peak, servers.unread_bytes)
@@ -227,9 +221,8 @@ def test_window_stops_growing_when_the_application_does_not_wait(start):
     assert servers.unread_bytes < 2 * MIB
 
 
-@old_and_new
-def test_link_with_a_round_trip_of_100_ms_gives_60_megabytes_per_second(start, is_old: bool):
-    servers = start([BACKLOG], is_old=is_old, round_trip_s=0.1)
+def test_link_with_a_round_trip_of_100_ms_gives_60_megabytes_per_second(start):
+    servers = start([BACKLOG], round_trip_s=0.1)
     servers.take_for(0.8)
     assert servers.take_for(0.5) * RECORD_BYTES / 0.5 > 60e6
 
@@ -307,9 +300,8 @@ def test_only_a_few_runs_are_decoded_at_a_time(start):
     assert sum(run.layout is layout for run in runs) == MAX_DECODED_RUNS
 
 
-@old_and_new
-def test_seek_within_the_buffer_fetches_nothing_again(start, is_old: bool):
-    servers = start([20 * BATCH_RECORDS], is_old=is_old)
+def test_seek_within_the_buffer_fetches_nothing_again(start):
+    servers = start([20 * BATCH_RECORDS])
     while servers.returned[0] < 19 * BATCH_RECORDS:
         first = servers.returned[0]
         servers.take(75)
@@ -327,9 +319,8 @@ def test_seek_beyond_the_buffer_wastes_little_after_an_earlier_one(start):
     assert servers.sent[0] <= 11 * 2
 
 
-@old_and_new
-def test_short_pause_fetches_nothing_again(start, is_old: bool):
-    servers = start([40 * BATCH_RECORDS] * 4, is_old=is_old, round_trip_s=0.01)
+def test_short_pause_fetches_nothing_again(start):
+    servers = start([40 * BATCH_RECORDS] * 4, round_trip_s=0.01)
     while servers.returned.total() < 4 * 40 * BATCH_RECORDS:
         servers.take(100)
         servers.set_paused(range(4), True)
@@ -339,9 +330,8 @@ def test_short_pause_fetches_nothing_again(start, is_old: bool):
     assert servers.sent.total() == 4 * 40
 
 
-@old_and_new
-def test_paused_partitions_lose_their_buffers_when_a_readable_one_needs_the_room(start, is_old: bool):
-    servers = start([0] + [10 * BATCH_RECORDS] * 30, is_old=is_old, fetch_max_bytes=MIB)
+def test_paused_partitions_lose_their_buffers_when_a_readable_one_needs_the_room(start):
+    servers = start([0] + [10 * BATCH_RECORDS] * 30, fetch_max_bytes=MIB)
     servers.set_paused(range(1, 31), True)
     servers.set_ends({0: 100 * BATCH_RECORDS})
     while servers.take(500):

@@ -61,7 +61,7 @@ class Session:
 class Cluster:
     """A broker on port 1, replicas on ports 10 and 11, and a consumer that is assigned all partitions at offset 0.
 
-    Like those of release 0.6, the replicas ignore the credit of a subscription.
+    The replicas ignore the credit of a subscription.
 
     Attributes:
         leader: The port of the leader. The other replica is an in-sync follower.

@@ -7,7 +7,6 @@ import pickle
 import pytest
 
 from rayqueue.errors import UnsupportedVersion
-from rayqueue.health.stages import StageStatus
 from rayqueue.stage import messages
 from rayqueue.stage.actors import StageWorkerActor
 from rayqueue.stage.control.supervisor_handle import SupervisorName
@@ -47,16 +46,3 @@ def test_name_of_a_supervisor_is_distinguished_from_other_names() -> None:
     name = SupervisorName('a "b", c', "größe", "cluster", "id")
     assert SupervisorName.parse(name.actor_name) == name
     assert [SupervisorName.parse(other) for other in ("embed", "12", '["a"]', "group g of cluster c")] == [None] * 4
-
-
-@pytest.mark.parametrize(
-    ("value", "module"),
-    [
-        (SupervisorName("name", "group", "cluster", "id"), "rayqueue.stage.supervisor_handle"),
-        (StageStatus("name", "group", "source", "target", "running"), "rayqueue.stage.status"),
-    ],
-)
-def test_parts_of_a_handle_are_pickled_under_their_names_in_release_0_5(value: object, module: str) -> None:
-    pickled = pickle.dumps(value)
-    assert module.encode() in pickled and type(value).__module__.encode() not in pickled
-    assert pickle.loads(pickled) == value

@@ -14,13 +14,11 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import Producer, errors
-from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.producer import core
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.sender import Sender
 from rayqueue.data.writer import RowWriter, task_producer_id
 from rayqueue.ingest.files import stores
-from rayqueue.protocol.replica import PRODUCE
 from rayqueue.server.replication.apis import ProduceSession
 from rayqueue.stage.worker import threads
 from rayqueue.testing import wait_until
@@ -92,27 +90,6 @@ def test_producer_without_a_connection_fetches_the_schema_first(
     (producer.produce_batch(topic, [row]) if as_table else producer.produce(topic, row)).result(TIMEOUT)
 
     assert values(env, topic, "id", "total") == [row]
-
-
-def test_idle_producer_fetches_the_schema_if_its_leader_has_release_0_6(
-    env: Env, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    on_connected = Sender._on_connected
-
-    def on_connected_to_release_0_6(sender: Sender, connection: NodeConnection) -> None:
-        connection.handshake.api_versions[PRODUCE.key] = (4, 5)
-        on_connected(sender, connection)
-
-    monkeypatch.setattr(Sender, "_on_connected", on_connected_to_release_0_6)
-    monkeypatch.setattr(core, "SCHEMA_REFRESH_S", TIMEOUT)
-    topic = env.topic(schema={"id": int, **PLACE})
-    producer = connected_producer(env, topic)
-    alter(env, topic, SWAP)
-    producer._core.topics[topic].schema_checked_at -= core.SCHEMA_REFRESH_INTERVAL_S
-
-    producer.produce(topic, {"id": 1, **OSLO}).result(TIMEOUT)
-
-    assert values(env, topic, *OSLO) == [OSLO]
 
 
 def test_connected_producer_never_asks_for_the_schema(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
