@@ -360,8 +360,9 @@ class Consumer(BaseConsumer[BlockingDriver]):
     ) -> pa.Table:
         """Returns the available records as an Arrow table as soon as at least one is available.
 
-        The data is not copied, and deserializers are not applied. One table contains records of only one schema, so
-        different typed topics come in separate tables. This method raises the same errors as `poll`.
+        The table shares the memory of large fetched batches. Small batches are joined and compressed ones are
+        decompressed, which copies them. Deserializers are not applied. One table contains records of only one schema,
+        so different typed topics come in separate tables. This method raises the same errors as `poll`.
 
         Args:
             max_records: The maximum number of rows. By default the table is limited to about 8 MB.

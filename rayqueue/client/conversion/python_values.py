@@ -9,7 +9,7 @@ microseconds in a column of milliseconds, and ignores unknown struct fields.
 """
 
 # Decision: In a nullable float column of a DataFrame or a NumPy batch, NaN is written as null. In a column that is not
-#   a float, NaN is null forevery writer.
+#   a float, NaN is null for every writer.
 # Reason: Both libraries use NaN for a missing float, and missing values are far more common than computed NaNs. A
 #   stored NaN would spoil every sum over the column.
 # Rejected: Masked arrays, whose mask most libraries drop without an error.

@@ -6,7 +6,7 @@
 # Reason: librdkafka caches a group's coordinator, and looks for another only when a connection opens, fails or closes.
 #   It stops connecting to a node that is not listed (its issue 5511). The listing lets a busy producer continue at
 #   once. The closed connection wakes a producer that was idle for longer. Admin clients ask for no topics, and then
-#   wait forevery listed node.
+#   wait for every listed node.
 # Cost: A process that has just started lists an old failure again. A slow producer reconnects before its commit.
 # Rejected: Listing a failed node until it returns, because new clients would keep trying its address.
 

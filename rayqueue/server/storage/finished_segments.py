@@ -18,7 +18,7 @@ The last committed batch always remains, for the reason that `cleaner` gives.
 # Decision: The leader of a queue sends the stored ranges of finished offsets to its followers. Each replica replaces
 #   the segments within them by the gap batches that compaction writes. A batch attribute marks the dead letters that
 #   may use half of the disk's reserve.
-# Reason: The log keeps a batch forevery offset, so recovery, truncation and readers need no further case. The leader
+# Reason: The log keeps a batch for every offset, so recovery, truncation and readers need no further case. The leader
 #   sends ranges because the segments of a follower can start at other offsets.
 # Cost: An unfinished item keeps its whole segment.
 # Rejected: Copying the unfinished items to a new segment, which needs free space. Holes between segments, which
