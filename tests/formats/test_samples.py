@@ -41,16 +41,17 @@ from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.backlog.support import expect_start
+from tests.formats.samples import Sample
 from tests.ingest.unit.support import file_source
 from tests.stage.unit.support import running
 from tests.support.env import TIMEOUT, Env
 
-SAMPLE_0_2 = Path(__file__).with_name("data-0.2")
-SAMPLE_0_3 = Path(__file__).with_name("data-0.3")
-SAMPLE_0_4 = Path(__file__).with_name("data-0.4")
-SAMPLE_0_5 = Path(__file__).with_name("data-0.5")
-SAMPLE_0_6 = Path(__file__).with_name("data-0.6")
-SAMPLE_0_7 = Path(__file__).with_name("data-0.7")
+SAMPLE_0_2 = Sample("0.2")
+SAMPLE_0_3 = Sample("0.3")
+SAMPLE_0_4 = Sample("0.4")
+SAMPLE_0_5 = Sample("0.5")
+SAMPLE_0_6 = Sample("0.6")
+SAMPLE_0_7 = Sample("0.7")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
@@ -73,10 +74,8 @@ RECORDS = {
 }
 
 
-@pytest.fixture(
-    params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name
-)
-def sample(request: pytest.FixtureRequest) -> Path:
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
+def sample(request: pytest.FixtureRequest) -> Sample:
     return request.param
 
 
@@ -97,9 +96,9 @@ def finalize_level_4(data_dir: Path) -> None:
         storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
 
 
-def open_sample(sample: Path, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
+def open_sample(sample: Sample, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
-    shutil.copytree(sample, directory, ignore=shutil.ignore_patterns(*omitted))
+    shutil.copytree(sample.directory, directory, ignore=shutil.ignore_patterns(*omitted))
     if sample in (SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4) and "cluster" not in omitted:
         finalize_level_4(directory / "cluster")
     with pytest.MonkeyPatch.context() as patch:
@@ -121,14 +120,14 @@ def committed_offsets(env: Env, group: str) -> list[tuple[str, int]]:
     return [(offset.topic, offset.committed) for offset in env.admin.describe_group(group).offsets]
 
 
-def load(sample: Path, name: str) -> Any:
-    return pickle.loads((sample / "pickles" / f"{name}.pickle").read_bytes())
+def load(sample: Sample, name: str) -> Any:
+    return pickle.loads((sample.directory / "pickles" / f"{name}.pickle").read_bytes())
 
 
 class ContentOfEverySample:
     """The tests for the parts that all samples have. A subclass selects the sample."""
 
-    sample: Path
+    sample: Sample
 
     @pytest.fixture(scope="class")
     @classmethod
@@ -155,7 +154,7 @@ class ContentOfEverySample:
         env.admin.alter_topic_config("history", {"remote.upload.interval.ms": 100})
         store = env.cluster.data_dir.with_name("store")
         (manifests,) = store.glob("history-*/manifests/0")
-        last_in_sample = max(self.sample.glob("store/history-*/manifests/0/*.json")).name
+        last_in_sample = max(self.sample.directory.glob("store/history-*/manifests/0/*.json")).name
         env.default_producer.produce("history", {"id": 5}).result(TIMEOUT)
         wait_until(lambda: max(manifests.glob("*.json")).name > last_in_sample, TIMEOUT, "the next manifest")
         assert contents(env.read("history"))[:4] == RECORDS["history"]
@@ -213,7 +212,7 @@ class ContentOfEverySample:
         assert env.admin.describe_stage("copier").records_in == 6
 
     def test_stream_repeats_the_dataset_that_it_had_started(self, env):
-        started = rayqueue.TopicRange.load(self.sample / "started-range.json")
+        started = rayqueue.TopicRange.load(self.sample.directory / "started-range.json")
         assert started.intervals == {0: ((2, 4),)}
         # This is the part of `stream_topic` that needs no Ray. A new dataset would have all four remaining records.
         settings = {"group_id": "streamer", "bootstrap_servers": env.servers}
@@ -222,7 +221,7 @@ class ContentOfEverySample:
 
     def test_serve_tasks_have_their_arguments_and_results(self, env):
         store = ResultStore("tasks", None, env.admin, {"bootstrap_servers": env.servers})
-        state, result = store.state_with_result(TaskId.parse((self.sample / "finished-task.txt").read_text()))
+        state, result = store.state_with_result(TaskId.parse((self.sample.directory / "finished-task.txt").read_text()))
         assert (state.status, result) == (TaskStatus.SUCCESS, b"42")
         queue = rayqueue.Queue(name="tasks", format="bytes", bootstrap_servers=env.servers)
         task = decode_message(queue.get(timeout=TIMEOUT))
@@ -321,9 +320,9 @@ class TestRelease07(TestRelease06):
             assert values(env, "singles", mapped_reads=mapped) == SINGLE_EVENTS
 
 
-@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
 def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
-    instant = datetime.fromisoformat((request.param / "older-instant.txt").read_text())
+    instant = datetime.fromisoformat((request.param.directory / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
     yield from open_sample(request.param, tmp_path / "sample", "cluster", **options)
 
@@ -333,7 +332,7 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
     assert values(env_from_older_instant, "deleted") == [b"rescued"]
 
 
-@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
+@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
 
@@ -347,7 +346,7 @@ def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7], indirect=True, ids=lambda path: path.name)
+@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7], indirect=True, ids=str)
 def test_compressed_pieces_of_the_backup_are_restored(env_from_backup):
     assert values(env_from_backup, "singles") == SINGLE_EVENTS
 
@@ -356,7 +355,7 @@ def test_compressed_pieces_of_the_backup_are_restored(env_from_backup):
 @pytest.mark.parametrize("mode", [None, "copy"])
 def test_backup_is_restored_at_a_new_location(mode, tmp_path):
     for name in BUCKETS.values():
-        shutil.copytree(SAMPLE_0_4 / name, tmp_path / name)
+        shutil.copytree(SAMPLE_0_4.directory / name, tmp_path / name)
     config = {"backup.uri": str(tmp_path / "backup"), "remote.storage.uri": str(tmp_path / "store")}
     with InProcessCluster(tmp_path / "cluster", config=config, restore=mode) as cluster, closing(Env(cluster)) as env:
         assert Path(env.admin.describe_topic("history").remote_uri).parent == tmp_path / "store"
@@ -371,7 +370,7 @@ def assert_has_subject(env: Env) -> None:
 
 @pytest.mark.slow
 def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
-    shutil.copytree(sample / "store", tmp_path / "store")
+    shutil.copytree(sample.directory / "store", tmp_path / "store")
     config = {"offsets.topic.num.partitions": 1}
     with InProcessCluster(tmp_path / "cluster", config=config) as cluster, closing(Env(cluster)) as env:
         # At a shutdown, release 0.2 neither uploads the last records nor leaves a mark.
@@ -382,7 +381,7 @@ def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
 
 
 @pytest.fixture
-def env_without_indexes(sample: Path, tmp_path: Path) -> Iterator[Env]:
+def env_without_indexes(sample: Sample, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(sample, tmp_path / "sample", "*.index")
 
 
@@ -393,14 +392,14 @@ def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
 
 
 def test_every_segment_is_a_plain_arrow_stream(sample):
-    paths = sample.glob("cluster/0/partitions/rides-*/*.arrow")
+    paths = sample.directory.glob("cluster/0/partitions/rides-*/*.arrow")
     tables = [pa.ipc.open_stream(path.read_bytes()).read_all() for path in paths]
     for table in tables:
         table.validate(full=True)
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5)], ids=["data-0.6", "data-0.7"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5)], ids=["0.6", "0.7"])
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -415,13 +414,13 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
     assert rides.partitions[0].leader == 0
 
-    report, release = load(sample, "report"), sample.name.removeprefix("data-")
+    report, release = load(sample, "report"), sample.release
     assert (report.role, report.state, report.release.version) == ("broker", "running", f"{release}.0")
     status = load(sample, "stage-status").to_dict()
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7], ids=lambda path: path.name)
+@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7], ids=str)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

@@ -1,4 +1,4 @@
-"""Writes the sample of a minor release, such as `data-0.3`, which `test_samples.py` opens.
+"""Writes the sample of a minor release, such as `archives/0.3.zip`, which `test_samples.py` opens.
 
 Run `python -m tests.formats.write_sample` once, at the release. Before that, extend the script with everything that the
 release has begun to store. The history of this file shows how the earlier samples were written.
@@ -64,12 +64,13 @@ from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.formats.samples import Sample
 from tests.ingest.unit.support import file_source
 from tests.stage.unit.support import running
 from tests.support.env import Env
 from tests.support.stored_stage import StoredStage
 
-DESTINATION = Path(__file__).resolve().with_name(f"data-{rayqueue.__version__.removesuffix('.0')}")
+DESTINATION = Sample(rayqueue.__version__.removesuffix(".0")).archive
 # Every start creates these files if they are missing. The hidden ones are the caches of libraries.
 RECREATED_FILES = (".*", "logs", "lock", "locks", "member-token", "nonce-*", "ports", "probe", "probe-*")
 TIMEOUT = 30.0
@@ -368,5 +369,7 @@ if __name__ == "__main__":
         sys.exit(f"{DESTINATION.name} exists. The sample of a release is never written again.")
     with tempfile.TemporaryDirectory() as temporary, contextlib.chdir(temporary):
         unfinished = write()
-        shutil.copytree(temporary, DESTINATION, ignore=shutil.ignore_patterns(*RECREATED_FILES))
+        with tempfile.TemporaryDirectory() as copy:
+            shutil.copytree(temporary, copy, ignore=shutil.ignore_patterns(*RECREATED_FILES), dirs_exist_ok=True)
+            shutil.make_archive(str(DESTINATION).removesuffix(".zip"), "zip", copy)
     os._exit(0)  # The exit handlers of the unfinished clients would wait for the cluster, which has stopped.
