@@ -75,10 +75,12 @@ def compare_output(example: Example) -> None:
 
 def validate_commands(example: Example) -> None:
     for line in example.parsed.splitlines():
-        program, *arguments = shlex.split(line, comments=True) or [""]
+        if line.split()[:1] not in (["make"], ["rayqueue"]):
+            continue  # The arguments of other programs can span several lines.
+        program, *arguments = shlex.split(line, comments=True)
         if program == "make":
             subprocess.run(["make", "--dry-run", *arguments], cwd=ROOT, check=True, capture_output=True)
-        elif program == "rayqueue":
+        else:
             command: click.Command = cli
             while isinstance(command, click.Group):
                 command = command.commands[arguments.pop(0)]
