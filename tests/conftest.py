@@ -42,6 +42,7 @@ if importlib.metadata.version("ray").startswith("2.60."):
     os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
+WITHOUT_RAY = ("unit", "integration")
 # pyproject.toml selects these tests by default.
 FAST_TESTS = "not slow and not soak and not multihost and not compat"
 MARKER_OF_ANOTHER_SUITE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(slow|soak|multihost|compat)\b", re.MULTILINE)
@@ -88,7 +89,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Orders the tests so that unit tests fail early and parallel workers finish at about the same time.
 
     The files that need Ray take longest and share one worker, so they start first in a parallel run. Those that
-    share a connection follow each other. Unit tests are next, and then the files that set their own timeout.
+    share a connection follow each other. The tests without Ray are next, and then the files with their own timeout.
     """
     with_timeout = {item.path for item in items if item.get_closest_marker("timeout")}
     on_ray = {path for path in {item.path for item in items} if "PYTEST_XDIST_WORKER" in os.environ and needs_ray(path)}
@@ -96,7 +97,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def cost(item: pytest.Item) -> int:
         if item.path in on_ray:
             return -2 if uses_ray_connection(item.path) else -1
-        if "unit" in item.path.parts:
+        if item.path.parent.name in WITHOUT_RAY:
             return 0
         return 1 if item.path in with_timeout else 2
 
@@ -185,10 +186,20 @@ def fail_on_logged_assertion(caplog: pytest.LogCaptureFixture) -> Iterator[None]
 
 
 @pytest.fixture(autouse=True)
-def no_ray_in_unit_tests(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Makes `import ray` raise `ModuleNotFoundError` in a unit test, even if another test has already imported it."""
-    if request.path.parent.name == "unit":
+def hide_ray(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes `import ray` fail in a unit test or an integration test, even if another test has already imported it."""
+    if request.path.parent.name in WITHOUT_RAY:
         monkeypatch.setitem(sys.modules, "ray", None)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_cluster_in_unit_tests(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fails a unit test that starts a cluster, also if a fixture of its module does so."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.parent.name == "unit":
+            message = "A unit test starts no cluster. Move this file to its feature's directory `integration`."
+            patch.setattr("rayqueue.testing.InProcessCluster.start", lambda *_: pytest.fail(message))
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -92,3 +92,8 @@ def test_unknown_part_is_rejected_before_anything_runs(script: Script) -> None:
 def test_failed_check_fails_the_run(script: Script, target: str) -> None:
     assert script.run(failing_target=target).returncode == 1
     assert script.run(*script.parts(), failing_target=target).returncode == 1
+
+
+def test_no_file_imports_from_a_test_module() -> None:
+    statement = re.compile(r"^\s*(from|import) tests[\w.]*\.test_\w+", re.MULTILINE)
+    assert [path.name for path in (ROOT / "tests").rglob("*.py") if statement.search(path.read_text())] == []

@@ -15,7 +15,7 @@ from rayqueue.stage.control.activity import BacklogRate
 from rayqueue.testing import wait_until
 from tests.backlog.support import BUFFER, CONFIG, IdleStage, expect_start, limit_disks, write
 from tests.console.support import Api, Scrape
-from tests.stage.unit.support import running, wait_for_progress
+from tests.stage.integration.support import running, wait_for_progress
 from tests.support.cli_support import USAGE_ERROR, Cli
 from tests.support.env import TIMEOUT, Env
 from tests.support.tiering_support import TIERED, wait_until_only_remote

@@ -22,7 +22,7 @@ from rayqueue.actors.deployment import restore
 from rayqueue.format.backup import BackupStore
 from rayqueue.server.backup import manager, participant
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import Site, admin_of, back_up, read, write
+from tests.backup.acceptance.sites import Site, admin_of, back_up, read, write
 
 pytestmark = pytest.mark.slow
 

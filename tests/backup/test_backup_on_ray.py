@@ -21,7 +21,7 @@ from rayqueue.actors.deployment import lifecycle, restore
 from rayqueue.format.backup import BackupStore
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.testing import InProcessCluster
-from tests.deployment.acceptance.test_ray_lifecycle import SMALL, assert_not_running
+from tests.deployment.acceptance.support import SMALL, assert_not_running
 from tests.support.env import Env
 from tests.support.transaction_support import open_transaction
 

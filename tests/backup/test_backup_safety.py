@@ -23,7 +23,7 @@ from rayqueue.metadata.records import RemoteLogRecord, TopicRecord, encode_recor
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.tiering.iceberg_catalog import LOCATION_PROPERTY, load_own_table, open_catalog
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import admin_of
+from tests.backup.acceptance.sites import admin_of
 from tests.controller.unit.harness import Cluster
 from tests.security.support import TOKEN, SecureEnv
 from tests.support.env import TIMEOUT

@@ -15,7 +15,7 @@ from rayqueue.format.tiered import retries
 from rayqueue.format.tiered.retries import StorePool, retrying
 from rayqueue.format.tiered.store import CloudStore, ObjectExists, open_store
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import ONLY_ON_REQUEST_MS, read, write
+from tests.backup.acceptance.sites import ONLY_ON_REQUEST_MS, read, write
 from tests.chaos.s3_server import DENIAL, DENIED_DELETIONS, LOST_RESPONSES, OUTAGE, THROTTLING, S3Server
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env

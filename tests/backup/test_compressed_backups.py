@@ -11,7 +11,7 @@ from rayqueue.metadata.records import ClusterRecord
 from rayqueue.server.backup import participant
 from rayqueue.server.controller import controller
 from rayqueue.server.controller.features import RaiseFeatureLevel
-from tests.backup.acceptance.test_backup import Site, admin_of, back_up, read, write
+from tests.backup.acceptance.sites import Site, admin_of, back_up, read, write
 
 EVENTS = [b"event %d" % number for number in range(100)]
 

@@ -20,8 +20,8 @@ from rayqueue.format.backup import BackupStore
 from rayqueue.protocol.stages import Deployment, UpdateStageRequest
 from rayqueue.server.backup.restore import choose_backup, previous_entry
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import admin_of, back_up, read, write
-from tests.backup.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
+from tests.backup.acceptance.sites import admin_of, back_up, read, write
+from tests.backup.acceptance.tiered_sites import TOPIC, TieredSite, create, upload
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT
 from tests.support.stored_stage import update_stage

@@ -10,7 +10,7 @@ from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.survey import Survey, take_survey
 from rayqueue.errors import ConfigError, StorageError
 from rayqueue.server.controller.settings import StartSettings
-from tests.deployment.test_survey import EMPTY_NODES, SELECTOR, node
+from tests.deployment.node_reports import EMPTY_NODES, SELECTOR, node
 
 HEAD = replace(node("head"), has_cluster_file=True)
 

@@ -9,34 +9,17 @@ from pathlib import Path
 import pytest
 
 from rayqueue.testing import wait_until
-from tests.compat import install
+from tests.compat.admin_tools import CONFIGS, TOPICS, command, table, tool
 from tests.compat.harness import TIMEOUT_S, Cluster, run, running, unique_name
 
 pytestmark = pytest.mark.compat
 
-# The main classes of kafka-topics, kafka-configs, kafka-consumer-groups, kafka-get-offsets and kafka-delete-records.
-TOPICS = "org.apache.kafka.tools.TopicCommand"
-CONFIGS = "kafka.admin.ConfigCommand"
 GROUPS = "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand"
 GET_OFFSETS = "org.apache.kafka.tools.GetOffsetShell"
 DELETE_RECORDS = "org.apache.kafka.tools.DeleteRecordsCommand"
 CONSOLE_CONSUMER = "org.apache.kafka.tools.consumer.ConsoleConsumer"
 
 FIRST_TIMESTAMP = 1_700_000_000_000
-
-
-def command(cluster: Cluster, main_class: str, *arguments: object) -> list[object]:
-    return [*install.java(), main_class, "--bootstrap-server", cluster.bootstrap_servers, *arguments]
-
-
-def tool(cluster: Cluster, main_class: str, *arguments: object) -> str:
-    return run(command(cluster, main_class, *arguments)).stdout
-
-
-def table(output: str) -> list[dict[str, str]]:
-    """Parses a table whose first line has the names of the columns."""
-    header, *rows = [line.split() for line in output.splitlines() if line.strip()]
-    return [dict(zip(header, row, strict=False)) for row in rows]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from rayqueue import errors
 from rayqueue.ingest.files.stores import FileChanged, open_file_store
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.compat.s3_server import CREDENTIALS, S3Server
-from tests.ingest.unit.test_files import padded_csv, parquet
+from tests.ingest.integration.support import padded_csv, parquet
 from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("ray_connection")]

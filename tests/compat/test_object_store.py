@@ -13,8 +13,8 @@ import pytest
 from rayqueue import errors
 from rayqueue.format.tiered.store import open_store
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.compat.polars_reader import read_with_polars
 from tests.compat.s3_server import CREDENTIALS, START_TIMEOUT_S, S3Server
-from tests.compat.test_polars import read_with_polars
 from tests.support.env import Env
 from tests.support.iceberg_support import WITH_TABLE, IncrementalReader, catalog_of, offsets_in, wait_for_table
 from tests.support.tiering_support import (

@@ -2,35 +2,18 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pyarrow as pa
 import pytest
 
 from rayqueue.testing import InProcessCluster
-from tests.compat import install
+from tests.compat.polars_reader import read_with_polars
 from tests.support.env import Env
 from tests.support.tiering_support import SETTINGS, TIERED, wait_until_only_remote
 
 pytestmark = pytest.mark.compat
-
-PROGRAM = """
-import sys
-import polars as pl
-
-columns, *files = sys.argv[1:]
-frame = pl.concat([pl.scan_parquet(file) for file in files], how="diagonal_relaxed").collect()
-print(frame.sort("__offset").select(columns.split()).write_json())
-"""
-
-
-def read_with_polars(files: list[str], columns: str) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = json.loads(subprocess.check_output([install.polars(), "-c", PROGRAM, columns, *files]))
-    return rows
 
 
 def test_polars_reads_a_cut_file_and_several_schema_versions(tmp_path: Path):

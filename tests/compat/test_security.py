@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import rayqueue
+from tests.compat.admin_tools import CONFIGS, TOPICS, command
 from tests.compat.harness import PASSWORD, Cluster, run, unique_name
-from tests.compat.test_admin_commands import CONFIGS, TOPICS, command
 
 pytestmark = pytest.mark.compat
 

@@ -9,9 +9,9 @@ import confluent_kafka
 import pytest
 
 from rayqueue.testing import wait_until
-from tests.compat.harness import TIMEOUT_S, Cluster, run, running, unique_name, write_properties
-from tests.compat.test_admin_commands import CONFIGS, command, table, tool
-from tests.compat.test_verifiable import events, kill_leader, records, wait_for_more_acks
+from tests.compat.admin_tools import CONFIGS, command, table, tool
+from tests.compat.harness import TIMEOUT_S, Cluster, kill_leader, run, running, unique_name, write_properties
+from tests.compat.verifiable_clients import events, records, wait_for_more_acks
 
 pytestmark = pytest.mark.compat
 

@@ -16,8 +16,8 @@ from rayqueue.protocol.kafka import apis
 from rayqueue.server.kafka.metadata_apis import GROUP_KEY_TYPE, TRANSACTION_KEY_TYPE
 from rayqueue.testing import wait_until
 from tests.compat import install
+from tests.compat.admin_tools import table, tool
 from tests.compat.harness import PROGRAMS_DIR, TIMEOUT_S, BackgroundProgram, Cluster, kill_leader, running, unique_name
-from tests.compat.test_admin_commands import table, tool
 from tests.kafka.support import RawKafkaConnection
 
 pytestmark = pytest.mark.compat

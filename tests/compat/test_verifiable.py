@@ -6,9 +6,7 @@ Both print one JSON object for each event, such as an acknowledgement, a consume
 from __future__ import annotations
 
 import contextlib
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -23,6 +21,7 @@ from tests.compat.harness import (
     unique_name,
     write_properties,
 )
+from tests.compat.verifiable_clients import events, records, wait_for_more_acks
 
 pytestmark = pytest.mark.compat
 
@@ -35,14 +34,6 @@ GROUP_OPTIONS = {
     ],
     "kip-848": ["--group-protocol=consumer"],
 }
-
-
-def events(program: BackgroundProgram, *names: str) -> list[dict[str, Any]]:
-    return [event for event in map(json.loads, program.lines()) if event["name"] in names]
-
-
-def records(program: BackgroundProgram, name: str) -> list[tuple[int, int, str]]:
-    return [(event["partition"], event["offset"], event["value"]) for event in events(program, name)]
 
 
 def assignment(consumer: BackgroundProgram) -> set[int]:
@@ -60,11 +51,6 @@ def wait_for_balance(consumers: list[BackgroundProgram]) -> None:
         return is_even and set().union(*owned) == set(range(PARTITIONS))
 
     wait_until(is_balanced, TIMEOUT_S, f"an even assignment to {len(consumers)} consumer(s)")
-
-
-def wait_for_more_acks(producer: BackgroundProgram) -> None:
-    target = len(producer.lines()) + 500
-    wait_until(lambda: len(producer.lines()) >= target, TIMEOUT_S, "more acknowledgements")
 
 
 @pytest.mark.parametrize(

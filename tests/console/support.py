@@ -110,3 +110,9 @@ class Scrape:
 
     def total(self, name: str, **labels: object) -> float:
         return sum(self.values(name, **labels))
+
+
+def page(api: Api, topic: str, **query: Any) -> tuple[list[Any], str | None]:
+    events = list(api.events(f"/api/topics/{topic}/messages", **query))
+    assert (events[0][0], events[-1][0]) == ("start", "done"), events
+    return [record for name, records in events if name == "records" for record in records], events[-1][1]["cursor"]

@@ -14,8 +14,8 @@ from rayqueue._internal.files import AppendFile, Piece
 from rayqueue.server.replication import log_compression
 from rayqueue.testing import InProcessCluster, wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
+from tests.console.monitored import Monitored
 from tests.console.support import Api
-from tests.console.test_metrics import Monitored
 from tests.support.cli_support import FAILURE, Cli
 
 EVENTS = 150

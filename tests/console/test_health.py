@@ -17,8 +17,8 @@ from rayqueue.admin import with_group_findings
 from rayqueue.errors import InvalidReplicationFactor, StorageError, UnknownTopicOrPartition
 from rayqueue.health.status import ClusterStatus
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.console.monitored import Monitored
 from tests.console.support import Api
-from tests.console.test_metrics import Monitored
 from tests.support.cli_support import FAILURE, Cli
 
 pytestmark = pytest.mark.slow

@@ -18,8 +18,8 @@ from rayqueue import TopicPartition
 from rayqueue.protocol import share
 from rayqueue.protocol.ledger import FILE_PREFIX, RETRY_PREFIX
 from rayqueue.protocol.stages import Deployment, StageActivity, StageReport
+from tests.console.monitored import Monitored, monitored_cluster
 from tests.console.support import Api
-from tests.console.test_metrics import Monitored, monitored_cluster
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.stored_stage import StoredStage
 

@@ -16,9 +16,7 @@ from rayqueue.server.network import memory
 from rayqueue.server.network.listener import Listener, ListenerName
 from rayqueue.server.network.memory import ALLOWANCE_BYTES, Charges, MemoryAccount
 from rayqueue.server.network.scheduler import FairScheduler
-from tests.wire.test_server import HOST, on_both_loops, run, wait_for
-
-__all__ = ["run"]
+from tests.wire.echo_server import HOST, on_both_loops, wait_for
 
 LIMIT_BYTES = 1 << 20
 BODY_BYTES = 2 << 20

@@ -20,7 +20,7 @@ import rayqueue
 from rayqueue.console.messages import TAIL_RECORDS
 from rayqueue.console.reader_threads import MAX_READERS, RESERVED_READERS
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.console.support import Api
+from tests.console.support import Api, page
 
 ORDERS = pa.table(
     {
@@ -70,12 +70,6 @@ def api(cluster: InProcessCluster) -> Api:
 def admin(cluster: InProcessCluster) -> Iterator[rayqueue.AdminClient]:
     with rayqueue.AdminClient(cluster.bootstrap_servers) as admin:
         yield admin
-
-
-def page(api: Api, topic: str, **query: Any) -> tuple[list[Any], str | None]:
-    events = list(api.events(f"/api/topics/{topic}/messages", **query))
-    assert (events[0][0], events[-1][0]) == ("start", "done"), events
-    return [record for name, records in events if name == "records" for record in records], events[-1][1]["cursor"]
 
 
 def numbers(api: Api, **query: Any) -> list[int]:

@@ -16,8 +16,7 @@ import pytest
 from rayqueue.console import query_worker, rescued
 from rayqueue.console.reader import RecordSelection
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.console.support import Api
-from tests.console.test_messages import page
+from tests.console.support import Api, page
 from tests.support.cli_support import Cli
 from tests.support.env import Env
 

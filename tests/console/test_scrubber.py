@@ -11,8 +11,8 @@ import pytest
 import rayqueue
 from rayqueue.server.replication import scrubber
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.console.monitored import Monitored
 from tests.console.support import Api
-from tests.console.test_metrics import Monitored
 
 pytestmark = pytest.mark.slow
 

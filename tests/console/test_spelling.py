@@ -16,8 +16,7 @@ from rayqueue.console import query_worker
 from rayqueue.console.reader import RecordSelection
 from rayqueue.errors import ConfigError
 from rayqueue.testing import InProcessCluster
-from tests.console.support import Api
-from tests.console.test_messages import page
+from tests.console.support import Api, page
 
 ID = uuid.UUID("0002af37-bc00-0000-0000-00000000abcd")
 NAMES = pa.table(

@@ -12,8 +12,8 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.data.transaction import WriteTransaction
-from tests.backup.acceptance.test_backup import back_up, read, write
-from tests.backup.acceptance.test_backup_clients import GROUP, NEW, TOPIC, Generations
+from tests.backup.acceptance.generations import GROUP, NEW, TOPIC, Generations
+from tests.backup.acceptance.sites import back_up, read, write
 
 pytestmark = pytest.mark.slow
 

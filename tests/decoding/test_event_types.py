@@ -14,8 +14,8 @@ from rayqueue.client.decoding import event_types
 from rayqueue.client.decoding.columns import Column
 from rayqueue.client.decoding.event_types import create_simplifier, with_alternatives
 from rayqueue.schema_registry.schemas import ResolvedSchema
+from tests.decoding.avro_samples import samples
 from tests.decoding.support import avro, decode, decode_steps, encode_avro, frame, json_schema, record
-from tests.decoding.test_avro import samples
 
 DEPOSIT, WITHDRAWAL = record("bank.Deposit", id="string", n="int"), record("bank.Withdrawal", id="long", n="long")
 ID_TYPE = pa.struct({"as_int": pa.int64(), "as_string": pa.string()})

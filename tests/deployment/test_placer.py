@@ -15,7 +15,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.errors import ConfigError
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.testing import wait_until
-from tests.deployment.unit.servers import HOST, MEMBER_TOKEN, Servers
+from tests.deployment.servers import HOST, MEMBER_TOKEN, Servers
 
 SELECTOR = {"rayqueue": "broker"}
 

@@ -20,7 +20,7 @@ from rayqueue.ray_api import named_actors, private
 from rayqueue.stage.control import supervisor_handle
 from rayqueue.testing import wait_until
 from tests.deployment import application
-from tests.deployment.acceptance.test_data_directory import contents
+from tests.deployment.acceptance.support import contents
 from tests.deployment.builds import (
     CHECKOUT_RELEASE,
     PREVIOUS_LEVEL,

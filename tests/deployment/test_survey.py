@@ -12,26 +12,10 @@ from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.survey import Survey
 from rayqueue.errors import BrokerNotAvailable, ConfigError, StorageError, UnsupportedVersion
 from rayqueue.metadata.records import SettingsRecord
-from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.features import THIS_RELEASE, Release
 from rayqueue.server.options import MetadataReplica
 from rayqueue.server.raft.messages import Membership
-
-SELECTOR = {"rayqueue": "broker"}
-VOTERS = tuple(Voter(number, f"metadata-{number}") for number in range(3))
-
-
-def node(name: str, *members: int) -> NodeReport:
-    """Returns a node with the directories of these brokers and coordinators. Only the head lacks the label."""
-    return NodeReport(
-        name,
-        labels={} if name == "head" else SELECTOR,
-        is_head=name == "head",
-        is_usable=True,
-        brokers={number: f"broker-{number}" for number in members},
-        coordinators=dict(voter for voter in VOTERS if voter.coordinator_id in members),
-        cluster_ids=frozenset(["id"] if members else []),
-    )
+from tests.deployment.node_reports import EMPTY_NODES, SELECTOR, VOTERS, node
 
 
 def survey_of(*reports: NodeReport) -> Survey:
@@ -39,9 +23,6 @@ def survey_of(*reports: NodeReport) -> Survey:
     replicas = [MetadataReplica(voter, (1, 1), Membership(VOTERS)) for voter in present]
     settings = SettingsRecord(1, node_selector=SELECTOR)
     return Survey(list(reports), "", nodes.find_cluster_id(list(reports)), replicas, settings)
-
-
-EMPTY_NODES = node("x"), node("y"), node("z")
 
 
 @pytest.mark.parametrize(

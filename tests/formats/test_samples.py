@@ -42,8 +42,8 @@ from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.backlog.support import expect_start
 from tests.formats.samples import Sample
-from tests.ingest.unit.support import file_source
-from tests.stage.unit.support import running
+from tests.ingest.integration.support import file_source
+from tests.stage.integration.support import running
 from tests.support.env import TIMEOUT, Env
 
 SAMPLE_0_2 = Sample("0.2")

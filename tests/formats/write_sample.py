@@ -65,8 +65,8 @@ from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.formats.samples import Sample
-from tests.ingest.unit.support import file_source
-from tests.stage.unit.support import running
+from tests.ingest.integration.support import file_source
+from tests.stage.integration.support import running
 from tests.support.env import Env
 from tests.support.stored_stage import StoredStage
 

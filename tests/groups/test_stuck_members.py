@@ -13,8 +13,8 @@ from rayqueue import aio, errors
 from rayqueue.client.consumer import membership
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.consumer import InternalConsumer
-from tests.clients.acceptance.test_asyncio_consumer import on_event_loop
 from tests.support.env import TIMEOUT, Env, numbers, take, unique_name
+from tests.support.event_loops import on_event_loop
 from tests.support.members import Member, consumed, fill_partitions, poll_for, poll_until, wait_for_balance
 
 pytestmark = pytest.mark.slow

@@ -16,8 +16,8 @@ from rayqueue.protocol.kafka.apis import ErrorCode
 from rayqueue.security.sasl import MECHANISMS
 from rayqueue.server.network.connection import MAX_UNAUTHENTICATED_REQUESTS
 from rayqueue.testing import InProcessCluster
-from tests.deployment.acceptance.test_tls import tls_config
 from tests.kafka.support import RawKafkaConnection
+from tests.support.certificates import tls_config
 from tests.support.env import TIMEOUT
 
 TOKEN = "secret-token-0123456789"

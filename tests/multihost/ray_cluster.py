@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import rayqueue
+from rayqueue.errors import ClusterNotRunning
 from rayqueue.health.status import ClusterStatus, ProcessStatus
 from tests.multihost.hosts import DISK, TIMEOUT_S, Host, Network
 
@@ -194,3 +195,10 @@ def _drain_node(address: str, reason: str) -> bool:
     gcs = ray._raylet.GcsClient(address=ray.get_runtime_context().gcs_address)
     accepted, _ = gcs.drain_node(node_id, DrainNodeReason.Value(reason), b"Requested by a test", 0)
     return accepted
+
+
+def is_running() -> bool:
+    try:
+        return bool(rayqueue.status())
+    except ClusterNotRunning:
+        return False

@@ -10,8 +10,7 @@ import pytest
 import rayqueue
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.multihost.hosts import TIMEOUT_S, HostError, Network
-from tests.multihost.ray_cluster import BROKER_LABEL, SMALL_BROKERS, RayCluster
-from tests.multihost.test_ray_lifecycle import is_running
+from tests.multihost.ray_cluster import BROKER_LABEL, SMALL_BROKERS, RayCluster, is_running
 
 pytestmark = [pytest.mark.multihost, pytest.mark.timeout(900)]
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue.errors import ClusterNotRunning
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.deployment import builds
 from tests.multihost.hosts import TIMEOUT_S, Host, HostError, Network
@@ -19,6 +18,7 @@ from tests.multihost.ray_cluster import (
     RayCluster,
     addresses,
     broker_id,
+    is_running,
     voter_addresses,
 )
 from tests.multihost.traffic import continuous_traffic
@@ -32,13 +32,6 @@ def start_command(data_dir: Path, min_nodes: int) -> list[str]:
     settings = [f"--config={name}={value}" for name, value in SMALL_BROKERS.items()]
     options = [f"--data-dir={data_dir}", "--node-selector=rayqueue=broker", f"--min-nodes={min_nodes}"]
     return ["rayqueue", "start", *options, *settings]
-
-
-def is_running() -> bool:
-    try:
-        return bool(rayqueue.status())
-    except ClusterNotRunning:
-        return False
 
 
 def create_tiered_topic() -> None:

@@ -14,9 +14,9 @@ from rayqueue.server.schema_registry.rest import ROUTES
 from rayqueue.testing import InProcessCluster
 from tests.registry.support import Rest, basic, exchange, record, reference
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.certificates import node_files, write_ca
 from tests.support.env import TIMEOUT
-from tests.wire.test_certificates import node_files, write_ca
-from tests.wire.test_tunnels import running_proxy
+from tests.wire.listener_support import running_proxy
 
 
 class Case(NamedTuple):

@@ -7,7 +7,7 @@ import pytest
 from rayqueue import errors
 from rayqueue.server.tiering import subjects
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup_tiering import TOPIC, TieredSite, create, upload
+from tests.backup.acceptance.tiered_sites import TOPIC, TieredSite, create, upload
 from tests.registry.support import Rest, record, reference
 from tests.support.env import TIMEOUT, Env
 from tests.support.tiering_support import SETTINGS, TIERED

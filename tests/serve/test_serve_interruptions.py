@@ -14,7 +14,7 @@ from rayqueue import errors
 from rayqueue.serve import BacklogAutoscalingPolicy, health, worker
 from rayqueue.serve.result_store import ResultStore
 from rayqueue.testing import wait_until
-from tests.serve.acceptance.test_serve_adapter import TIMEOUT_S, Application, decide
+from tests.serve.acceptance.application import TIMEOUT_S, Application, decide
 from tests.support.fixtures import env, shared_cluster
 
 pytestmark = pytest.mark.slow

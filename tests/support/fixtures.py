@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -137,3 +138,9 @@ def dependency_in_workers(ray_connection: None) -> Iterator[None]:
 def wrong_producer_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets the producers check timestamps against the year 2191, so that only a leader rejects one in the future."""
     monkeypatch.setattr("rayqueue.client.producer.accumulator.wall_ms", lambda: 7 * 10**12)
+
+
+@pytest.fixture(params=["asyncio", "uvloop"])
+def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
+    """The function `run` of each event loop, for the tests with `on_both_loops`."""
+    return importlib.import_module(request.param).run

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
 import confluent_kafka
 from confluent_kafka.admin import AdminClient as KafkaAdminClient, ConfigResource
 
 import rayqueue
+from rayqueue.client.proxy import Proxy
 from tests.support.env import TIMEOUT, take, unique_name
 
 # The distances from a listener's first port that a test cluster with up to three brokers uses.
@@ -75,3 +80,18 @@ def kafka_listeners(settings: dict[str, Any]) -> list[str]:
         listeners.append(future.result(TIMEOUT)["advertised.listeners"].value)
         assert listeners[-1].endswith(f"://{address}")
     return listeners
+
+
+@contextmanager
+def running_proxy(settings: dict[str, Any]) -> Iterator[Proxy]:
+    """Runs a proxy on the event loop of another thread."""
+    with closing(asyncio.new_event_loop()) as loop:
+        proxy = loop.run_until_complete(Proxy(settings, free_first_port()).__aenter__())
+        thread = threading.Thread(target=loop.run_forever)
+        thread.start()
+        try:
+            yield proxy
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.run_until_complete(proxy.__aexit__(None, None, None))

@@ -17,31 +17,12 @@ from rayqueue import errors
 from rayqueue.actors.runtime import actor
 from rayqueue.net.addresses import parse_addresses
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.support.certificates import HOST, issue, node_files, write_ca
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import TIMEOUT
 from tests.wire.listener_support import kafka_settings, use_kafka_clients, use_native_clients
 
-HOST = "127.0.0.1"
 SMALL = {"offsets.topic.num.partitions": 1}
-
-
-def write_ca(path: Path, ca: trustme.CA) -> str:
-    ca.cert_pem.write_to_path(str(path))
-    return str(path)
-
-
-def issue(path: Path, ca: trustme.CA) -> str:
-    ca.issue_cert(HOST).private_key_and_cert_chain_pem.write_to_path(str(path))
-    return str(path)
-
-
-def node_files(directory: Path, ca: trustme.CA) -> dict[str, str]:
-    """Writes the files of a node, and returns the settings for them. They are also valid for a client."""
-    return {
-        "security.protocol": "SSL",
-        "ssl.ca.location": write_ca(directory / "ca.pem", ca),
-        "ssl.certificate.location": issue(directory / "node.pem", ca),
-    }
 
 
 def list_topics(settings) -> list[str]:

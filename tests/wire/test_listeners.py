@@ -15,8 +15,8 @@ from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinato
 from rayqueue.protocol.kafka import apis
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster
-from tests.deployment.acceptance.test_tls import tls_config
 from tests.kafka.support import RawKafkaConnection
+from tests.support.certificates import tls_config
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, take, unique_name
 from tests.support.raw_connection import RawConnection

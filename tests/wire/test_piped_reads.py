@@ -24,19 +24,10 @@ from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.server import Server
 from rayqueue.server.replication.partition import FetchIsolation
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.deployment.acceptance.test_tls import tls_config
+from tests.support.certificates import tls_config
 from tests.support.env import TIMEOUT, Env, numbers
 from tests.wire.client import WireClient, batch_of, produce
-from tests.wire.test_server import (  # noqa: F401 (`run` is a fixture.)
-    CLIENT_TOKEN,
-    ECHO,
-    MEMBER_TOKEN,
-    frame,
-    on_both_loops,
-    raw_client,
-    run,
-    serving,
-)
+from tests.wire.echo_server import CLIENT_TOKEN, ECHO, MEMBER_TOKEN, frame, on_both_loops, raw_client, serving
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "splice"), reason="Only Linux has splice.")
 
@@ -100,7 +91,7 @@ async def until(condition) -> None:
 
 @pytest.mark.parametrize("token", [CLIENT_TOKEN, MEMBER_TOKEN])
 @on_both_loops
-async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_path):  # noqa: F811
+async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_path):
     async with serving() as server, raw_client(server, token) as client:
         callers = serve_file(server, tmp_path / "file")
         for _ in range(2):
@@ -115,7 +106,7 @@ async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_
 
 
 @on_both_loops
-async def test_client_that_does_not_read_its_pipes_is_evicted(run, tmp_path, monkeypatch):  # noqa: F811
+async def test_client_that_does_not_read_its_pipes_is_evicted(run, tmp_path, monkeypatch):
     monkeypatch.setattr(memory, "CHECK_INTERVAL_S", 0.02)
     async with serving(queued_max_bytes=1 << 20) as server, raw_client(server) as client:
         serve_file(server, tmp_path / "file")
@@ -128,7 +119,7 @@ async def test_client_that_does_not_read_its_pipes_is_evicted(run, tmp_path, mon
 
 
 @on_both_loops
-async def test_disconnection_within_a_frame_frees_the_pipes(run, tmp_path):  # noqa: F811
+async def test_disconnection_within_a_frame_frees_the_pipes(run, tmp_path):
     async with serving() as server:
         serve_file(server, tmp_path / "file")
         async with raw_client(server) as client:

@@ -20,7 +20,7 @@ from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.replication.fetch_session import ReplicationSession
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.support.env import TIMEOUT
-from tests.wire.test_server import ECHO_BUFFERS, frame, raw_client, serving
+from tests.wire.echo_server import ECHO_BUFFERS, frame, raw_client, serving
 
 LARGE = bytes(500_000)
 

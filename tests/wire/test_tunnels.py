@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 import socket
-import threading
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from typing import Any
+from contextlib import closing
 
 import pytest
 import trustme
@@ -18,7 +14,6 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.client import proxy as proxy_module
 from rayqueue.client.network import reachability
-from rayqueue.client.proxy import Proxy
 from rayqueue.net import framing
 from rayqueue.net.addresses import parse_addresses
 from rayqueue.protocol import controller, replica, tunnels
@@ -29,6 +24,7 @@ from rayqueue.server import tunnels as tunnel_service
 from rayqueue.server.data_files import MEMBER_TOKEN_FILE, read_token
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.support.certificates import node_files
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import TIMEOUT, take, unique_name
 from tests.support.raw_connection import RawConnection
@@ -36,10 +32,10 @@ from tests.wire.listener_support import (
     free_first_port,
     kafka_listeners,
     kafka_settings,
+    running_proxy,
     use_kafka_clients,
     use_native_clients,
 )
-from tests.wire.test_certificates import node_files
 
 HOST = "127.0.0.1"
 SMALL = {"offsets.topic.num.partitions": 2}
@@ -47,21 +43,6 @@ SMALL = {"offsets.topic.num.partitions": 2}
 LARGE_VALUE = os.urandom(1_000_000)
 ADDRESS = tunnels.ProxyAddress(HOST, 20_000)
 REPLICA_OFFSET = 1016
-
-
-@contextmanager
-def running_proxy(settings: dict[str, Any]) -> Iterator[Proxy]:
-    """Runs a proxy on the event loop of another thread."""
-    with closing(asyncio.new_event_loop()) as loop:
-        proxy = loop.run_until_complete(Proxy(settings, free_first_port()).__aenter__())
-        thread = threading.Thread(target=loop.run_forever)
-        thread.start()
-        try:
-            yield proxy
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join()
-            loop.run_until_complete(proxy.__aexit__(None, None, None))
 
 
 @pytest.fixture(scope="module")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import contextlib
 import re
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import Site
+from tests.backup.acceptance.tiered_sites import TOPIC, TieredSite, create, in_table, upload
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, numbers, take
 from tests.support.iceberg_support import WITH_TABLE, IncrementalReader, scan, wait_for_table
@@ -23,51 +22,14 @@ from tests.support.tiering_support import (
     contents,
     directory_of,
     problems,
-    wait_until_only_remote,
 )
 
 pytestmark = pytest.mark.timeout(120)
-
-TOPIC = "events"
-
-
-class TieredSite(Site):
-    """A site with a second store for the tiered topics."""
-
-    def __init__(self, root: Path) -> None:
-        super().__init__(root)
-        self.history = root / "history"
-        self.history.mkdir()
-
-    @contextlib.contextmanager
-    def run(self, is_lost: bool = False, config: Any = None, **options: Any) -> Iterator[Env]:
-        """Runs a cluster. If it `is_lost`, it ends without its last uploads and its last backup."""
-        settings = {**SETTINGS, "remote.storage.uri": str(self.history), **(config or {})}
-        with self.cluster(config=settings, **options) as cluster:
-            with contextlib.closing(Env(cluster)) as env:
-                yield env
-            if is_lost:
-                cluster.stop(timeout_s=0)
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> TieredSite:
     return TieredSite(tmp_path)
-
-
-def upload(env: Env, *values: int, partition: int = 0) -> None:
-    for value in values:
-        env.fill(TOPIC, 1, start=value, partition=partition)
-    wait_until_only_remote(env, TOPIC)
-
-
-def create(env: Env, config: dict[str, Any], *values: int) -> None:
-    env.admin.create_topic(TOPIC, partitions=1, config=config)
-    upload(env, *values)
-
-
-def in_table(env: Env, rows: int) -> list[int]:
-    return [int(value) for value in scan(wait_for_table(env, TOPIC, rows))["value"].to_pylist()]
 
 
 # Lost objects

@@ -14,7 +14,7 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.backup.acceptance.test_backup_tiering import TOPIC, TieredSite, create, in_table, upload
+from tests.backup.acceptance.tiered_sites import TOPIC, TieredSite, create, in_table, upload
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env
 from tests.support.iceberg_support import WITH_TABLE, scan, wait_for_table

@@ -14,7 +14,7 @@ from pyiceberg.catalog import load_catalog
 
 import rayqueue
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backup.acceptance.test_backup import Site, admin_of, messages, read, write
+from tests.backup.acceptance.sites import Site, admin_of, messages, read, write
 from tests.support.env import TIMEOUT, Env
 from tests.support.iceberg_support import wait_for_table
 from tests.support.tiering_support import problems

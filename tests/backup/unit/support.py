@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import google_crc32c
+from msgspec.structs import replace
 
 from rayqueue._internal.files import OsFiles
 from rayqueue.actors.deployment import restore
@@ -24,9 +25,22 @@ from rayqueue.format.backup import (
 )
 from rayqueue.format.batch_header import pack_entry
 from rayqueue.format.ipc import LogBatch
-from rayqueue.metadata.records import DeploymentRecord, encode_record
+from rayqueue.format.tiered.manifests import (
+    DataFile,
+    GroupOffsets,
+    Manifest,
+    RemoteTopic,
+    data_file_name,
+)
+from rayqueue.metadata.records import (
+    DeploymentRecord,
+    RemoteLogRecord,
+    RemotePointerRecord,
+    encode_record,
+)
 from rayqueue.metadata.state import MetadataImage
 from rayqueue.server.controller.settings import RestoreMode, StartSettings
+from rayqueue.server.tiering.publisher import first_descriptor
 from tests.controller.unit.harness import Cluster, stored_settings
 from tests.storage.unit.harness import FastFiles, batch, contents
 
@@ -104,3 +118,32 @@ class StoredCluster:
             chosen = restore.find_backup(request.changes.get("backup.uri", self.store.uri), mode)
             restore.ClusterRestore(request, mode, nodes, restore.run_here).restore(chosen)
         return MetadataImage.load(install.call_args.args[-1])
+
+
+class TieredCluster(StoredCluster):
+    """The metadata points to manifest 1 of the topic. The store also has manifest 2, with another file."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__(root)
+        self.history = root / "history"
+        self.history.mkdir()
+        self.remote = RemoteTopic.open(f"{self.history}/{self.topic.name}-{self.topic.topic_id.hex()}")
+        self.state.replay(RemoteLogRecord(self.topic.topic_id, self.remote.uri, 1))
+        self.point_to(1)
+        group = GroupOffsets(group_id="readers", is_share_group=False, offsets={0: 2})
+        self.remote.descriptors.append(replace(first_descriptor(self.state, self.topic), groups=(group,)))
+        self.saved = self.upload(1)
+        self.undone = self.upload(2)
+
+    def point_to(self, manifest: int) -> None:
+        self.state.replay(RemotePointerRecord(*self.key, manifest, 0, manifest, 1, -1, 1))
+
+    def upload(self, number: int, partition: int = 0) -> DataFile:
+        """Adds a manifest that has only a new file with one record."""
+        name = data_file_name(number - 1, number, 0)
+        blank = DataFile(**dict.fromkeys(DataFile.__struct_fields__, 1))
+        file = replace(blank, name=name, start_offset=number - 1, end_offset=number, has_raw_times=False)
+        self.remote.store.create(self.remote.data_key(partition, name), b"x")
+        manifest = Manifest(sequence=number, generation=1, start_offset=number - 1, end_offset=number, files=(file,))
+        self.remote.manifests(partition).append(manifest)
+        return file

@@ -14,8 +14,7 @@ from rayqueue.errors import StorageError
 from rayqueue.format.log.batches import gap_batch
 from rayqueue.server.storage.log import Log
 from rayqueue.server.storage.pin import LogPin
-from tests.storage.unit.harness import NO_LIMIT, log_directory
-from tests.storage.unit.test_cleaner import clean, compacted_log, write_segment
+from tests.storage.unit.harness import NO_LIMIT, clean, compacted_log, log_directory, write_segment
 
 
 @pytest.fixture

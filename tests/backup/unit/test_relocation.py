@@ -17,7 +17,7 @@ from rayqueue.metadata.records import ConfigRecord, RemoteDeletionRecord, Remote
 from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState
 from rayqueue.server.backup import relocation, tiered
 from rayqueue.server.controller.topics import REMOTE_STORAGE_ENABLE, directory_prefix
-from tests.backup.unit.test_tiered_history import TieredCluster
+from tests.backup.unit.support import TieredCluster
 from tests.support.tiering_support import contents
 
 

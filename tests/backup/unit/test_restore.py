@@ -31,7 +31,7 @@ from rayqueue.server.storage.retention import find_expired
 from tests.backup.unit.support import COUNTERS, StoredCluster
 from tests.replication.simulation.file_system import SimulatedFiles
 from tests.storage.unit.harness import batch, contents, expected, flip_bit, log_directory, open_log, read_all
-from tests.transactions.unit.test_coordinator import with_open_transaction
+from tests.transactions.unit.harness import with_open_transaction
 
 
 @pytest.fixture

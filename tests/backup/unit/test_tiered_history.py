@@ -13,50 +13,16 @@ from rayqueue import errors
 from rayqueue.format.tiered.manifests import (
     KEPT_ENTRIES,
     UNDONE_PARTITION_EPOCH,
-    DataFile,
-    GroupOffsets,
     Manifest,
-    RemoteTopic,
     ShutdownMark,
-    data_file_name,
 )
-from rayqueue.metadata.records import BackupRecord, RemoteDeletionRecord, RemoteLogRecord, RemotePointerRecord
+from rayqueue.metadata.records import BackupRecord, RemoteDeletionRecord
 from rayqueue.server.backup import restore, tiered
 from rayqueue.server.tiering.iceberg_changes import rewound_numbers, without_undone_files
 from rayqueue.server.tiering.manager import RemoteLogManager
-from rayqueue.server.tiering.publisher import first_descriptor
 from rayqueue.server.tiering.uploader import PartitionUploader
-from tests.backup.unit.support import StoredCluster
+from tests.backup.unit.support import TieredCluster
 from tests.storage.unit.harness import contents
-
-
-class TieredCluster(StoredCluster):
-    """The metadata points to manifest 1 of the topic. The store also has manifest 2, with another file."""
-
-    def __init__(self, root: Path) -> None:
-        super().__init__(root)
-        self.history = root / "history"
-        self.history.mkdir()
-        self.remote = RemoteTopic.open(f"{self.history}/{self.topic.name}-{self.topic.topic_id.hex()}")
-        self.state.replay(RemoteLogRecord(self.topic.topic_id, self.remote.uri, 1))
-        self.point_to(1)
-        group = GroupOffsets(group_id="readers", is_share_group=False, offsets={0: 2})
-        self.remote.descriptors.append(replace(first_descriptor(self.state, self.topic), groups=(group,)))
-        self.saved = self.upload(1)
-        self.undone = self.upload(2)
-
-    def point_to(self, manifest: int) -> None:
-        self.state.replay(RemotePointerRecord(*self.key, manifest, 0, manifest, 1, -1, 1))
-
-    def upload(self, number: int, partition: int = 0) -> DataFile:
-        """Adds a manifest that has only a new file with one record."""
-        name = data_file_name(number - 1, number, 0)
-        blank = DataFile(**dict.fromkeys(DataFile.__struct_fields__, 1))
-        file = replace(blank, name=name, start_offset=number - 1, end_offset=number, has_raw_times=False)
-        self.remote.store.create(self.remote.data_key(partition, name), b"x")
-        manifest = Manifest(sequence=number, generation=1, start_offset=number - 1, end_offset=number, files=(file,))
-        self.remote.manifests(partition).append(manifest)
-        return file
 
 
 @pytest.fixture

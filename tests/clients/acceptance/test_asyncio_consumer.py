@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable
 from contextlib import suppress
-from functools import wraps
 from random import Random
 from typing import Any
 
@@ -14,24 +13,8 @@ import pytest
 
 from rayqueue import TopicPartition, aio, errors
 from tests.support.env import TIMEOUT, Env, numbers
+from tests.support.event_loops import on_event_loop
 from tests.support.seeds import seeded_random
-
-
-def on_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Runs a test on a new loop, and fails it if an exception reaches the loop's handler."""
-
-    @wraps(test)
-    def run(**fixtures: Any) -> None:
-        unhandled: list[dict[str, Any]] = []
-
-        async def main() -> None:
-            asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context))
-            await asyncio.wait_for(test(**fixtures), 1.5 * TIMEOUT)
-
-        asyncio.run(main())
-        assert unhandled == []
-
-    return run
 
 
 def consumer_of(env: Env, *topics: str, **settings: Any) -> aio.Consumer:

@@ -15,8 +15,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import aio, errors
-from tests.clients.acceptance.test_asyncio_consumer import on_event_loop
 from tests.support.env import TIMEOUT, Env
+from tests.support.event_loops import on_event_loop
 
 LINGER = {"linger_ms": 100_000}
 

@@ -13,7 +13,7 @@ import ray
 
 import rayqueue
 from rayqueue import aio, errors
-from tests.deployment.acceptance.test_tls import tls_config
+from tests.support.certificates import tls_config
 from tests.support.cli_support import COMMAND
 from tests.support.env import TIMEOUT, unique_name
 

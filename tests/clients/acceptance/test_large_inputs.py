@@ -16,7 +16,7 @@ import pytest
 from rayqueue import errors
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env
-from tests.transactions.acceptance.test_transactions import transactional
+from tests.transactions.acceptance.support import transactional
 
 SCHEMA = pa.schema({"id": pa.int64(), "data": pa.binary()})
 ROWS = 100

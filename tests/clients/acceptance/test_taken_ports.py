@@ -13,9 +13,9 @@ import rayqueue
 from rayqueue import aio, errors
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.security.support import TOKEN, SecureEnv
+from tests.support.certificates import node_files
 from tests.support.env import TIMEOUT, take
 from tests.support.foreign_server import foreign_server, ports_of_broker
-from tests.wire.test_certificates import node_files
 
 SMALL = {"offsets.topic.num.partitions": 3, "group.initial.rebalance.delay.ms": 0}
 

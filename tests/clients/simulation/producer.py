@@ -24,7 +24,12 @@ from rayqueue.client.producer.accumulator import Calls, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
-from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    NotLeaderOrFollower,
+    RayQueueError,
+    UnknownTopicOrPartition,
+)
 from rayqueue.format.batch_header import BatchHeader
 from rayqueue.format.ipc import split_message
 from rayqueue.format.schema.schema_changes import UNTYPED
@@ -357,3 +362,23 @@ class SimulatedProducer(BaseProducer[Any]):
         elif event == "revive":
             cluster.dead.clear()
         self.process()
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
+def connected(partitions: int = 1, **settings: Any) -> tuple[Cluster, SimulatedProducer]:
+    """Returns a producer that has written one record to each partition. The list of requests is empty."""
+    cluster = Cluster(partitions)
+    producer = SimulatedProducer(cluster, **settings)
+    for number in range(partitions):
+        producer.produce(b"first", partition=number)
+    producer.flush()
+    producer.advance(2)
+    cluster.requests.clear()
+    return cluster, producer
+
+
+def record_counts(cluster: Cluster) -> list[int]:
+    return [batch.record_count for request, _ in cluster.requests for batch in request.batches]

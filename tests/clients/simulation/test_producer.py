@@ -39,7 +39,17 @@ from rayqueue.errors import (
 from rayqueue.format.codec import SMALL_BATCH_RECORDS, partition_of
 from rayqueue.format.ipc import split_message
 from rayqueue.producer import BaseProducer
-from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer, Transport
+from tests.clients.simulation.producer import (
+    LEADERS,
+    TOPIC,
+    VALUE_AS_KEY,
+    Cluster,
+    SimulatedProducer,
+    Transport,
+    connected,
+    interrupt,
+    record_counts,
+)
 from tests.support.seeds import seeded_random
 
 
@@ -81,10 +91,6 @@ def signal_at(moment: int, handler: Callable[[], object]) -> Iterator[None]:
     finally:
         sys.setprofile(None)
         gc.enable()
-
-
-def interrupt() -> None:
-    raise KeyboardInterrupt
 
 
 class History:
@@ -595,22 +601,6 @@ def test_waiting_tables_are_partitioned_again_for_a_topic_that_was_created_again
 
 
 # Settings
-
-
-def connected(partitions: int = 1, **settings: Any) -> tuple[Cluster, SimulatedProducer]:
-    """Returns a producer that has written one record to each partition. The list of requests is empty."""
-    cluster = Cluster(partitions)
-    producer = SimulatedProducer(cluster, **settings)
-    for number in range(partitions):
-        producer.produce(b"first", partition=number)
-    producer.flush()
-    producer.advance(2)
-    cluster.requests.clear()
-    return cluster, producer
-
-
-def record_counts(cluster: Cluster) -> list[int]:
-    return [batch.record_count for request, _ in cluster.requests for batch in request.batches]
 
 
 def test_caller_sends_a_single_record_itself() -> None:

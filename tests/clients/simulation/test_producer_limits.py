@@ -16,8 +16,16 @@ from rayqueue.client.producer.accumulator import TableBatch
 from rayqueue.client.producer.core import MEMORY_GRANT_S, WouldBlock
 from rayqueue.errors import BufferFull, RecordTooLarge
 from rayqueue.format.codec import partition_of
-from tests.clients.simulation.producer import LEADERS, TOPIC, VALUE_AS_KEY, Cluster, SimulatedProducer
-from tests.clients.simulation.test_producer import connected, interrupt, record_counts
+from tests.clients.simulation.producer import (
+    LEADERS,
+    TOPIC,
+    VALUE_AS_KEY,
+    Cluster,
+    SimulatedProducer,
+    connected,
+    interrupt,
+    record_counts,
+)
 
 ONE_MEGABIT = 125_000
 

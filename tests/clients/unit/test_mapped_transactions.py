@@ -14,7 +14,7 @@ from rayqueue.format.log.transactions import AbortedTransaction
 from rayqueue.protocol.replica import FetchPart, FetchPartition, FetchResponse
 from rayqueue.server.storage.compression import compress_segment
 from tests.clients.unit.fake_network import FakeTransport
-from tests.clients.unit.test_fetcher import Cluster, Session, local_directory
+from tests.clients.unit.scripted_replicas import Cluster, Session, local_directory
 from tests.storage.unit import harness
 
 END = 20

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rayqueue.client.consumer import fetch_collector
-from tests.clients.unit.test_fetch_credit import BACKLOG, BATCH_RECORDS, Servers, stored
+from tests.clients.unit.credit_servers import BACKLOG, BATCH_RECORDS, Servers, stored
 
 SIZES = (16, 128)
 HOUR_MS = 3_600_000

@@ -23,13 +23,19 @@ from ray.data.checkpoint import CheckpointConfig
 import rayqueue
 from rayqueue import TopicPartition, errors
 from rayqueue.testing import wait_until
-from tests.data.acceptance.test_range_transactions import fill_with_gaps
-from tests.data.acceptance.test_stream_topic import Worker, assignment_sizes, open_stream
-from tests.data.acceptance.test_write_topic import ROWS, numbered, small_blocks  # noqa: F401
+from tests.data.acceptance.support import (  # noqa: F401
+    ROWS,
+    Worker,
+    assignment_sizes,
+    fill_with_gaps,
+    numbered,
+    open_stream,
+    small_blocks,
+)
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, unique_name
 from tests.support.members import fill_partitions
-from tests.transactions.acceptance.test_transactions import transactional, values, write
+from tests.transactions.acceptance.support import transactional, values, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

@@ -11,21 +11,9 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.data.acceptance.test_train_iterator import workers
+from tests.data.acceptance.support import fill_with_gaps, workers
 from tests.support.env import TIMEOUT, Env, logged_warnings
-from tests.transactions.acceptance.test_transactions import transactional, write
-
-
-def fill_with_gaps(env: Env, topic: str, partitions: int = 1) -> int:
-    """Commits the numbers from 0 on, between aborted transactions. Returns how many there are."""
-    producer, count = transactional(env), 0
-    for partition in range(partitions):
-        for size in (7, 30, 13):
-            write(producer, topic, [b"-1"] * 25, commit=False, partition=partition)
-            write(producer, topic, [b"%d" % number for number in range(count, count + size)], partition=partition)
-            count += size
-        write(producer, topic, [b"-1"] * 25, commit=False, partition=partition)
-    return count
+from tests.transactions.acceptance.support import transactional
 
 
 def numbers(table: Any) -> list[int]:

@@ -10,22 +10,19 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from typing import Any
 
 import pytest
 
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import wait_until
+from tests.data.acceptance.support import Records, Worker, assignment_sizes, datasets, open_stream
 from tests.support.env import TIMEOUT, Env, unique_name
 from tests.support.members import fill_partitions
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
-
-Records = list[tuple[int, int]]  # (partition, offset)
 
 
 @pytest.fixture
@@ -33,54 +30,8 @@ def group() -> str:
     return unique_name("group")
 
 
-def open_stream(env: Env, topic: str, group: str, trigger: Any = "available_now", **options: Any) -> Any:
-    return rayqueue.stream_topic(topic, group, trigger, bootstrap_servers=env.servers, **options)
-
-
-def datasets(stream: Any) -> Iterator[Records]:
-    """Yields the records in each dataset of a stream."""
-    for _ in stream:
-        yield [(partition, offset) for partition, start, end in stream.range for offset in range(start, end)]
-
-
 def records(partitions: int, start: int, end: int) -> Records:
     return [(partition, offset) for partition in range(partitions) for offset in range(start, end)]
-
-
-def assignment_sizes(env: Env, group: str) -> list[int]:
-    if group not in [summary.group for summary in env.admin.list_groups()]:
-        return []
-    return sorted(len(member.assignment) for member in env.admin.describe_group(group).members)
-
-
-class Worker:
-    """Runs a stream on a background thread. While `proceed` is cleared, it does not finish its current dataset."""
-
-    def __init__(self, stream: Any, paused: bool = False) -> None:
-        self.stream = stream
-        self.current: Records = []
-        self.finished: list[Records] = []
-        self.proceed = threading.Event()
-        if not paused:
-            self.proceed.set()
-        self._executor = ThreadPoolExecutor(1)
-        self._result = self._executor.submit(self._run)
-
-    def _run(self) -> None:
-        for dataset in datasets(self.stream):
-            self.current = dataset
-            assert self.proceed.wait(TIMEOUT)
-            self.finished.append(dataset)
-
-    @property
-    def processed(self) -> Records:
-        return [record for dataset in self.finished for record in dataset]
-
-    def close(self) -> None:
-        self.stream.stop()
-        self.proceed.set()
-        self._result.result(TIMEOUT)
-        self._executor.shutdown()
 
 
 def test_datasets_contain_the_records(env: Env, group):

@@ -17,27 +17,8 @@ import rayqueue
 from rayqueue import TopicPartition, TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
 from rayqueue.testing import wait_until
+from tests.data.acceptance.support import Place, filled, places, workers
 from tests.support.env import TIMEOUT, Env, logged_warnings
-
-Place = tuple[int, int]
-
-
-def workers(env: Env, source: Any, count: int, size: int = 32, **options: Any) -> list[Any]:
-    return [
-        rayqueue.train_iterator(source, size, rank=rank, world_size=count, bootstrap_servers=env.servers, **options)
-        for rank in range(count)
-    ]
-
-
-def places(batch: pa.Table) -> list[Place]:
-    return list(zip(batch["partition"].to_pylist(), batch["offset"].to_pylist(), strict=True))
-
-
-def filled(env: Env, *counts: int) -> tuple[str, TopicRange]:
-    topic = env.topic(partitions=len(counts))
-    for partition, count in enumerate(counts):
-        env.fill(topic, count, partition)
-    return topic, rayqueue.topic_range(topic, bootstrap_servers=env.servers)
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import os
 import pickle
 import signal
 import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,37 +20,17 @@ from ray.data.expressions import col
 import rayqueue
 from rayqueue.errors import ConfigError, SchemaMismatch, UnknownTopicOrPartition, WriteFailed
 from rayqueue.testing import wait_until
+from tests.data.acceptance.support import ROWS, numbered, small_blocks  # noqa: F401 (The last one is a fixture.)
 from tests.support.env import TIMEOUT, Env
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
-ROWS = 4000
 START_MS = int(time.time() * 1000)
-
-
-@pytest.fixture(scope="module", autouse=True)
-def small_blocks(ray_connection: None) -> Iterator[None]:
-    context = DataContext.get_current()
-    context.enable_progress_bars = False
-    before = context.target_max_block_size
-    context.target_max_block_size = 1000  # Bytes. A task then writes its first rows before it has produced its last.
-    yield
-    context.target_max_block_size = before
 
 
 def values(env: Env, topic: str) -> list[int]:
     with env.consumer(topic, stop_at="latest") as consumer:
         return [int(value) for got in consumer.iter_batches() for value in got.column("value").to_pylist()]
-
-
-def numbered(then: Callable[[int], None], tasks: int) -> ray.data.Dataset:
-    """Returns a dataset of numbered rows. It calls `then` with the first number of each batch."""
-
-    def make(batch: dict[str, Any]) -> dict[str, Any]:
-        then(int(batch["id"][0]))
-        return {"value": batch["id"].astype("S"), "key": (batch["id"] % 7).astype("S")}
-
-    return ray.data.range(ROWS, override_num_blocks=tasks).map_batches(make, batch_size=100)
 
 
 def test_expired_rows_cause_one_warning_in_the_driver(env: Env, caplog: pytest.LogCaptureFixture) -> None:

@@ -12,6 +12,7 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster
+from tests.deployment.acceptance.support import contents
 from tests.formats.samples import Sample
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import Env
@@ -26,10 +27,6 @@ def set_feature_level(data_dir: Path, level: int) -> None:
     for identity in data_dir.glob("*/identity.json"):
         version = json.loads(identity.read_text())["version"]
         identity.with_name("feature-level.json").write_text(json.dumps({"version": version, "level": level}))
-
-
-def contents(directory: Path) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
 CHANGES = {

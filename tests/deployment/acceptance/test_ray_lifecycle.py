@@ -17,7 +17,8 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.deployment.acceptance.test_tls import tls_config
+from tests.deployment.acceptance.support import SMALL, assert_not_running
+from tests.support.certificates import tls_config
 from tests.support.cli_support import FAILURE, Cli, advised
 from tests.support.env import Env
 from tests.support.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
@@ -25,12 +26,6 @@ from tests.support.transaction_support import commit_stage_progress, open_transa
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
-SMALL = {
-    "console.enable": False,
-    "num.replica.actors": 1,
-    "num.standby.replica.actors": 0,
-    "offsets.topic.num.partitions": 1,
-}
 ACTOR_CLASSES = {
     "coordinator": "Coordinator",
     "broker": "Broker",
@@ -54,11 +49,6 @@ def cluster(ray_connection, data_dir):
 def env(cluster):
     with closing(Env(cluster)) as env:
         yield env
-
-
-def assert_not_running(name: str) -> None:
-    with pytest.raises(errors.ClusterNotRunning):
-        rayqueue.status(name)
 
 
 def test_status_describes_every_process_and_topic(env: Env, cluster, data_dir):

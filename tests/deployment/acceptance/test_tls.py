@@ -5,32 +5,19 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-from pathlib import Path
 
 import pyarrow as pa
 import pytest
-import trustme
 
 import rayqueue
 from rayqueue import aio, errors
 from rayqueue.testing import InProcessCluster
+from tests.support.certificates import tls_config
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import TIMEOUT, take, unique_name
 
 # These values fill the socket buffers, and each one spans many TLS records.
 VALUES = [os.urandom(500_000) for _ in range(24)]
-
-
-def tls_config(directory: Path, host: str = "127.0.0.1") -> dict[str, str]:
-    """Writes a new CA and a certificate for `host`, and returns the broker settings for them."""
-    ca = trustme.CA()
-    ca.cert_pem.write_to_path(str(directory / "ca.pem"))
-    ca.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(str(directory / "node.pem"))
-    return {
-        "security.protocol": "SSL",
-        "ssl.ca.location": str(directory / "ca.pem"),
-        "ssl.certificate.location": str(directory / "node.pem"),
-    }
 
 
 @pytest.fixture(scope="module")

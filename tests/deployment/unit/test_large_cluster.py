@@ -16,7 +16,7 @@ from rayqueue.net.connection import ClientConnection, Connector
 from rayqueue.protocol import controller as rpc
 from rayqueue.testing import wait_until
 from tests.controller.unit.harness import OK, create, spec
-from tests.deployment.unit.servers import HOST, MEMBER_TOKEN, Servers, blocked_loop
+from tests.deployment.servers import HOST, MEMBER_TOKEN, Servers, blocked_loop
 
 BROKERS = 100
 POOL_SIZE = 4

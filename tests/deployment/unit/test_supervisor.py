@@ -16,7 +16,7 @@ from rayqueue.actors.runtime.process import ProcessId, wait_for_exits, wait_for_
 from rayqueue.actors.runtime.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.testing import wait_until
-from tests.deployment.unit.servers import TIMEOUT_S, Servers, blocked_loop
+from tests.deployment.servers import TIMEOUT_S, Servers, blocked_loop
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="The supervisor reads /proc.")
 

@@ -18,9 +18,9 @@ from rayqueue.ingest.files import source as file_source, stores
 from rayqueue.ingest.files.source import FileOptions, FileSource
 from rayqueue.ingest.source import Step
 from rayqueue.protocol.ledger import RETRY_PREFIX, RetryRequest, decode_file_entry, path_key
+from tests.ingest.integration.support import write
 from tests.ingest.simulation.simulation import random_spec
 from tests.ingest.simulation.world import Target, World
-from tests.ingest.unit.test_files import write
 
 
 class Mirror:

@@ -21,9 +21,9 @@ from rayqueue.ingest.files.selection import FileSelection
 from rayqueue.ingest.files.source import FileOptions, FileSource
 from rayqueue.ingest.files.stores import BucketFiles, DirectoryFiles, FileChanged, ListedFile, StoreError
 from rayqueue.ingest.source import Step
+from tests.ingest.integration.support import parquet, write
 from tests.ingest.simulation.simulation import random_spec
 from tests.ingest.simulation.world import Target, World
-from tests.ingest.unit.test_files import parquet, write
 
 
 def options_for(directory, pattern="**"):

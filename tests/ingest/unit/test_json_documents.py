@@ -14,7 +14,7 @@ from hypothesis import given, strategies as st
 from rayqueue.ingest.formats import UnreadableFile
 from rayqueue.ingest.formats.json_documents import DocumentSplitter
 from rayqueue.ingest.formats.streams import TruncatedFile
-from tests.ingest.unit.test_formats import raw_records, reader_for
+from tests.ingest.unit.readers import raw_records, reader_for
 
 ROWS = [{"n": 1, "text": '}{ ]\\"'}, {"n": 2, "items": [{"n": 9}, {}]}, {"n": 3}]
 TEXTS = st.text('ab"\\{}[],: \né', max_size=6)

@@ -14,7 +14,7 @@ from ray.cluster_utils import Cluster
 
 from rayqueue import errors
 from rayqueue.testing import wait_until
-from tests.stage.acceptance.test_map_topic import NUMBERS, TIMEOUT, numbers_topic, results, start
+from tests.stage.acceptance.support import NUMBERS, TIMEOUT, numbers_topic, results, start
 from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(500)]

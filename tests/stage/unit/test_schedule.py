@@ -9,36 +9,23 @@ from dataclasses import replace
 from random import Random
 from typing import Any, NamedTuple
 
-import numpy as np
 import pyarrow as pa
 import pytest
 
-from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause, Result
+from rayqueue.stage.calls import CallFailed, CallSucceeded, CallSuspected, Cause
 from rayqueue.stage.failures import MAX_UNPROVEN_LETTERS, Verdict
-from rayqueue.stage.records import KEY, TOMBSTONE, Records
-from rayqueue.stage.spec import StageSpec
+from rayqueue.stage.records import KEY, TOMBSTONE
 from rayqueue.stage.worker import schedule as schedule_module
 from rayqueue.stage.worker.runs import Call
 from rayqueue.stage.worker.schedule import MAX_BATCH_BYTES, MAX_DELAYED_BYTES, CallSchedule
 from tests.simulation.framework import slow_but
+from tests.stage.unit.calls import RETRY_TIMEOUT_S, SPEC, SUCCESS, VALUE_ERROR, records_of
 from tests.support.seeds import seeded_random
 
-RETRY_TIMEOUT_S = 100.0
-SPEC = StageSpec(print, "source", ("target",), "group", batch_size=16, retry_timeout=RETRY_TIMEOUT_S)
 CONNECTION_ERROR = CallFailed(Cause.ENVIRONMENT, "ConnectionError", "", "")
-VALUE_ERROR = CallFailed(Cause.RECORD, "ValueError", "", "")
-SUCCESS = CallSucceeded((Result("target", pa.record_batch({"n": [0]}), np.zeros(1, np.int64)),))
-EMPTY = pa.table({})
 
 # Returns the outcome of a call with these records that started at this time.
 Function = Callable[[list[int], float], CallSucceeded | CallFailed]
-
-
-def records_of(numbers: Sequence[int], partition: int = 0, record_size: int = 10, keys: int = 0) -> Records:
-    """Returns records whose positions are their numbers. With `keys`, they have that many keys in turn."""
-    positions = np.array(numbers, np.int64)
-    metadata = pa.table({KEY: [b"%d" % (number % keys) for number in numbers]}) if keys else EMPTY
-    return Records(partition, f"source-{partition}", positions, EMPTY, metadata, record_size * len(numbers))
 
 
 def numbers_in(call: Call) -> list[int]:

@@ -26,7 +26,7 @@ from rayqueue.stage.worker.state_machine import (
     StartCall,
     WorkerStateMachine,
 )
-from tests.stage.unit.test_schedule import SPEC, SUCCESS, VALUE_ERROR, records_of
+from tests.stage.unit.calls import SPEC, SUCCESS, VALUE_ERROR, records_of
 
 LETTER = RecordContent(None, b"letter", [])
 

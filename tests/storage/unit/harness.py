@@ -6,7 +6,7 @@ import errno
 import os
 import random
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,11 +15,21 @@ import pyarrow as pa
 from rayqueue._internal.files import AppendFile, OsFiles, Piece
 from rayqueue.config.topic import TopicConfig
 from rayqueue.format import ipc
-from rayqueue.format.batch_header import COMPRESSION_CODES, SPARSE_BATCH, BatchHeader, parse_valid_entries
+from rayqueue.format.batch_header import (
+    COMPRESSION_CODES,
+    SPARSE_BATCH,
+    BatchHeader,
+    parse_valid_entries,
+)
 from rayqueue.format.log.batches import decode, encode_batch, unpack_entries
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, TIMESTAMP_TYPE, binary_array, nulls
+from rayqueue.server.storage.cleaner import (
+    LogCleaner,
+)
 from rayqueue.server.storage.log import Log, marker_path
+
+SETTINGS = {"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 0, "delete_retention_ms": 100}
 
 NO_LIMIT = 1 << 62
 
@@ -264,3 +274,25 @@ class PowerLoss(OsFiles):
         for descriptor in self._open.values():
             os.close(descriptor)
         self._open.clear()
+
+
+def compacted_log(directory: Path, files=None, **settings: object) -> Log:
+    return open_log(directory, files, **SETTINGS | settings)
+
+
+def write_segment(log: Log, *records: Record, now_ms: int = 1000, **options) -> None:
+    """Appends one batch for each record, and closes the segment."""
+    for record in records:
+        log.append([batch_of(log.end_offset, [record], now_ms, **options)], now_ms)
+    log.roll_if_due(NO_LIMIT)
+
+
+def clean(
+    log: Log,
+    now_ms: int = 1000,
+    high_watermark: int = NO_LIMIT,
+    producers: set[int] | None = None,
+    memory: int = 1 << 20,
+    throttle: Callable[[int], None] | None = None,
+) -> bool:
+    return LogCleaner(memory, throttle, (3, 4)).clean(log, now_ms, high_watermark, producers)

@@ -36,11 +36,14 @@ from rayqueue.server.storage.log import Log, marker_path
 from rayqueue.server.storage.retention import find_expired
 from tests.storage.unit.harness import (
     NO_LIMIT,
+    SETTINGS,
     FastFiles,
     FullDisk,
     PowerLoss,
     Record,
     batch_of,
+    clean,
+    compacted_log,
     contents,
     flip_bit,
     log_directory,
@@ -48,33 +51,10 @@ from tests.storage.unit.harness import (
     read_all,
     scratch,
     segment_files,
+    write_segment,
 )
 from tests.support.schemas import typed_history
 from tests.support.seeds import seeded_random
-
-SETTINGS = {"cleanup_policy": "compact", "min_cleanable_dirty_ratio": 0, "delete_retention_ms": 100}
-
-
-def compacted_log(directory: Path, files=None, **settings: object) -> Log:
-    return open_log(directory, files, **SETTINGS | settings)
-
-
-def write_segment(log: Log, *records: Record, now_ms: int = 1000, **options) -> None:
-    """Appends one batch for each record, and closes the segment."""
-    for record in records:
-        log.append([batch_of(log.end_offset, [record], now_ms, **options)], now_ms)
-    log.roll_if_due(NO_LIMIT)
-
-
-def clean(
-    log: Log,
-    now_ms: int = 1000,
-    high_watermark: int = NO_LIMIT,
-    producers: set[int] | None = None,
-    memory: int = 1 << 20,
-    throttle: Callable[[int], None] | None = None,
-) -> bool:
-    return LogCleaner(memory, throttle, (3, 4)).clean(log, now_ms, high_watermark, producers)
 
 
 def headers(log: Log) -> list[BatchHeader]:

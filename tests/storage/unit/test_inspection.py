@@ -17,6 +17,7 @@ from rayqueue.errors import StorageError, UnsupportedVersion
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.cleaner import LogCleaner
+from tests.storage.unit.damaged_logs import DAMAGE, RECORDS, write_log
 from tests.storage.unit.harness import (
     NO_LIMIT,
     Crash,
@@ -36,7 +37,6 @@ from tests.storage.unit.harness import (
     segment_files,
     with_version,
 )
-from tests.storage.unit.test_recovery import DAMAGE, RECORDS, write_log
 
 
 @pytest.fixture(autouse=True)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import google_crc32c
@@ -17,6 +15,7 @@ from hypothesis import given, strategies as st
 
 from rayqueue.errors import CorruptLog, CorruptRecord, StorageError, UnsupportedVersion
 from rayqueue.format import ipc
+from tests.storage.unit.damaged_logs import BATCH_BYTES, DAMAGE, RECORDS, shorten, write_log
 from tests.storage.unit.harness import (
     FastFiles,
     FullDisk,
@@ -33,21 +32,6 @@ from tests.storage.unit.harness import (
     segment_files,
     with_version,
 )
-
-RECORDS = 18
-BATCH_BYTES = len(batch(0).metadata) + len(batch(0).body)
-
-
-def write_log(directory: Path, flushed: bool) -> None:
-    """Writes several segments, and then either closes the log or abandons it like a killed process."""
-    log = open_log(directory, segment_bytes=4096)
-    fill(log, RECORDS)
-    if flushed:
-        log.close()
-
-
-def shorten(path: Path, by: int) -> None:
-    os.truncate(path, path.stat().st_size - by)
 
 
 def edit_checkpoint(directory: Path, **changes: object) -> None:
@@ -83,22 +67,6 @@ def test_open_after_close_reads_little_and_writes_nothing(broker: Path, director
     assert (log.end_offset, log.flushed_offset, log.high_watermark, log.leader_epochs) == (100, 100, 90, [(2, 0)])
     log.close()
     assert contents(broker) == before
-
-
-DAMAGE: dict[str, Callable[[Path], object]] = {
-    "directory": shutil.rmtree,
-    "checkpoint": lambda directory: (directory / "checkpoint").unlink(),
-    "checkpoint bit": lambda directory: flip_bit(directory / "checkpoint", 30),
-    "all segments": lambda directory: [path.unlink() for path in directory.glob("0*")],
-    "first segment": lambda directory: segment_files(directory)[0].unlink(),
-    "middle segment": lambda directory: segment_files(directory)[1].unlink(),
-    "last segment": lambda directory: segment_files(directory)[-1].unlink(),
-    "short middle segment": lambda directory: shorten(segment_files(directory)[1], 1000),
-    "short last segment": lambda directory: shorten(segment_files(directory)[-1], 100),
-    "last batch": lambda directory: shorten(segment_files(directory)[-1], BATCH_BYTES),
-    "checkpoint and one bit": lambda directory: ((directory / "checkpoint").unlink(), corrupt_record(directory, 1)),
-    "index and one bit": lambda directory: (min(directory.glob("*.index")).unlink(), corrupt_record(directory, 1)),
-}
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from rayqueue.format.log.batches import encode_batch
 from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.format.schema.schema_changes import UNTYPED
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.format.tiered.manifests import KEPT_ENTRIES, Journal, Manifest, RemoteTopic, TopicDescriptor, mark_store
+from rayqueue.format.tiered.manifests import KEPT_ENTRIES, Journal, Manifest, RemoteTopic, mark_store
 from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord, TopicRecord
 from rayqueue.metadata.state import ClusterState
@@ -40,6 +40,7 @@ from tests.simulation.framework import planted
 from tests.simulation.memory_store import MemoryStore
 from tests.simulation.pinned_seeds import FindSeed
 from tests.support.seeds import RUN_SEED
+from tests.tiering.descriptors import DESCRIPTOR, DIRECTORY
 
 SEEDS = 5
 # These seeds found a zombie's orphan, manifests that were never pruned, a failed merge that was not repeated, and
@@ -49,10 +50,6 @@ EVENTS = 600
 HOUR_MS = 3_600_000
 OFFSET = file_layout(UNTYPED_SCHEMA).names.offset
 TOPIC_ID = bytes(range(16))
-DIRECTORY = f"events-{'0' * 32}"
-DESCRIPTOR = TopicDescriptor(
-    sequence=1, generation=1, name="events", partitions=1, replication_factor=1, schema=UNTYPED, overrides={}
-)
 CONFIG = TopicConfig.parse(
     {"remote.storage.enable": True, "remote.upload.interval.ms": 100, "file.delete.delay.ms": 500, "retention.ms": -1}
 )

@@ -12,34 +12,14 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue import Consumer, Producer, TopicPartition, aio, errors
+from rayqueue import Consumer, TopicPartition, aio, errors
 from rayqueue.testing import wait_until
 from tests.support.env import TIMEOUT, Env, take, unique_name
-
-
-class Failure(Exception):
-    """An error of the application."""
-
-
-def transactional(env: Env, name: str = "", **settings: Any) -> Producer:
-    return env.producer(transactional_id=name or unique_name("txn"), **settings)
+from tests.transactions.acceptance.support import Failure, transactional, values, write
 
 
 def member(env: Env, topic: str, group_id: str, **settings: Any) -> Consumer:
     return env.consumer(topic, group_id=group_id, **{"enable_auto_commit": False, **settings})
-
-
-def write(producer: Producer, topic: str, values: list[Any], commit: bool = True, **options: Any) -> None:
-    with suppress(Failure), producer.transaction():
-        for value in values:
-            producer.produce(topic, value, **options)
-        if not commit:
-            producer.flush()
-            raise Failure
-
-
-def values(env: Env, topic: str, **settings: Any) -> list[Any]:
-    return [message.value for message in env.read(topic, **settings)]
 
 
 @pytest.mark.slow

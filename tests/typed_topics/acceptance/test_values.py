@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import io
-import json
 import math
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +21,10 @@ import pytest
 import rayqueue
 from rayqueue.errors import SchemaMismatch
 from tests.support.column_samples import SUPPORTED, UNUSUAL, nested
-from tests.support.env import TIMEOUT, Env, unique_name
+from tests.support.env import TIMEOUT, Env
 from tests.support.generated_values import LARGE_ID, assert_same_values, generate_table, table_of_all_types
 from tests.support.seeds import seeded_random
+from tests.typed_topics.acceptance.support import json_file_with_its_topic, package_file, read_batches, read_table
 
 # Writers. Each of them writes the rows of a table in another form.
 
@@ -63,11 +60,6 @@ WRITERS: list[Writer] = [write_rows, write_dicts, write_arrow, write_arrow_frame
 # Readers. Each of them returns batches that `produce_batch` accepts.
 
 
-def read_batches(env: Env, topic: str, batch_format: str) -> list[Any]:
-    with env.consumer(topic, stop_at="latest") as consumer:
-        return list(consumer.iter_batches(batch_format=batch_format))
-
-
 def read_training_batches(env: Env, topic: str, batch_format: str) -> list[Any]:
     with rayqueue.train_iterator(topic, 5, batch_format=batch_format, bootstrap_servers=env.servers) as batches:
         return list(batches)
@@ -81,10 +73,6 @@ READERS = [
     (read_messages, "dicts"),
     *((read, name) for read in (read_batches, read_training_batches) for name in ("pyarrow", "pandas", "numpy")),
 ]
-
-
-def read_table(env: Env, topic: str) -> pa.Table:
-    return pa.concat_tables(read_batches(env, topic, "pyarrow"))
 
 
 def check_writers_and_readers(env: Env, table: pa.Table, readers: list[Any] = READERS) -> None:
@@ -340,10 +328,6 @@ def test_table_that_has_lost_its_key_column_is_rejected(env: Env) -> None:
 # Real files
 
 
-def package_file(package: str, name: str) -> Path:
-    return Path(str(distribution(package).locate_file(name)))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["planes", "weather", "airports"])
 def test_csv_file_in_chunks_arrives_as_the_whole_file_does(env: Env, name: str) -> None:
@@ -360,23 +344,6 @@ def test_csv_file_in_chunks_arrives_as_the_whole_file_does(env: Env, name: str) 
         env.write_table(topic, chunk)
     stored = read_table(env, topic).select(whole.column_names)
     pd.testing.assert_frame_equal(stored.to_pandas(), whole.to_pandas(), rtol=1e-14)  # The parsers round differently.
-
-
-def json_file_with_its_topic(env: Env, directory: Path) -> tuple[Path, list[dict[str, Any]], str]:
-    """Returns a file of JSON lines, its objects, and a topic whose schema the command line has inferred from it.
-
-    The objects describe the settings of Ray's autoscaler. They are nested, and most of their keys are optional.
-    """
-    document = json.loads(package_file("ray", "ray/autoscaler/ray-schema.json").read_text())
-    rows = [{"id": number, "setting": one} for number, one in enumerate(document["properties"].values())]
-    for row in rows:
-        row.update(seen="2026-01-31T12:00:00", unused=None, empty=[])
-    path = directory / "settings.jsonl"
-    path.write_text("\n".join(map(json.dumps, rows)))
-    topic = unique_name("settings")
-    command = [sys.executable, "-m", "rayqueue", "topic", "create", topic, "--infer-schema", str(path)]
-    subprocess.run([*command, "--bootstrap-servers", env.servers], check=True, capture_output=True)
-    return path, rows, topic
 
 
 @pytest.mark.slow

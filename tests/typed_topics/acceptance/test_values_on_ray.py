@@ -16,7 +16,7 @@ from rayqueue.errors import SchemaMismatch, WriteFailed
 from tests.support.env import TIMEOUT, Env
 from tests.support.generated_values import LARGE_ID, assert_same_values, table_of_all_types
 from tests.support.seeds import seeded_random
-from tests.typed_topics.acceptance.test_values import json_file_with_its_topic, read_table
+from tests.typed_topics.acceptance.support import json_file_with_its_topic, read_table
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
