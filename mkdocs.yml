@@ -4,8 +4,9 @@ site_dir: build/site
 use_directory_urls: false  # The built site then also works from the file system.
 strict: true
 exclude_docs: |
-  generate.py
+  *.py
   __pycache__
+hooks: [docs/site_hooks.py]
 
 validation:
   omitted_files: warn
@@ -28,9 +29,6 @@ theme:
       toggle: {icon: material/brightness-4, name: Switch to light mode}
 
 markdown_extensions:
-  - admonition
-  - def_list
-  - pymdownx.caret
   - pymdownx.highlight
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}

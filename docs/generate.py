@@ -1,7 +1,8 @@
-"""Writes the references of the CLI, the settings, the metrics and both protocols into their pages, from the code.
+"""Writes the references of the Python API, the CLI, the settings, the metrics and both protocols, from the code.
 
 A page marks such a part with `<!-- generated: NAME -->` and `<!-- end of generated text -->`. This program replaces the
-text between them with the result of `GENERATORS[NAME]`. The pages are committed, so they can be read in a checkout.
+text between them with the result of `GENERATORS[NAME]`. A name such as `api rayqueue.Queue` stands for the reference of
+that class or function. The pages are committed, so they can be read in a checkout.
 `make format` updates them, and `make docs` fails if one is outdated.
 """
 
@@ -18,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 
 import click
+from api_reference import api_reference
 
 from rayqueue import protocol
 from rayqueue.cli.main import cli
@@ -229,7 +231,9 @@ GENERATORS: dict[str, Callable[[], str]] = {
 
 
 def _generate_part(match: re.Match[str]) -> str:
-    return f"<!-- generated: {match[1]} -->\n\n{GENERATORS[match[1]]().strip()}\n\n{END}"
+    name = match[1]
+    text = api_reference(name.removeprefix("api ")) if name.startswith("api ") else GENERATORS[name]()
+    return f"<!-- generated: {name} -->\n\n{text.strip()}\n\n{END}"
 
 
 @click.command(help=__doc__)

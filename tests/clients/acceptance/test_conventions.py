@@ -180,7 +180,7 @@ def test_login_variables_apply_with_the_address(env, monkeypatch):
 def public_functions() -> Iterator[Any]:
     """Yields the functions, constructors and methods of the API reference, except the constructors of results."""
     for page in REFERENCE.glob("*.md"):
-        for name in re.findall(r"^::: (\S+)", page.read_text(), re.MULTILINE):
+        for name in re.findall(r"<!-- generated: api (\S+) -->", page.read_text()):
             documented = pkgutil.resolve_name(name)
             if inspect.isfunction(documented):
                 yield documented
