@@ -21,6 +21,7 @@ import psutil
 import rayqueue
 from rayqueue.health.status import ClusterStatus
 from tests.chaos.month.checker import Sample
+from tests.chaos.month import short_hours
 from tests.chaos.month.landing import Landing
 from tests.chaos.month.model_server import ModelServer
 from tests.chaos.processes import ROOT, descendants, is_running, python_environment, title
@@ -57,6 +58,7 @@ class Site:
         self.server = ModelServer(directory / "server")
         self.store = S3Server(seed)
         self.cluster = ChaosCluster(directory, NODES, disk_bytes=[DISK_BYTES] * NODES, on_ray_start=on_ray_start)
+        self.cluster.environment |= short_hours.node_environment(day_s)
         self._directory = directory
         os.environ.pop("RAY_ADDRESS", None)
         os.environ.update(**QUIET_RAY, **python_environment(), **self.store.environment, RAY_worker_niceness="0")
