@@ -52,7 +52,9 @@ from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shar
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, DeleteExpired, Request
 from rayqueue.server.groups import coordinator as groups
 from rayqueue.server.groups.assignors import SubscribedTopic, Topics
-from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
+from rayqueue.server.groups.coordinator import GroupCoordinatorShard
+from rayqueue.server.groups.shard_context import RETENTION_CHECK_INTERVAL_MS, GroupCoordinatorConfig, GroupMember
+from rayqueue.server.groups.share_group_manager import ConfirmExpiration, ExpireShareGroups, ShareHeartbeat
 from rayqueue.server.network.native import MAX_FORWARDED_WAIT_S, NativeSession
 from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
@@ -81,7 +83,7 @@ def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoo
         kafka_session_timeout_ms=config.group_consumer_session_timeout_ms,
         kafka_heartbeat_interval_ms=config.group_consumer_heartbeat_interval_ms,
         offsets_retention_ms=retention_ms,
-        retention_check_interval_ms=min(groups.RETENTION_CHECK_INTERVAL_MS, retention_ms // 10),
+        retention_check_interval_ms=min(RETENTION_CHECK_INTERVAL_MS, retention_ms // 10),
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),
@@ -286,7 +288,7 @@ class GroupCoordinator(BrokerActor):
         if request.group_id in self._expiring_groups:
             raise GroupCoordinatorNotAvailable(f"The progress of group {request.group_id!r} is expiring. Retry later.")
         config = self.metadata.state.group_config(request.group_id)
-        heartbeat = groups.ShareHeartbeat(request, config.share_session_timeout_ms, config.share_heartbeat_interval_ms)
+        heartbeat = ShareHeartbeat(request, config.share_session_timeout_ms, config.share_heartbeat_interval_ms)
         return self._groups.shard_for(request.group_id).call(heartbeat)
 
     async def _describe_share_offsets(self, request: share.ShareStateRequest) -> share.ShareGroupState:
@@ -344,10 +346,10 @@ class GroupCoordinator(BrokerActor):
 
     # Effects of the groups' shards
 
-    def _perform(self, effect: groups.Push | groups.VerifyTransaction | groups.ExpireShareGroups) -> None:
+    def _perform(self, effect: groups.Push | groups.VerifyTransaction | ExpireShareGroups) -> None:
         if isinstance(effect, groups.VerifyTransaction):
             self.spawn(self._verify_transaction(effect))
-        elif isinstance(effect, groups.ExpireShareGroups):
+        elif isinstance(effect, ExpireShareGroups):
             self.spawn(self._expire_share_groups(effect.group_ids))
         elif (stream := self._streams.get(effect.stream)) is not None:
             stream.push(effect.response)
@@ -359,7 +361,7 @@ class GroupCoordinator(BrokerActor):
                 return  # The task of the previous check is still running.
             self._expiring_groups.add(group_id)
             try:
-                if await self._handle_group_request(groups.ConfirmExpiration(group_id)):
+                if await self._handle_group_request(ConfirmExpiration(group_id)):
                     await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
                     await self._handle_group_request(rpc.DeleteGroupRequest(group_id))
                     log.info("Deleted share group %r, which has had no members for offsets.retention.minutes", group_id)
@@ -385,7 +387,7 @@ class HeartbeatStream:
         self._native = native
         self._connection = native.connection
         self._correlation_id = correlation_id
-        self._members: dict[groups.GroupMember, Shard[GroupCoordinatorShard]] = {}
+        self._members: dict[GroupMember, Shard[GroupCoordinatorShard]] = {}
         self._unread_pushes = 0
 
     def handle(self, shard: Shard[GroupCoordinatorShard], request: rpc.GroupHeartbeatRequest) -> None:

@@ -30,7 +30,7 @@ from rayqueue.protocol.groups import DeleteGroupRequest
 from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups import stages
-from rayqueue.server.groups.coordinator import GroupCoordinatorShard, ReadHoldOffsets
+from rayqueue.server.groups.coordinator import GroupCoordinatorShard
 
 log = logging.getLogger(__name__)
 
@@ -163,7 +163,7 @@ class HoldManager:
             hold = self._metadata().holds.get(group_id)
             if hold is None:
                 return
-            offsets = await self._groups.shard_for(group_id).call(ReadHoldOffsets(group_id, hold.topic_id))
+            offsets = await self._groups.shard_for(group_id).call(stages.ReadHoldOffsets(group_id, hold.topic_id))
         await self._call_controller(ADVANCE_HOLD, AdvanceHoldRequest(group_id, hold.epoch, offsets))
         if offsets is None:
             log.info("Retention no longer waits for the stage %r, which was deleted or has never started", hold.name)

@@ -26,6 +26,10 @@ class Timers:
             self._heap_times[key] = deadline_ms
             heappush(self._heap, (deadline_ms, next(self._order), key))
 
+    def postpone(self, key: TimerKey, earliest_ms: int) -> None:
+        """Moves an existing deadline to `earliest_ms`, unless it is already later."""
+        self.set(key, max(self.deadlines[key], earliest_ms))
+
     def cancel(self, key: TimerKey) -> None:
         """Removes a deadline if it exists."""
         self.deadlines.pop(key, None)

@@ -27,8 +27,7 @@ A member is removed when one of these timeouts expires:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -56,9 +55,9 @@ from rayqueue.protocol.kafka_groups import (
     SyncGroupRequest,
     SyncGroupResponse,
 )
-from rayqueue.server.coordinator_runtime.timers import TimerKey, Timers
+from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.groups import consumer_protocol
-from rayqueue.server.groups.group import ClassicState, ShardState, check_id, fenced_instance_error
+from rayqueue.server.groups.group import ClassicState, check_id, fenced_instance_error
 from rayqueue.server.groups.records import (
     ClassicAssignment,
     ClassicAssignmentKey,
@@ -68,6 +67,7 @@ from rayqueue.server.groups.records import (
     ClassicMemberKey,
     Record,
 )
+from rayqueue.server.groups.shard_context import ShardContext
 
 EMPTY = "Empty"
 PREPARING_REBALANCE = "PreparingRebalance"
@@ -80,31 +80,6 @@ MAX_GROUP_METADATA_BYTES = 64 << 20
 MIN_REBALANCE_TIMEOUT_MS = 100
 # The time that a new member has to join with the id that it was given (KIP-394). A rebalance does not wait for it.
 NEW_MEMBER_ID_TIMEOUT_MS = 30_000
-
-
-@dataclass(frozen=True)
-class ShardContext:
-    """What a classic group uses of its loaded shard.
-
-    Attributes:
-        timers: The shard's timers. It passes each expired key that starts with "classic" to `ClassicGroup.expire`.
-        write: Replays records and appends them.
-        check_size: Raises the given error type if records are too large for one append.
-        respond: Answers a call with a response or an error, after the next append has been committed.
-        now_ms: Returns the monotonic time of the current step.
-        wall_ms: Returns the wall-clock time of the current step.
-        initial_delay_ms: The time for which the first rebalance of an empty group waits for another member.
-    """
-
-    state: ShardState
-    timers: Timers
-    write: Callable[[list[Record]], None]
-    check_size: Callable[[list[Record], type[RayQueueError]], None]
-    respond: Callable[[Any, Any], None]
-    now_ms: Callable[[], int]
-    wall_ms: Callable[[], int]
-    initial_delay_ms: int
-    max_group_size: int
 
 
 class ClassicGroup:
@@ -120,6 +95,7 @@ class ClassicGroup:
         self.group_id = group_id
         self.last_contact_ms: dict[str, int] = {}
         self._shard = shard
+        self._config = shard.config()
         self._joining: dict[str, Any] = {}  # The waiting JoinGroup calls by member id, in the order of their arrival.
         self._syncing: dict[str, Any] = {}  # The waiting SyncGroup calls by member id.
         self._unsynced: set[str] = set()  # The members that have not sent SyncGroup in this generation.
@@ -237,9 +213,9 @@ class ClassicGroup:
                 f"The member has no protocol in common with group {self.group_id!r}. Configure the same "
                 "partition.assignment.strategy for all members."
             )
-        if not previous_id and len(others) >= self._shard.max_group_size:
+        if not previous_id and len(others) >= self._config.max_group_size:
             raise GroupMaxSizeReached(
-                f"Group {self.group_id!r} has reached group.max.size={self._shard.max_group_size}. Close a member, or "
+                f"Group {self.group_id!r} has reached group.max.size={self._config.max_group_size}. Close a member, or "
                 "raise the limit with 'rayqueue config set'."
             )
         if _metadata_bytes([request, *others]) > MAX_GROUP_METADATA_BYTES:
@@ -264,8 +240,12 @@ class ClassicGroup:
         self._joining[member_id] = call
         state = self._metadata.state
         delay = self._timer("delay")
-        if self._shard.initial_delay_ms and is_new and (state == EMPTY or delay in self._shard.timers.deadlines):
-            self._start_timer(delay, self._shard.initial_delay_ms)
+        if (
+            self._config.initial_rebalance_delay_ms
+            and is_new
+            and (state == EMPTY or delay in self._shard.timers.deadlines)
+        ):
+            self._start_timer(delay, self._config.initial_rebalance_delay_ms)
         self._rebalance()
 
     def _rebalance(self) -> None:
@@ -485,11 +465,9 @@ class ClassicGroup:
 
     def extend_sessions(self, grace_ms: int) -> None:
         """Lets no session expire within `grace_ms`, or within its own timeout if that is shorter."""
-        timers = self._shard.timers
-        now_ms = self._shard.now_ms()
         for member_id, member in self.stored.members.items():
-            key = self._timer("session", member_id)
-            timers.set(key, max(timers.deadlines[key], now_ms + min(member.session_timeout_ms, grace_ms)))
+            earliest_ms = self._shard.now_ms() + min(member.session_timeout_ms, grace_ms)
+            self._shard.timers.postpone(self._timer("session", member_id), earliest_ms)
 
     def _rebalance_timed_out(self) -> None:
         if self._metadata.state == PREPARING_REBALANCE:

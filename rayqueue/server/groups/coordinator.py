@@ -10,10 +10,10 @@ A member of a consumer group (KIP-848) is removed when one of these timeouts exp
 * `recovery_grace_ms`, without a stream after the shard was loaded. This does not apply to static members either.
 * Its `rebalance_timeout_ms`, without releasing its revoked partitions.
 
-The supervisor of a stage can renew the session of a worker in its place.
-
 Kafka clients have no streams, so only the first and the last timeout apply to them. `classic_group` describes the
 timeouts of classic groups.
+
+The shard also stores share groups and stages. It passes their requests to `share_group_manager` and `stages`.
 """
 
 from __future__ import annotations
@@ -23,11 +23,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.config.names import RESEND_GROUP_PREFIX
 from rayqueue.errors import (
-    GroupNotEmpty,
     GroupNotFound,
-    InconsistentGroupProtocol,
     InvalidGroup,
     InvalidTransactionState,
     NotGroupCoordinator,
@@ -42,9 +39,7 @@ from rayqueue.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,
-    SHARE_GROUP,
     AssignedTopic,
-    CommittedOffset,
     DeleteGroupRequest,
     DescribeGroupRequest,
     DescribeGroupResponse,
@@ -69,14 +64,9 @@ from rayqueue.protocol.kafka_groups import (
     MemberIdentity,
     SyncGroupRequest,
 )
-from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
+from rayqueue.protocol.share import AlterShareOffsetsRequest
 from rayqueue.protocol.stages import (
-    DRAIN_LEASE_MS,
-    DescribedStage,
-    StageControl,
-    StageEntry,
     UpdateStageRequest,
-    UpdateStageResponse,
 )
 from rayqueue.protocol.transactions import (
     NO_TRANSACTION,
@@ -88,75 +78,35 @@ from rayqueue.protocol.transactions import (
 from rayqueue.server.coordinator_runtime.records import encoded_size
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, DeleteExpired, Request
 from rayqueue.server.coordinator_runtime.timers import TimerKey
-from rayqueue.server.groups import consumer_protocol, offsets, stages
+from rayqueue.server.groups import consumer_protocol, offsets
 from rayqueue.server.groups.assignors import Topics
-from rayqueue.server.groups.classic_group import STABLE, ClassicGroup, ShardContext
+from rayqueue.server.groups.classic_group import STABLE, ClassicGroup
 from rayqueue.server.groups.group import ConsumerGroup, ShardState, check_id, fenced_instance_error
 from rayqueue.server.groups.records import (
-    ControlledStage,
     CurrentAssignmentKey,
     GroupKey,
     KafkaSubscription,
     MemberMetadata,
     OffsetKey,
     Record,
-    ShareGroupKey,
     StageKey,
     by_topic,
     decode_record,
     encode_record,
 )
-from rayqueue.server.groups.share_group import ShareGroup
-
-MAX_EXPIRED_RECORDS_PER_STEP = 1_000
-RETENTION_CHECK_INTERVAL_MS = 600_000
-
-GroupMember = tuple[str, str]  # A group id and a member id.
-
-
-@dataclass(frozen=True)
-class GroupCoordinatorConfig:
-    """The timeouts and limits of a shard.
-
-    Attributes:
-        heartbeat_interval_ms: The interval that members are given, unless a third of their session is shorter.
-        disconnect_grace_ms: The time that a dynamic member has to reconnect. With -1, only session timeouts apply.
-        recovery_grace_ms: The time that members have to reach the coordinator after a failover or a pause.
-        pause_threshold_ms: A deadline that is noticed this late shows that the coordinator was paused.
-        assignment_interval_ms: The minimum time between two target assignments of a group, so that members that join
-            together are assigned together.
-        initial_rebalance_delay_ms: The time for which an empty classic group waits for another new member.
-        kafka_session_timeout_ms: The session timeout of Kafka clients that use KIP-848.
-        kafka_heartbeat_interval_ms: Their heartbeat interval, unless a third of their session is shorter.
-        kafka_reconciling_interval_ms: Their heartbeat interval while they wait for partitions, if that is shorter.
-        revocation_warning_ms: A member without a rebalance timeout causes a warning if a revocation takes this long.
-        offsets_retention_ms: The time for which unused offsets are kept.
-        retention_check_interval_ms: The interval between checks for expired offsets and empty groups.
-        unknown_topic_grace_ms: The time for which a newly loaded shard keeps the offsets of unknown topics, because
-            its metadata may be outdated.
-        max_group_size: The maximum number of members in a group.
-        max_metadata_bytes: The maximum size of the metadata of a committed offset.
-        max_write_bytes: The maximum size of the records of one request. The log would reject a much larger append,
-            and that would unload the shard for all of its groups.
-    """
-
-    heartbeat_interval_ms: int = 5_000
-    disconnect_grace_ms: int = 3_000
-    recovery_grace_ms: int = 10_000
-    pause_threshold_ms: int = 1_000
-    assignment_interval_ms: int = 200
-    initial_rebalance_delay_ms: int = 100
-    kafka_session_timeout_ms: int = 45_000
-    kafka_heartbeat_interval_ms: int = 3_000
-    kafka_reconciling_interval_ms: int = 500
-    revocation_warning_ms: int = 60_000
-    offsets_retention_ms: int = 7 * 24 * 3600 * 1000
-    retention_check_interval_ms: int = RETENTION_CHECK_INTERVAL_MS
-    unknown_topic_grace_ms: int = 60_000
-    max_group_size: int = 2**31 - 1
-    max_metadata_bytes: int = 4096
-    max_write_bytes: int = 5 << 20
-
+from rayqueue.server.groups.shard_context import (
+    MAX_EXPIRED_RECORDS_PER_STEP,
+    GroupCoordinatorConfig,
+    GroupMember,
+    ShardContext,
+)
+from rayqueue.server.groups.share_group_manager import (
+    ConfirmExpiration,
+    ExpireShareGroups,
+    ShareGroupManager,
+    ShareHeartbeat,
+)
+from rayqueue.server.groups.stages import ReadHoldOffsets, StageManager
 
 # Events in addition to those of the runtime
 
@@ -208,30 +158,6 @@ class TransactionVerified:
 GroupEvent = TopicsChanged | ConfigChanged | StreamOpened | StreamClosed | TransactionVerified
 
 
-@dataclass(frozen=True, slots=True)
-class ShareHeartbeat:
-    """The message of a `Request` for the heartbeat of a share group, with the group's current settings."""
-
-    request: ShareHeartbeatRequest
-    session_timeout_ms: int
-    heartbeat_interval_ms: int
-
-
-@dataclass(frozen=True, slots=True)
-class ConfirmExpiration:
-    """The message of a `Request` whose response is whether a share group has still exceeded its retention."""
-
-    group_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class ReadHoldOffsets:
-    """The message of a `Request` whose response is `stages.hold_offsets` for the committed state."""
-
-    group_id: str
-    topic_id: bytes
-
-
 # Effects in addition to those of the runtime
 
 
@@ -250,16 +176,6 @@ class VerifyTransaction:
     verification: int
     group_id: str
     request: AddToTransactionRequest
-
-
-@dataclass(frozen=True, slots=True)
-class ExpireShareGroups:
-    """Deletes abandoned share groups with their progress. The next check repeats the effect for those that remain.
-
-    The driver must reject a group's heartbeats, and then send `ConfirmExpiration`, before it deletes anything.
-    """
-
-    group_ids: list[str]
 
 
 @dataclass(slots=True)
@@ -351,7 +267,6 @@ class GroupCoordinatorShard(CoordinatorShard):
 
     def __init__(self, broker_id: int, config: GroupCoordinatorConfig) -> None:
         super().__init__()
-        self.state = ShardState()
         self._broker_id = broker_id
         self._config = config
         self._topics: Topics = {}
@@ -360,14 +275,33 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._sessions: dict[GroupMember, MemberSession] = {}
         self._classic_groups: dict[str, ClassicGroup] = {}  # The classic groups that have members.
         self._next_assignment_ms: dict[str, int] = {}  # By group id.
-        self._share_heartbeats_ms: dict[GroupMember, int] = {}  # The time of each share member's last heartbeat.
-        self._stage_reports: dict[str, stages.LastReport] = {}  # By group id.
-        self._drain_deadlines_ms: dict[str, int] = {}  # By group id.
         self._unverified: dict[int, UnverifiedCommit] = {}
         self._last_verification = 0
         # The remaining attributes describe the current step.
         self._reassigned: dict[GroupMember, None] = {}
         self._freed: dict[str, list[GroupPartition]] = {}  # By group id.
+        self._create_state()
+
+    def _create_state(self) -> None:
+        """Creates an empty state, and the handlers that work on it."""
+        self.state = ShardState()
+        self._context = ShardContext(
+            broker_id=self._broker_id,
+            state=self.state,
+            timers=self._timers,
+            write=self._write,
+            check_size=self._check_size,
+            write_if_small=self._write_if_small,
+            respond=self._respond,
+            now_ms=lambda: self._now_ms,
+            wall_ms=lambda: self._wall_ms,
+            epoch=lambda: self.epoch,
+            config=lambda: self._config,
+            topics=lambda: self._topics,
+            topic_names=lambda: self._topic_names,
+        )
+        self._share_groups = ShareGroupManager(self._context)
+        self._stages = StageManager(self._context, self._renew_session)
 
     # Steps
 
@@ -412,12 +346,9 @@ class GroupCoordinatorShard(CoordinatorShard):
             if group.classic.members:
                 with self._classic_group(group.group_id) as classic:
                     classic.resume()
-            if group.stage is not None:
-                self._stage_reports[group.group_id] = stages.LastReport(self._now_ms)
             topic_ids.update(partition.topic_id for partition in group.offsets)
-        for share_group in self.state.share_groups.values():
-            for member_id in share_group.members:
-                self._renew_share_session(share_group, member_id)
+        self._share_groups.resume()
+        self._stages.resume()
         for topic_id in sorted(topic_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms + config.unknown_topic_grace_ms)
         self._timers.set(("retention",), self._now_ms + config.retention_check_interval_ms)
@@ -433,16 +364,13 @@ class GroupCoordinatorShard(CoordinatorShard):
             with self._classic_group(group_id) as classic:
                 classic.leave(LeaveGroupRequest(group_id, list(map(MemberIdentity, classic.stored.members))))
             self._flush()
-        for member in list(self._share_heartbeats_ms):
-            self._remove_share_member(member)
+        for member in self._share_groups.members():
+            self._share_groups.remove_member(member)
             self._flush()
 
     def _reset(self) -> None:
-        self.state = ShardState()
+        self._create_state()
         self._sessions.clear()
-        self._share_heartbeats_ms.clear()
-        self._stage_reports.clear()
-        self._drain_deadlines_ms.clear()
         self._next_assignment_ms.clear()
         for classic in self._classic_groups.values():
             for call in classic.waiting_calls:
@@ -460,11 +388,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             return
         for topic_id in sorted(previous_ids - self._topic_names.keys()):
             self._timers.set(("deleted topic", topic_id), self._now_ms)
+        self._share_groups.delete_groups_of_deleted_queues(previous)
         changed = {name for name in previous.keys() | topics.keys() if previous.get(name) != topics.get(name)}
-        for name in sorted(changed & previous.keys() & self.state.share_groups.keys()):
-            is_deleted_queue = previous[name].is_queue and previous[name].topic_id not in self._topic_names
-            if is_deleted_queue and not self.state.share_groups[name].members:
-                self._write([(ShareGroupKey(name), None)])
         for group in self.state.groups.values():
             if not changed.isdisjoint(group.subscribed_topics()):
                 self._refresh_target(group)
@@ -488,8 +413,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                 if isinstance(key, GroupKey) and value is None:
                     self._next_assignment_ms.pop(key.group_id, None)
                 elif isinstance(key, StageKey) and value is None:
-                    del self._stage_reports[key.group_id]
-                    self._drain_deadlines_ms.pop(key.group_id, None)
+                    self._stages.forget(key.group_id)
         self._append([encode_record(record) for record in records])
 
     def _write_if_small(self, records: list[Record], error_type: type[RayQueueError]) -> None:
@@ -515,20 +439,20 @@ class GroupCoordinatorShard(CoordinatorShard):
         return None
 
     def _handle_request(self, request: Request) -> None:
-        share_group = self.state.share_groups.get(getattr(request.message, "group_id", ""))
         match message := request.message:
             case ShareHeartbeat():
-                self._respond(request.call, self._share_heartbeat(message))
+                self._respond(request.call, self._share_groups.heartbeat(message))
             case ConfirmExpiration():
-                self._respond(request.call, share_group is not None and self._has_expired(share_group))
-            case ReadHoldOffsets():
-                self._respond(request.call, self._hold_offsets(message))
+                self._respond(request.call, self._share_groups.has_expired(message.group_id))
             case AlterShareOffsetsRequest():
-                self._respond(request.call, self._prepare_share_offsets(message))
+                self._respond(request.call, self._share_groups.prepare_offsets(message))
+            case ReadHoldOffsets():
+                unverified = [commit.request for commit in self._unverified.values()]
+                self._respond(request.call, self._stages.read_hold_offsets(message, unverified))
             case WriteGroupMarkerRequest():
                 self._respond(request.call, self._write_marker(message))
-            case _ if share_group is not None:
-                self._respond(request.call, self._dispatch_to_share_group(share_group, message))
+            case _ if getattr(message, "group_id", "") in self.state.share_groups:
+                self._respond(request.call, self._share_groups.handle_consumer_request(message))
             case TransactionalCommitRequest():
                 self._verify_transaction(request.call, message)
             case JoinGroupRequest():
@@ -569,15 +493,12 @@ class GroupCoordinatorShard(CoordinatorShard):
             case DescribeGroupRequest():
                 return self._describe_group(self._existing_group(request.group_id))
             case UpdateStageRequest():
-                return self._update_stage(request)
+                return self._stages.update(request)
             case DeleteExpired():
                 self._expire_offsets()
                 return Empty()
             case ListGroupsRequest():
-                listings = [
-                    *map(_listing, self.state.groups.values()),
-                    *map(_share_listing, self.state.share_groups.values()),
-                ]
+                listings = [*map(_listing, self.state.groups.values()), *self._share_groups.listings()]
                 return ListGroupsResponse(sorted(listings, key=lambda listing: listing.group_id))
             case DeleteGroupRequest():
                 group = self._existing_group(request.group_id)
@@ -585,7 +506,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                     records = offsets.delete_group(group)
                 else:
                     records = offsets.delete_offsets(group, request.partitions, self._topic_names)
-                    records += self._seek_stage(group)
+                    records += self._stages.seek(group)
                 self._write_if_small(records, RecordTooLarge)
                 return Empty()
             case _:
@@ -595,243 +516,25 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _classic_group(self, group_id: str) -> Iterator[ClassicGroup]:
         """Provides the state machine of a classic group, and keeps it for as long as the group has members."""
         if group_id not in self._classic_groups:
-            context = ShardContext(
-                state=self.state,
-                timers=self._timers,
-                write=self._write,
-                check_size=self._check_size,
-                respond=self._respond,
-                now_ms=lambda: self._now_ms,
-                wall_ms=lambda: self._wall_ms,
-                initial_delay_ms=self._config.initial_rebalance_delay_ms,
-                max_group_size=self._config.max_group_size,
-            )
-            self._classic_groups[group_id] = ClassicGroup(group_id, context)
+            self._classic_groups[group_id] = ClassicGroup(group_id, self._context)
         try:
             yield self._classic_groups[group_id]
         finally:
             if not self._classic_groups[group_id].stored.members:
                 del self._classic_groups[group_id]
 
-    # Stages
-
-    def _update_stage(self, request: UpdateStageRequest) -> UpdateStageResponse:
-        check_id("group id", request.group_id)
-        group = self.state.group_or_empty(request.group_id)
-        previous = group.stage
-        entry = stages.updated_entry(previous, request, self._wall_ms)
-        if entry is None:
-            return UpdateStageResponse(None)
-        control = stages.updated_control(group.control, previous, entry, request)
-        self._write_if_small(self._stage_records(group, entry, control), RecordTooLarge)
-        group = self.state.groups[group.group_id]  # The records may have created it.
-        if request.change is not None and request.change.drains:
-            self._drain_deadlines_ms[group.group_id] = self._now_ms + DRAIN_LEASE_MS
-        deployment_id = entry.deployment.deployment_id
-        if request.deployment_id == deployment_id:
-            self._update_first_offsets(group, request)
-            if request.function and (source := self._topics.get(entry.deployment.source)) is not None:
-                control = stages.record_deployment(group, entry, request.function, source.topic_id)
-                self._write_if_small(self._stage_records(group, entry, control), RecordTooLarge)
-        is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
-        is_current_report = request.report is not None and request.deployment_id == deployment_id
-        if is_current_report:
-            self._stage_reports[group.group_id] = stages.LastReport(self._now_ms, request.activity)
-        elif is_new_deployment:
-            self._stage_reports[group.group_id] = stages.LastReport(self._now_ms)
-        if is_current_report and (busy_actors := set(request.busy_actors)):
-            for member_id, member in group.members.items():
-                if member.ray_process.actor_id in busy_actors:
-                    self._renew_session(group, member_id)
-        is_draining = self._now_ms < self._drain_deadlines_ms.get(group.group_id, self._now_ms)
-        return UpdateStageResponse(entry, group.control, is_draining)
-
-    def _stage_records(self, group: ConsumerGroup, entry: StageEntry, control: StageControl) -> list[Record]:
-        """Returns the record that stores a stage, unless nothing has changed."""
-        key = StageKey(group.group_id)
-        return [] if entry == group.stage and control == group.control else [(key, ControlledStage(entry, control))]
-
-    def _seek_stage(self, group: ConsumerGroup) -> list[Record]:
-        """Returns the records that accompany a change of the offsets by a client that is not a member."""
-        if group.stage is None or group.size:
-            return []
-        # A worker that has lost its session could still commit results and letters, but without their offsets.
-        if group.pending_offsets:
-            raise GroupNotEmpty(
-                f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends."
-            )
-        self._drain_deadlines_ms.pop(group.group_id, None)
-        return self._stage_records(group, group.stage, stages.next_revision(group.control, is_stale=True))
-
-    def _hold_offsets(self, message: ReadHoldOffsets) -> list[int] | None:
-        # A commit that moved forward at its arrival moves back if another one overtakes it during its verification.
-        unverified: list[CommittedOffset] = []
-        for commit in self._unverified.values():
-            if commit.request.group_id == message.group_id:
-                unverified += commit.request.offsets
-        return stages.hold_offsets(self.state.group_or_empty(message.group_id), message.topic_id, unverified)
-
-    def _update_first_offsets(self, group: ConsumerGroup, request: UpdateStageRequest) -> None:
-        """Stores or deletes the offsets at which a deployment starts. They have the deployment as their committer."""
-        committer_id = f"deployment {request.deployment_id}"
-        if request.has_failed_to_start:
-            own = [partition for partition, stored in group.offsets.items() if stored.committer_id == committer_id]
-            self._write(offsets.offset_tombstones(group, own))
-            return
-        missing = []
-        for topic_id, partition, offset in request.first_offsets:
-            if GroupPartition(topic_id, partition) not in group.offsets:
-                missing.append(CommittedOffset(topic_id, partition, offset))
-        # Unlike a commit, this keeps the offsets in an old worker's open transaction, which replace these when it ends.
-        commit = OffsetCommitRequest(group.group_id, "", 0, missing, committer_id=committer_id)
-        records, _ = self._commit_records(group, commit, None)
-        self._write_if_small(records, RecordTooLarge)
-
-    def _describe_stage(self, group: ConsumerGroup) -> DescribedStage | None:
-        if group.stage is None:
-            return None
-        report = self._stage_reports[group.group_id]
-        return DescribedStage(group.stage, self._now_ms - report.received_ms, report.activity, control=group.control)
-
-    # Share groups
-
-    def _share_group_or_empty(self, group_id: str) -> ShareGroup:
-        """Returns a share group. If it does not exist, returns an empty group that is not part of the state."""
-        check_id("group id", group_id)
-        if group_id in self.state.groups:
-            raise GroupNotFound(
-                f"Group {group_id!r} is a consumer group, not a share group. Choose another id, or delete the group."
-            )
-        return self.state.share_groups.get(group_id) or ShareGroup(group_id)
-
-    def _share_heartbeat(self, heartbeat: ShareHeartbeat) -> ShareHeartbeatResponse:
-        request = heartbeat.request
-        timeout_ms = heartbeat.session_timeout_ms
-        group = self._share_group_or_empty(request.group_id)
-        member_id = request.member_id
-        check_id("member id", member_id)
-        interval_ms = min(heartbeat.heartbeat_interval_ms, max(timeout_ms // 3, 1))
-        if request.member_epoch == LEAVE_EPOCH:
-            if member_id in group.members:
-                self._remove_share_member((group.group_id, member_id))
-            return ShareHeartbeatResponse(LEAVE_EPOCH, interval_ms)
-        self._write_if_small(
-            group.heartbeat(request, timeout_ms, self._topics, self._config.max_group_size), InvalidGroup
-        )
-        group = self.state.share_groups[group.group_id]  # The records may have created it.
-        self._renew_share_session(group, member_id)
-        response = ShareHeartbeatResponse(group.members[member_id].member_epoch, interval_ms)
-        if request.topics is not None or request.member_epoch != response.member_epoch:
-            response.assignment = group.assignment(member_id, self._topic_names)
-        return response
-
-    def _renew_share_session(self, group: ShareGroup, member_id: str) -> None:
-        member = group.group_id, member_id
-        self._share_heartbeats_ms[member] = self._now_ms
-        self._timers.set(("share session", member), self._now_ms + group.members[member_id].session_timeout_ms)
-
-    def _remove_share_member(self, member: GroupMember) -> None:
-        group_id, member_id = member
-        self._write(self.state.share_groups[group_id].remove_member(member_id))
-        del self._share_heartbeats_ms[member]
-        self._timers.cancel(("share session", member))
-
-    def _prepare_share_offsets(self, request: AlterShareOffsetsRequest) -> Empty:
-        """Checks that a share group has no members. New offsets create a group that does not exist."""
-        group = self._share_group_or_empty(request.group_id)
-        _check_empty(group)
-        if group.metadata is None and not request.offsets:
-            raise GroupNotFound(f"Share group {group.group_id!r} does not exist. Run `rayqueue group list`.")
-        if request.offsets and (group.metadata is None or group.idle_since_ms is not None):
-            self._write([group.bump_epoch()])  # This also starts the retention again.
-        return Empty()
-
-    def _can_expire(self, group: ShareGroup) -> bool:
-        """A queue would lose its progress, and a group that resends dead letters would send them again."""
-        topic = self._topics.get(group.group_id)
-        is_queue = topic is not None and topic.is_queue
-        return not (group.members or is_queue or group.group_id.startswith(RESEND_GROUP_PREFIX))
-
-    def _has_expired(self, group: ShareGroup) -> bool:
-        since_ms = group.idle_since_ms
-        cutoff_ms = self._wall_ms - self._config.offsets_retention_ms
-        return since_ms is not None and since_ms <= cutoff_ms and self._can_expire(group)
-
-    def _expire_share_groups(self) -> None:
-        """Starts the retention of the share groups without members, and expires those whose retention has passed."""
-        empty = [group for group in self.state.share_groups.values() if self._can_expire(group)]
-        unmarked = [group for group in empty if group.idle_since_ms is None]
-        if expired := [group.group_id for group in empty if self._has_expired(group)]:
-            self._defer(ExpireShareGroups(expired))
-        self._write([group.mark_idle(self._wall_ms) for group in unmarked[:MAX_EXPIRED_RECORDS_PER_STEP]])
-
-    def _dispatch_to_share_group(self, group: ShareGroup, request: Any) -> Any:
-        """Handles a request of the consumer group protocols whose group id belongs to a share group."""
-        if isinstance(request, DescribeGroupRequest):
-            return self._describe_share_group(group)
-        if isinstance(request, DeleteGroupRequest) and request.partitions is None:
-            _check_empty(group)
-            self._write([(ShareGroupKey(group.group_id), None)])
-            return Empty()
-        joins = isinstance(request, GroupHeartbeatRequest | JoinGroupRequest)
-        raise (InconsistentGroupProtocol if joins else GroupNotFound)(
-            f"Group {group.group_id!r} is a share group, not a consumer group. Use a ShareConsumer, or another id."
-        )
-
-    def _describe_share_group(self, group: ShareGroup) -> DescribeGroupResponse:
-        members = []
-        for member_id, member in sorted(group.members.items()):
-            assigned = group.assignment(member_id, self._topic_names)
-            description = MemberDescription(
-                member_id=member_id,
-                instance_id="",
-                host=member.host,
-                client_id=member.client_id,
-                member_epoch=member.member_epoch,
-                topics=member.topics,
-                assigned=assigned,
-                revoking=[],
-                target=assigned,
-                since_heartbeat_ms=self._now_ms - self._share_heartbeats_ms[group.group_id, member_id],
-                revoking_ms=0,
-                session_timeout_ms=member.session_timeout_ms,
-                ray_process=member.ray_process,
-            )
-            members.append(description)
-        return DescribeGroupResponse(
-            group_id=group.group_id,
-            state=group.state,
-            group_epoch=group.epoch,
-            assignor="simple",
-            coordinator=self._broker_id,
-            coordinator_epoch=self.epoch,
-            members=members,
-            offsets=[],
-            group_type=SHARE_GROUP,
-            protocol_type=SHARE_GROUP,
-            assignment_epoch=group.epoch,
-        )
-
     # Commits
 
     def _commit(
         self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
     ) -> OffsetCommitResponse:
-        records, response = self._commit_records(group, request, check_ownership)
+        records, response = offsets.commit_offsets(group, request, check_ownership, self._context)
         if group.pending_offsets:
             records += offsets.superseded_pending(group, records)
         if records:
-            records += self._seek_stage(group)
+            records += self._stages.seek(group)
         self._write_if_small(records, RecordTooLarge)
         return response
-
-    def _commit_records(
-        self, group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: offsets.OwnershipCheck | None
-    ) -> tuple[list[Record], OffsetCommitResponse]:
-        max_bytes = self._config.max_metadata_bytes
-        return offsets.commit_offsets(
-            group, request, check_ownership, self._topics, self._topic_names, max_bytes, self._wall_ms
-        )
 
     def _kafka_commit(self, request: KafkaCommitRequest) -> OffsetCommitResponse:
         group = self.state.group_or_empty(request.group_id)
@@ -879,8 +582,8 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _transactional_commit(self, request: TransactionalCommitRequest, number: int) -> OffsetCommitResponse:
         group_id = request.group_id
         producer_id = request.producer.producer_id
-        if (share_group := self.state.share_groups.get(group_id)) is not None:
-            self._dispatch_to_share_group(share_group, request)  # It raises the error for this case.
+        if group_id in self.state.share_groups:
+            self._share_groups.handle_consumer_request(request)  # It raises the error for this case.
         group = self.state.group_or_empty(group_id)
         if request.member_id or request.instance_id or request.member_epoch > 0:  # The sender claims to be a member.
             sender = KafkaCommitRequest(
@@ -892,7 +595,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             check_ownership = None
             if request.requires_empty_group:
                 offsets.check_committer(group, commit, self._topic_names)
-        records, response = self._commit_records(group, commit, check_ownership)
+        records, response = offsets.commit_offsets(group, commit, check_ownership, self._context)
         records = offsets.as_pending(group, records, producer_id, number, request.sequence)
         # The marker writes all offsets of the transaction in one append, with a tombstone for each pending one.
         stored = {key: value for key, value in group.pending_offsets.items() if key.producer_id == producer_id}
@@ -920,7 +623,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         self._now_ms = now_ms
         return [
             *map(self._describe_group, self.state.groups.values()),
-            *map(self._describe_share_group, self.state.share_groups.values()),
+            *map(self._share_groups.describe, self.state.share_groups.values()),
         ]
 
     def _existing_group(self, group_id: str) -> ConsumerGroup:
@@ -945,7 +648,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             group_type=listing.group_type,
             protocol_type=listing.protocol_type,
             assignment_epoch=group.metadata.assignment_epoch,
-            stage=self._describe_stage(group),
+            stage=self._stages.describe(group),
         )
 
     def _describe_member(self, group: ConsumerGroup, member_id: str) -> MemberDescription:
@@ -1172,14 +875,11 @@ class GroupCoordinatorShard(CoordinatorShard):
     def _extend_sessions_after_pause(self) -> None:
         """Gives the coordinator time to read the heartbeats that arrived while it was paused."""
         for member, session in self._sessions.items():
-            key = ("session", member)
             grace_ms = min(session.member.session_timeout_ms, self._config.recovery_grace_ms)
-            self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + grace_ms))
+            self._timers.postpone(("session", member), self._now_ms + grace_ms)
         for classic in self._classic_groups.values():
             classic.extend_sessions(self._config.recovery_grace_ms)
-        for member in self._share_heartbeats_ms:
-            key = "share session", member
-            self._timers.set(key, max(self._timers.deadlines[key], self._now_ms + self._config.recovery_grace_ms))
+        self._share_groups.extend_sessions(self._config.recovery_grace_ms)
 
     def _end_session(self, member: GroupMember) -> None:
         del self._sessions[member]
@@ -1217,7 +917,7 @@ class GroupCoordinatorShard(CoordinatorShard):
             case ("session", member):
                 self._evict(member, "its session expired")
             case ("share session", member):
-                self._remove_share_member(member)
+                self._share_groups.remove_member(member)
             case ("rebalance", member):
                 self._rebalance_timed_out(member)
             case ("assignment", group_id):
@@ -1230,7 +930,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             case _:
                 assert key == ("retention",)
                 self._expire_offsets()
-                self._expire_share_groups()
+                if expired := self._share_groups.check_retention():
+                    self._defer(ExpireShareGroups(expired))
 
     def _rebalance_timed_out(self, member: GroupMember) -> None:
         group_id, member_id = member
@@ -1293,7 +994,7 @@ class GroupCoordinatorShard(CoordinatorShard):
         for classic in self._classic_groups.values():
             classic.validate()
         assert self._next_assignment_ms.keys() <= groups.keys()
-        assert self._stage_reports.keys() == {key for key in groups if groups[key].stage is not None}
+        self._stages.validate()
         assert self._sessions.keys() == {(key, member_id) for key in groups for member_id in groups[key].members}
         assert all(("session", member) in self._timers.deadlines for member in self._sessions)
         deadline_ms = self.next_deadline_ms()
@@ -1309,18 +1010,6 @@ def _listing(group: ConsumerGroup) -> GroupListing:
         epoch = group.metadata.epoch
         protocol_type = consumer_protocol.PROTOCOL_TYPE if group.group_type else ""
     return GroupListing(group.group_id, group.state, group.size, epoch, group.group_type, protocol_type)
-
-
-def _share_listing(group: ShareGroup) -> GroupListing:
-    return GroupListing(group.group_id, group.state, len(group.members), group.epoch, SHARE_GROUP, SHARE_GROUP)
-
-
-def _check_empty(group: ShareGroup) -> None:
-    if group.members:
-        raise GroupNotEmpty(
-            f"Share group {group.group_id!r} has active members. Stop its consumers first. A consumer that was killed "
-            "counts until share.session.timeout.ms has passed."
-        )
 
 
 def heartbeat_error(group_id: str, member_id: str, epoch: int, error: RayQueueError) -> GroupHeartbeatResponse:

@@ -64,6 +64,7 @@ from rayqueue.server.groups.records import (
     StageKey,
     SubscriptionKey,
 )
+from rayqueue.server.groups.shard_context import ShardContext
 
 TopicNames = Mapping[bytes, str]  # By topic id.
 # Raises an error if the sender of a commit may not commit the offset of a partition.
@@ -74,13 +75,7 @@ OwnershipCheck = Callable[[GroupPartition], None]
 
 
 def commit_offsets(
-    group: ConsumerGroup,
-    request: OffsetCommitRequest,
-    check_ownership: OwnershipCheck | None,
-    topics: Topics,
-    names: TopicNames,
-    max_metadata_bytes: int,
-    wall_ms: int,
+    group: ConsumerGroup, request: OffsetCommitRequest, check_ownership: OwnershipCheck | None, shard: ShardContext
 ) -> tuple[list[Record], OffsetCommitResponse]:
     """Validates each offset of a request separately, so that a rejected offset does not affect the others.
 
@@ -92,17 +87,18 @@ def commit_offsets(
     for index, offset in enumerate(request.offsets):
         partition = GroupPartition(offset.topic_id, offset.partition)
         try:
-            _check_metadata(offset, max_metadata_bytes)
+            _check_metadata(offset, shard.config().max_metadata_bytes)
             if check_ownership is not None:
                 check_ownership(partition)
-            _check_exists(partition, topics, names)  # A member owns a deleted partition until it releases it.
+            # A member owns a deleted partition until it releases it.
+            _check_exists(partition, shard.topics(), shard.topic_names())
         except RayQueueError as error:
             response.errors[index] = error.code
             response.messages[index] = str(error)
             continue
         if not _is_superseded(group.offsets.get(partition), committer_id, request.sequence):
             value = OffsetAndMetadata(
-                offset.offset, offset.leader_epoch, offset.metadata, wall_ms, committer_id, request.sequence
+                offset.offset, offset.leader_epoch, offset.metadata, shard.wall_ms(), committer_id, request.sequence
             )
             records.append((OffsetKey(group.group_id, offset.topic_id, offset.partition), value))
     return records, response
@@ -225,6 +221,12 @@ def superseded_pending(group: ConsumerGroup, commit: list[Record]) -> list[Recor
     ]
 
 
+def check_no_open_transaction(group: ConsumerGroup) -> None:
+    """Raises `GroupNotEmpty` if the group has offsets in an unfinished transaction."""
+    if group.pending_offsets:
+        raise GroupNotEmpty(f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends.")
+
+
 # New partitions
 
 
@@ -327,8 +329,7 @@ def delete_group(group: ConsumerGroup) -> list[Record]:
     Raises:
         GroupNotEmpty: The group has members, or offsets in an unfinished transaction.
     """
-    if group.pending_offsets:
-        raise GroupNotEmpty(f"An open transaction includes offsets of group {group.group_id!r}. Wait until it ends.")
+    check_no_open_transaction(group)
     if group.size:
         has_stopped_member = any(member.left_temporarily for member in group.members.values())
         hint = " A stopped static member counts until its session.timeout.ms expires." if has_stopped_member else ""

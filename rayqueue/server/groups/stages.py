@@ -1,20 +1,27 @@
-"""The rules for changing the entry of a group's stage. `rayqueue.protocol.stages` describes the entry."""
+"""Handles the stages of the groups in one shard. `rayqueue.protocol.stages` describes the entry of a stage.
+
+A stage belongs to the consumer group of its workers. Its supervisor can renew the session of a worker in its place.
+`StageManager` handles the requests. The functions after it are the rules for an entry, and change nothing.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.errors import ConfigError, StaleMemberEpoch, UnsupportedVersion
-from rayqueue.protocol.groups import CommittedOffset, GroupPartition
+from rayqueue.errors import ConfigError, RecordTooLarge, StaleMemberEpoch, UnsupportedVersion
+from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitRequest
 from rayqueue.protocol.stages import (
+    DRAIN_LEASE_MS,
     FINAL_STATES,
     MAX_RECORDED_DEPLOYMENTS,
     MAX_SCALED_WORKERS,
     ControlChange,
     Deployment,
+    DescribedStage,
     LetterRange,
     RecordedDeployment,
     StageActivity,
@@ -22,8 +29,21 @@ from rayqueue.protocol.stages import (
     StageEntry,
     StageReport,
     UpdateStageRequest,
+    UpdateStageResponse,
 )
-from rayqueue.server.groups.group import ConsumerGroup
+from rayqueue.protocol.transactions import TransactionalCommitRequest
+from rayqueue.server.groups.group import ConsumerGroup, check_id
+from rayqueue.server.groups.offsets import check_no_open_transaction, commit_offsets, offset_tombstones
+from rayqueue.server.groups.records import ControlledStage, Record, StageKey
+from rayqueue.server.groups.shard_context import ShardContext
+
+
+@dataclass(frozen=True, slots=True)
+class ReadHoldOffsets:
+    """The message of a `Request` whose response is `hold_offsets` for the committed state."""
+
+    group_id: str
+    topic_id: bytes
 
 
 class LastReport(NamedTuple):
@@ -35,6 +55,118 @@ class LastReport(NamedTuple):
 
     received_ms: int
     activity: StageActivity | None = None
+
+
+class StageManager:
+    """Stores the entries of the stages in one shard, and keeps their latest reports until the shard is unloaded.
+
+    Args:
+        shard: The shard.
+        renew_session: Renews the session of a group's member, as its heartbeat would.
+    """
+
+    def __init__(self, shard: ShardContext, renew_session: Callable[[ConsumerGroup, str], object]) -> None:
+        self._shard = shard
+        self._renew_session = renew_session
+        self._reports: dict[str, LastReport] = {}  # By group id.
+        self._drain_deadlines_ms: dict[str, int] = {}  # By group id.
+
+    def resume(self) -> None:
+        """Starts the wait for each stage's next report after the shard was loaded."""
+        self._reports = dict.fromkeys(self._group_ids(), LastReport(self._shard.now_ms()))
+
+    def _group_ids(self) -> set[str]:
+        return {group.group_id for group in self._shard.state.groups.values() if group.stage is not None}
+
+    def forget(self, group_id: str) -> None:
+        """Discards what is kept in memory about a stage whose entry has been deleted."""
+        del self._reports[group_id]
+        self._drain_deadlines_ms.pop(group_id, None)
+
+    def update(self, request: UpdateStageRequest) -> UpdateStageResponse:
+        """Applies a deployment, a report or an operator's change, and returns the stage's entry."""
+        shard = self._shard
+        now_ms = shard.now_ms()
+        check_id("group id", request.group_id)
+        group = shard.state.group_or_empty(request.group_id)
+        previous = group.stage
+        entry = updated_entry(previous, request, shard.wall_ms())
+        if entry is None:
+            return UpdateStageResponse(None)
+        control = updated_control(group.control, previous, entry, request)
+        shard.write_if_small(_stage_records(group, entry, control), RecordTooLarge)
+        group = shard.state.groups[group.group_id]  # The records may have created it.
+        if request.change is not None and request.change.drains:
+            self._drain_deadlines_ms[group.group_id] = now_ms + DRAIN_LEASE_MS
+        deployment_id = entry.deployment.deployment_id
+        if request.deployment_id == deployment_id:
+            self._update_first_offsets(group, request)
+            if request.function and (source := shard.topics().get(entry.deployment.source)) is not None:
+                control = record_deployment(group, entry, request.function, source.topic_id)
+                shard.write_if_small(_stage_records(group, entry, control), RecordTooLarge)
+        is_new_deployment = previous is None or previous.deployment.deployment_id != deployment_id
+        is_current_report = request.report is not None and request.deployment_id == deployment_id
+        if is_current_report:
+            self._reports[group.group_id] = LastReport(now_ms, request.activity)
+        elif is_new_deployment:
+            self._reports[group.group_id] = LastReport(now_ms)
+        if is_current_report and (busy_actors := set(request.busy_actors)):
+            for member_id, member in group.members.items():
+                if member.ray_process.actor_id in busy_actors:
+                    self._renew_session(group, member_id)
+        is_draining = now_ms < self._drain_deadlines_ms.get(group.group_id, now_ms)
+        return UpdateStageResponse(entry, group.control, is_draining)
+
+    def _update_first_offsets(self, group: ConsumerGroup, request: UpdateStageRequest) -> None:
+        """Stores or deletes the offsets at which a deployment starts. They have the deployment as their committer."""
+        committer_id = f"deployment {request.deployment_id}"
+        if request.has_failed_to_start:
+            own = [partition for partition, stored in group.offsets.items() if stored.committer_id == committer_id]
+            self._shard.write(offset_tombstones(group, own))
+            return
+        missing = []
+        for topic_id, partition, offset in request.first_offsets:
+            if GroupPartition(topic_id, partition) not in group.offsets:
+                missing.append(CommittedOffset(topic_id, partition, offset))
+        # Unlike a commit, this keeps the offsets in an old worker's open transaction, which replace these when it ends.
+        commit = OffsetCommitRequest(group.group_id, "", 0, missing, committer_id=committer_id)
+        records, _ = commit_offsets(group, commit, None, self._shard)
+        self._shard.write_if_small(records, RecordTooLarge)
+
+    def seek(self, group: ConsumerGroup) -> list[Record]:
+        """Returns the records that accompany a change of the offsets by a client that is not a member."""
+        if group.stage is None or group.size:
+            return []
+        # A worker that has lost its session could still commit results and letters, but without their offsets.
+        check_no_open_transaction(group)
+        self._drain_deadlines_ms.pop(group.group_id, None)
+        return _stage_records(group, group.stage, next_revision(group.control, is_stale=True))
+
+    def read_hold_offsets(
+        self, message: ReadHoldOffsets, unverified: Iterable[TransactionalCommitRequest]
+    ) -> list[int] | None:
+        """Answers `ReadHoldOffsets`. `unverified` has the shard's commits that wait for their verification."""
+        # A commit that moved forward at its arrival moves back if another one overtakes it during its verification.
+        offsets = [offset for commit in unverified if commit.group_id == message.group_id for offset in commit.offsets]
+        return hold_offsets(self._shard.state.group_or_empty(message.group_id), message.topic_id, offsets)
+
+    def describe(self, group: ConsumerGroup) -> DescribedStage | None:
+        """Describes the stage of a group, or returns None if the group has no stage."""
+        if group.stage is None:
+            return None
+        report = self._reports[group.group_id]
+        age_ms = self._shard.now_ms() - report.received_ms
+        return DescribedStage(group.stage, age_ms, report.activity, control=group.control)
+
+    def validate(self) -> None:
+        """Asserts the invariants that hold between steps."""
+        assert self._reports.keys() == self._group_ids()
+
+
+def _stage_records(group: ConsumerGroup, entry: StageEntry, control: StageControl) -> list[Record]:
+    """Returns the record that stores a stage, unless nothing has changed."""
+    key = StageKey(group.group_id)
+    return [] if entry == group.stage and control == group.control else [(key, ControlledStage(entry, control))]
 
 
 def updated_entry(entry: StageEntry | None, request: UpdateStageRequest, wall_ms: int) -> StageEntry | None:

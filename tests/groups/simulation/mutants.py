@@ -70,7 +70,7 @@ def respond_without_barrier(shard: CoordinatorShard) -> None:
 def keep_state(shard: GroupCoordinatorShard) -> None:
     state = shard.state
     _reset(shard)
-    shard.state = state
+    shard.state.groups.update(state.groups)
 
 
 async def skip_fence(log: ShardLog, owner: ShardOwner) -> int:

@@ -23,6 +23,7 @@ from rayqueue.server.groups.assignors import SubscribedTopic
 from rayqueue.server.groups.coordinator import GroupCoordinatorConfig, GroupCoordinatorShard
 from rayqueue.server.groups.group import ShardState
 from rayqueue.server.groups.records import decode_record
+from rayqueue.server.groups.share_group_manager import ExpireShareGroups
 from tests.support.shard_driver import ShardDriver, compact
 
 OK = 0
@@ -68,7 +69,7 @@ class Shard(ShardDriver[GroupCoordinatorShard]):
                 self.pushes.append(effect)
             case groups.VerifyTransaction():
                 self.verifications.append(effect)
-            case groups.ExpireShareGroups():
+            case ExpireShareGroups():
                 self.expired += effect.group_ids
 
     def check_log(self) -> None:

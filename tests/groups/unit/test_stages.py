@@ -28,7 +28,7 @@ from rayqueue.protocol.stages import (
     StageReport,
     UpdateStageRequest,
 )
-from rayqueue.server.groups.coordinator import ShareHeartbeat
+from rayqueue.server.groups.share_group_manager import ShareHeartbeat
 from tests.groups.unit.harness import Member, Shard, join_all, topic_id
 
 TOPICS = {"t": 2}

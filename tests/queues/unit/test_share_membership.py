@@ -7,7 +7,8 @@ import pytest
 from rayqueue import errors
 from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, DeleteGroupRequest, ListGroupsRequest
 from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse, StartOffset
-from rayqueue.server.groups.coordinator import ConfirmExpiration, ShareHeartbeat, TopicsChanged
+from rayqueue.server.groups.coordinator import TopicsChanged
+from rayqueue.server.groups.share_group_manager import ConfirmExpiration, ShareHeartbeat
 from tests.groups.unit.harness import Member, Shard, topic
 from tests.queues.unit.harness import KEY
 
