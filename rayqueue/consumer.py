@@ -140,7 +140,7 @@ class BaseConsumer(Generic[DriverT]):
         given = parse_offsets(message, offsets)
         self._driver.check_usable()
         with self._driver.lock:
-            self._core.store_offsets(given)
+            self._core.commits.store_offsets(given)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("A Consumer cannot be pickled. Create it in the process that uses it.")
@@ -542,7 +542,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
                     return None
                 wait = True
         except BaseException as error:
-            core.undelivered = core.subscriptions.returned
+            core.subscriptions.undelivered = core.subscriptions.returned
             with driver.lock:
                 core.restore_undelivered()
             scheduler.wake()
@@ -570,7 +570,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         core = self._core
         if core.subscriptions.returned is not previous and not isinstance(error, RayQueueError):
             with self._driver.lock:
-                core.undelivered = core.subscriptions.returned
+                core.subscriptions.undelivered = core.subscriptions.returned
                 core.restore_undelivered()
 
     def _run_callbacks(self, nested: bool) -> None:
@@ -740,11 +740,11 @@ class Consumer(BaseConsumer[BlockingDriver]):
         given = parse_offsets(message, offsets)
         self._driver.check_usable()
         with self._driver.lock:
-            commit = self._core.prepare_commit(given)
+            commit = self._core.commits.prepare(given)
         if not asynchronous and self._driver.can_wait:
-            return self._driver.run(self._core.commit(commit))
+            return self._driver.run(self._core.commits.commit(commit))
         future = _CommitFuture(self._driver.callbacks)
-        self._driver.start(self._core.commit(commit), future.complete)
+        self._driver.start(self._core.commits.commit(commit), future.complete)
         if not asynchronous:
             raise RequestTimeout(
                 "The commit was queued, but it cannot be confirmed, because a signal handler or a finalizer made the "
@@ -778,8 +778,10 @@ class Consumer(BaseConsumer[BlockingDriver]):
             UnknownTopicOrPartition: A topic does not exist.
             RayQueueError: The group coordinator could not be reached in time. The error is `retriable`.
         """
-        self._core.require_group("committed")
-        found = self._run(timeout, self._core.committed, None if partitions is None else topic_partitions(partitions))
+        self._core.commits.require_group("committed")
+        found = self._run(
+            timeout, self._core.commits.committed, None if partitions is None else topic_partitions(partitions)
+        )
         return found[0].offset if partitions is not None and is_single_partition(partitions) else found
 
     # Closing

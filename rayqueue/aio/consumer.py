@@ -275,7 +275,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
                     await driver.wait_foreground(remaining)
             return None
         except BaseException as error:
-            core.undelivered = core.subscriptions.returned
+            core.subscriptions.undelivered = core.subscriptions.returned
             with driver.lock:
                 core.restore_undelivered()
             if isinstance(error, ClientClosed) and core.closing:
@@ -379,20 +379,20 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if given is None:
             self._rewind_after_failure()
         with self._driver.lock:
-            commit = self._core.prepare_commit(given)
+            commit = self._core.commits.prepare(given)
         if not asynchronous:
-            return await self._driver.run(self._core.commit(commit))
+            return await self._driver.run(self._core.commits.commit(commit))
         future: asyncio.Future[None] = loop.create_future()
-        self._driver.start(self._core.commit(commit), partial(resolve, future))
+        self._driver.start(self._core.commits.commit(commit), partial(resolve, future))
         return future
 
     async def committed(
         self, partitions: Iterable[PartitionLike] | PartitionLike | None = None, timeout: Duration | None = None
     ) -> Any:
         """Returns the group's committed offsets. See `rayqueue.Consumer.committed`."""
-        self._core.require_group("committed")
+        self._core.commits.require_group("committed")
         wanted = None if partitions is None else topic_partitions(partitions)
-        found = await self._run_within(timeout, self._core.committed, wanted)
+        found = await self._run_within(timeout, self._core.commits.committed, wanted)
         return found[0].offset if partitions is not None and is_single_partition(partitions) else found
 
     # Closing

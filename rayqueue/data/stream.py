@@ -702,7 +702,7 @@ class RangeConsumer(InternalConsumer):
         return False
 
     async def _is_settled(self) -> bool:
-        return not self.core.needs_attention and self.core.require_group("write").is_settled()
+        return not self.core.needs_attention and self.core.commits.require_group("write").is_settled()
 
     def store_failure(self, current: TopicRange, error: str) -> None:
         """Stores why the most recent range was not committed, so that the status can show it after the loop has ended.
@@ -853,7 +853,7 @@ class RangeConsumer(InternalConsumer):
                 if self._stopped:
                     raise
                 _log_or_raise(error, f"Failed to commit the offsets of {self._topic}")
-                if self.core.require_group("commit").commit_epoch != JOIN_EPOCH:
+                if self.core.commits.require_group("commit").commit_epoch != JOIN_EPOCH:
                     continue
                 cause = error
             log.warning(

@@ -1,6 +1,7 @@
 """Commits and fetches the offsets of a consumer's group.
 
-This module does no I/O. Call its methods only on the scheduler. Two rules keep a committed offset from going back:
+`CommitManager` decides what to commit, and `CommitSender` sends the requests. This module does no I/O. Call its methods
+only on the scheduler, unless a docstring allows more. Two rules keep a committed offset from going back:
 
 * A commit is pinned to the member epoch in which its positions were read, and every retry carries that epoch. In the
   meantime, the partition may have moved to another member and back. The coordinator rejects the old epoch in that
@@ -19,17 +20,23 @@ This module does no I/O. Call its methods only on the scheduler. Two rules keep 
 from __future__ import annotations
 
 import itertools
+import logging
+import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from rayqueue.client.consumer.membership import GroupMembership
+from rayqueue.client.consumer.subscription_state import SubscriptionState, TopicPartitionState, partition_names
 from rayqueue.client.metrics import CommitCounters
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, ScheduledTask
-from rayqueue.errors import RayQueueError, RequestTimeout, from_code
+from rayqueue.config.clients import ConsumerConfig
+from rayqueue.errors import ConfigError, PartitionNotOwned, RayQueueError, RequestTimeout, from_code
 from rayqueue.protocol.groups import (
     OFFSET_COMMIT,
     OFFSET_FETCH,
@@ -38,7 +45,13 @@ from rayqueue.protocol.groups import (
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
+from rayqueue.types import TopicPartition
 
+log = logging.getLogger("rayqueue.consumer")
+
+# A coordinator deletes old offsets of a group without members, so unchanged offsets are committed again this often.
+COMMIT_REFRESH_S = 600.0
+COMMIT_WARNING_INTERVAL_S = 30.0
 UNSTABLE_RETRY_S = 0.1
 
 
@@ -59,6 +72,20 @@ class FetchedOffset(NamedTuple):
     is_new: bool
 
 
+class Commit(NamedTuple):
+    """The user's request to commit, as of the time of the call.
+
+    Attributes:
+        offsets: The topic name and the offset of each partition. A topic id is empty if it must be looked up.
+        epoch: The member epoch in which the offsets were read, or None for a consumer that is not a member.
+        result: The value of `SubscriptionState.returned`.
+    """
+
+    offsets: list[tuple[str, CommittedOffset]]
+    epoch: int | None
+    result: object
+
+
 class _PendingCommit(NamedTuple):
     offsets: dict[GroupPartition, CommittedOffset]
     epoch: int | None
@@ -67,6 +94,266 @@ class _PendingCommit(NamedTuple):
 
 
 class CommitManager:
+    """Decides which offsets a consumer commits and when, and tracks what is committed in its partitions.
+
+    Args:
+        metadata: The client's metadata cache.
+        config: The consumer's settings.
+        subscriptions: The consumer's partitions and positions.
+        membership: The consumer's membership, or None if it has no group and therefore commits nothing.
+        is_closing: Returns whether the consumer is closing.
+    """
+
+    def __init__(
+        self,
+        metadata: ClusterMetadata,
+        config: ConsumerConfig,
+        subscriptions: SubscriptionState,
+        membership: GroupMembership | None,
+        is_closing: Callable[[], bool],
+    ) -> None:
+        self._metadata = metadata
+        self._scheduler = metadata.scheduler
+        self._config = config
+        self._subscriptions = subscriptions
+        self._membership = membership
+        self._is_closing = is_closing
+        self._sender = None if membership is None else CommitSender(metadata, membership)
+        self.counters = CommitCounters() if self._sender is None else self._sender.counters
+        self._auto_commit_started = False
+        self._commit_warned_at = -math.inf
+        self._previous_commit_queued: Future[None] | None = None
+
+    def require_group(self, method: str) -> GroupMembership:
+        """Returns the membership, or raises `ConfigError` if there is no group. Any thread may call it."""
+        if self._membership is None:
+            raise ConfigError(
+                f"{method}() requires a consumer group. Set group_id, or store the result of position() yourself and "
+                "pass it to assign() after a restart."
+            )
+        return self._membership
+
+    # Commits of the application
+
+    def prepare(self, given: list[tuple[str, CommittedOffset]] | None) -> Commit:
+        """Captures a commit on the caller's thread, which must hold the lock, before a later poll moves the positions.
+
+        Args:
+            given: The output of `parse_offsets`. None commits the positions or the stored offsets.
+        """
+        epoch = self.require_group("commit").commit_epoch
+        if given is None:
+            given = []
+            for state in self._subscriptions.select(None):
+                position = self._subscriptions.undelivered.get(state, state.position)
+                if not self._config.enable_auto_offset_store:
+                    given += [] if state.stored is None else [(state.topic, state.stored)]
+                elif position is not None:
+                    given.append((state.topic, state.offset_to_commit(position)))
+        return Commit([self._with_topic_id(*entry) for entry in given], epoch, self._subscriptions.returned)
+
+    def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
+        known = self._subscriptions.assignment.get((topic, offset.partition))
+        return topic, offset if offset.topic_id or known is None else replace(offset, topic_id=known.topic_id)
+
+    def _state_of(self, topic: str, offset: CommittedOffset) -> TopicPartitionState | None:
+        state = self._subscriptions.assignment.get((topic, offset.partition))
+        return state if state is not None and state.topic_id == offset.topic_id else None
+
+    async def commit(self, commit: Commit) -> list[TopicPartition]:
+        """Sends a commit after all earlier ones, and returns the committed offsets.
+
+        A member commits only its own partitions. The coordinator cannot detect that a partition has moved to another
+        member and back if this consumer has not acquired it again yet.
+        """
+        own = []
+        foreign = []
+        for topic, offset in commit.offsets:
+            if (state := self._state_of(topic, offset)) is not None:
+                self._subscriptions.record_explicit_commit(state, offset.offset, commit.result)
+                state.committed_on_revoke = state.revoking
+            if state is not None or commit.epoch is None:
+                own.append((topic, offset))
+            else:
+                foreign.append(f"{topic}-{offset.partition}")
+        if self._previous_commit_queued is not None or not all(offset.topic_id for _, offset in own):
+            own = await self._look_up_topic_ids(own)
+        await self._send_commit(own, commit.epoch)
+        if foreign:
+            raise PartitionNotOwned(
+                f"Cannot commit {', '.join(foreign[:10])}, because this member does not own the partition or its topic "
+                "was deleted."
+            )
+        return [public_offset(topic, offset) for topic, offset in own]
+
+    async def _look_up_topic_ids(self, offsets: list[tuple[str, CommittedOffset]]) -> list[tuple[str, CommittedOffset]]:
+        """Completes offsets of topics that are not assigned. Later commits wait here too, which keeps their order."""
+        previous = self._previous_commit_queued
+        queued = self._previous_commit_queued = Future[None]()
+
+        async def look_up() -> list[tuple[str, CommittedOffset]]:
+            names = {topic for topic, offset in offsets if not offset.topic_id}
+            ids = {name: (await self._metadata.topic(name, refresh=True)).topic_id for name in names}
+            if previous is not None:
+                await previous
+            return [(topic, one if one.topic_id else replace(one, topic_id=ids[topic])) for topic, one in offsets]
+
+        def let_next_commit_proceed() -> None:
+            queued.set_result(None)
+            if self._previous_commit_queued is queued:
+                self._previous_commit_queued = None
+
+        try:
+            return await self._metadata.with_default_timeout(look_up())
+        finally:
+            if previous is None:
+                let_next_commit_proceed()
+            else:  # If this commit has failed or was cancelled, the previous one may still be waiting.
+                previous.add_done_callback(let_next_commit_proceed)
+
+    def _send_commit(self, offsets: list[tuple[str, CommittedOffset]], epoch: int | None) -> Future[None]:
+        assert self._sender is not None
+        states = {state: offset for topic, offset in offsets if (state := self._state_of(topic, offset)) is not None}
+        for state, offset in states.items():
+            state.committed = None
+            state.last_commit = offset
+
+        def on_done() -> None:
+            for state, offset in states.items():
+                if future.error is None and state.last_commit is offset:
+                    state.committed = offset.offset
+
+        future = self._sender.commit([offset for _, offset in offsets], epoch)
+        future.add_done_callback(on_done)
+        return future
+
+    def store_offsets(self, offsets: list[tuple[str, CommittedOffset]] | None) -> None:
+        """Sets the offsets for the next commit. The caller must hold the lock."""
+        self.require_group("store_offsets")
+        if self._config.enable_auto_offset_store:
+            raise ConfigError("store_offsets() requires enable.auto.offset.store=False.")
+        if offsets is None:
+            raise ConfigError("store_offsets() requires a message or offsets.")
+        for topic, offset in [self._with_topic_id(*entry) for entry in offsets]:
+            if (state := self._state_of(topic, offset)) is None:
+                raise PartitionNotOwned(
+                    f"Cannot store an offset for {topic}-{offset.partition}, because the partition is not assigned to "
+                    "this consumer or its topic was deleted."
+                )
+            state.stored = offset
+            state.explicit_commit = None
+            state.committed_on_revoke = False
+
+    def record_committed(self, positions: Iterable[TopicPartition]) -> None:
+        """Records that these positions have been committed, for example by a transaction."""
+        for tp in positions:
+            if (state := self._subscriptions.assignment.get((tp.topic, tp.partition))) and tp.offset is not None:
+                self._subscriptions.record_explicit_commit(state, tp.offset, self._subscriptions.returned)
+                state.committed = tp.offset
+
+    # Automatic commits
+
+    def start_periodic_commits(self) -> None:
+        """Starts the periodic commits if `enable.auto.commit` is set. Further calls have no effect."""
+        if self._membership is not None and self._config.enable_auto_commit and not self._auto_commit_started:
+            self._auto_commit_started = True
+            self._scheduler.spawn(self._commit_periodically())
+
+    async def _commit_periodically(self) -> None:
+        refreshed_at = self._scheduler.now()
+        while True:
+            await self._scheduler.sleep(self._config.auto_commit_interval_ms / 1000)
+            if self._scheduler.now() - refreshed_at >= COMMIT_REFRESH_S:
+                refreshed_at = self._scheduler.now()
+                for state in self._subscriptions.assignment.values():
+                    state.committed = None
+            await self.commit_processed()
+
+    async def commit_processed(self) -> None:
+        """Makes an automatic commit without the latest result, and waits for all pending commits."""
+        if not self._is_closing():
+            states = [state for state in self._subscriptions.assignment.values() if not state.revoking]
+            self.auto_commit(states, final=False)
+        await self.flush()
+
+    def auto_commit(self, states: list[TopicPartitionState], final: bool) -> None:
+        """Commits the offsets that have changed, if `enable.auto.commit` is set.
+
+        A position is committed even if nothing was read yet. Otherwise, in a group that starts at the end of the log,
+        the next owner of the partition would start later and skip records.
+
+        Args:
+            states: The partitions.
+            final: Whether the partitions are being given up. A periodic commit leaves out the latest result, because
+                the application may still be processing it.
+        """
+        membership = self._membership
+        if membership is None or not self._config.enable_auto_commit or membership.lost:
+            return
+        offsets = []
+        for state in states:
+            offset = state.stored
+            if self._config.enable_auto_offset_store:
+                position = state.position if final else self._subscriptions.processed_offset(state)
+                offset = None if position is None else state.offset_to_commit(position)
+            if (
+                offset is not None
+                and offset.offset != state.committed
+                and offset.offset >= (state.explicit_commit or 0)
+            ):
+                offsets.append((state.topic, offset))
+        if offsets:
+            future = self._send_commit(offsets, membership.commit_epoch)
+            future.add_done_callback(partial(self._log_commit_failure, future, states if final else None))
+
+    def _log_commit_failure(self, future: Future[None], released: list[TopicPartitionState] | None) -> None:
+        if future.error is None:
+            return
+        if released is not None:
+            message = "Failed to commit the final offsets of %s, so some records will be read again: %s"
+            log.warning(message, partition_names(released), future.error)
+        elif self._scheduler.now() - self._commit_warned_at >= COMMIT_WARNING_INTERVAL_S and not self._is_closing():
+            self._commit_warned_at = self._scheduler.now()
+            log.warning("Failed to commit offsets. Retrying: %s", future.error)
+
+    # Waiting for commits, and reading the group's offsets
+
+    async def flush(self) -> None:
+        """Waits until all earlier commits have succeeded or failed. Does not raise their errors."""
+        if self._previous_commit_queued is not None:
+            await self._previous_commit_queued
+        if self._sender is not None:
+            await self._sender.flush()
+
+    async def fetch_committed(
+        self, partitions: list[GroupPartition], as_member: bool = False, stable: bool = False
+    ) -> dict[GroupPartition, FetchedOffset]:
+        """Works like `CommitSender.fetch_committed`, and also waits for the commits that look up their topics."""
+        assert self._sender is not None
+        await self.flush()
+        return await self._sender.fetch_committed(partitions, as_member, stable)
+
+    async def committed(self, partitions: list[TopicPartition] | None) -> list[TopicPartition]:
+        """Returns the group's offsets for the given partitions, or for the assigned ones."""
+        if partitions is None:
+            partitions = [TopicPartition(*key) for key in sorted(self._subscriptions.assignment)]
+        names = {partition.topic for partition in partitions}
+        topics = {name: await self._metadata.topic(name, refresh=True) for name in names}
+        keys = [GroupPartition(topics[partition.topic].topic_id, partition.partition) for partition in partitions]
+        fetched = await self.fetch_committed(keys)
+        return [
+            TopicPartition(
+                partition.topic,
+                partition.partition,
+                found.offset,
+                found.metadata or None,
+                _known_epoch(found.leader_epoch),
+            )
+            for partition, found in zip(partitions, map(fetched.__getitem__, keys), strict=True)
+        ]
+
+
+class CommitSender:
     """Sends the commits of one consumer in the order of the calls.
 
     Args:
@@ -81,7 +368,7 @@ class CommitManager:
         self._membership = membership
         self._sequences = itertools.count(1)
         self._pending: deque[_PendingCommit] = deque()  # The commits of the request in flight come first.
-        self._sender: ScheduledTask[None] | None = None
+        self._task: ScheduledTask[None] | None = None
 
     def commit(self, offsets: Iterable[CommittedOffset], epoch: int | None) -> Future[None]:
         """Queues a commit. Commits that wait behind a request in flight are combined if they have the same epoch.
@@ -108,9 +395,9 @@ class CommitManager:
         timer = self._scheduler.call_later(self._request_timeout, partial(self._time_out, future))
         future.add_done_callback(timer.cancel)
         self._pending.append(_PendingCommit(by_partition, epoch, timer.deadline, future))
-        if self._sender is None or self._sender.done:
-            self._sender = self._scheduler.spawn(self._send_pending())
-            self._sender.add_done_callback(partial(self._on_sender_done, self._sender))
+        if self._task is None or self._task.done:
+            self._task = self._scheduler.spawn(self._send_pending())
+            self._task.add_done_callback(partial(self._on_task_done, self._task))
         return future
 
     async def flush(self) -> None:
@@ -178,8 +465,8 @@ class CommitManager:
         else:
             outcomes = zip(offsets, response.errors, response.messages, strict=True)
             errors = {partition: from_code(code, message) for partition, code, message in outcomes if code}
-            assert self._sender is not None
-            self._sender.last_error = None
+            assert self._task is not None
+            self._task.last_error = None
             if not errors:
                 counters = self.counters
                 latency_s = self._scheduler.now() - started
@@ -193,16 +480,27 @@ class CommitManager:
                 commit.future.set_result(None)
 
     def _time_out(self, future: Future[None]) -> None:
-        assert self._sender is not None
-        error = self._sender.last_error or RequestTimeout(
+        assert self._task is not None
+        error = self._task.last_error or RequestTimeout(
             f"The coordinator of group {self._membership.group_id!r} did not confirm the commit within "
             "request.timeout.ms. The commit may still take effect."
         )
         future.set_exception(copy_error(error))
 
-    def _on_sender_done(self, sender: ScheduledTask[None]) -> None:
+    def _on_task_done(self, task: ScheduledTask[None]) -> None:
         """Fails the remaining commits if the client was closed."""
-        if sender.error is not None:
+        if task.error is not None:
             remaining, self._pending = self._pending, deque()
             for commit in remaining:
-                commit.future.set_exception(sender.error)
+                commit.future.set_exception(task.error)
+
+
+def public_offset(topic: str, offset: CommittedOffset) -> TopicPartition:
+    """Returns a committed offset in the form of the public API."""
+    return TopicPartition(
+        topic, offset.partition, offset.offset, offset.metadata or None, _known_epoch(offset.leader_epoch)
+    )
+
+
+def _known_epoch(leader_epoch: int) -> int | None:
+    return leader_epoch if leader_epoch >= 0 else None

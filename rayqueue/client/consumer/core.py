@@ -1,4 +1,4 @@
-"""The consumer without I/O: subscriptions, rebalances, positions and commits.
+"""The consumer without I/O: subscriptions, rebalances and positions. It leaves commits to `CommitManager`.
 
 `rayqueue.Consumer` and `rayqueue.aio.Consumer` add only the waiting and the user's callbacks. The coroutines in this
 module run on the scheduler. The docstring of each other method states where it may run.
@@ -16,7 +16,6 @@ the network, so `poll` keeps to its timeout:
 from __future__ import annotations
 
 import logging
-import math
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -24,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, TypeVar
 
 import pyarrow as pa
 
@@ -41,7 +40,7 @@ from rayqueue.client.arguments import (
     topic_partition,
     topic_partitions,
 )
-from rayqueue.client.consumer.commits import CommitManager
+from rayqueue.client.consumer.commits import CommitManager, public_offset
 from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.hand_over import PartitionProgress
@@ -54,9 +53,10 @@ from rayqueue.client.consumer.subscription_state import (
     Subscription,
     SubscriptionState,
     TopicPartitionState,
+    partition_names,
 )
 from rayqueue.client.conversion.tables import TopicLayout, untyped_table_schema
-from rayqueue.client.metrics import CommitCounters, Metrics, latency_metrics
+from rayqueue.client.metrics import Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
 from rayqueue.client.network.scheduler import Future, Operation
@@ -80,9 +80,6 @@ T = TypeVar("T")
 CallbackName = Literal["on_assign", "on_revoke", "on_lost"]
 RebalanceCallback = Callable[[Any, list[TopicPartition]], Any]
 
-# A coordinator deletes old offsets of a group without members, so unchanged offsets are committed again this often.
-COMMIT_REFRESH_S = 600.0
-COMMIT_WARNING_INTERVAL_S = 30.0
 ABANDONED_CLOSE_TIMEOUT_S = 3.0
 
 
@@ -103,20 +100,6 @@ class Rebalance:
         return [TopicPartition(*key) for key in sorted(state.key for state in self.states)]
 
 
-class Commit(NamedTuple):
-    """The user's request to commit, as of the time of the call.
-
-    Attributes:
-        offsets: The topic name and the offset of each partition. A topic id is empty if it must be looked up.
-        epoch: The member epoch in which the offsets were read, or None for a consumer that is not a member.
-        result: The value of `SubscriptionState.returned`.
-    """
-
-    offsets: list[tuple[str, CommittedOffset]]
-    epoch: int | None
-    result: object
-
-
 class ConsumerCore:
     """The state and the operations of one consumer.
 
@@ -131,7 +114,6 @@ class ConsumerCore:
         needs_attention: Whether a poll must call `next_rebalance` before it takes records.
         closing: Whether `close` was called. No poll returns records after that.
         has_callbacks: Whether the subscription has a rebalance callback. The caller sets it.
-        undelivered: The first offsets of a result that did not reach the application, until they have been restored.
         deferred_subscription: A subscription from the constructor of an asyncio consumer, which cannot wait for it.
     """
 
@@ -170,18 +152,16 @@ class ConsumerCore:
             tables_only=options.columns is not None,
         )
         self.membership: GroupMembership | None = None
-        self._commits: CommitManager | None = None
         if config.group_id is not None:
             reader = None if options.is_supervised else self  # A stage's supervisor ends a worker that is stuck.
             self.membership = GroupMembership(
                 metadata, config, self._request_attention, self._describe_lag, options.is_supervised, reader
             )
-            self._commits = CommitManager(metadata, self.membership)
 
         self.needs_attention = True
         self.closing = False
+        self.commits = CommitManager(metadata, config, self.subscriptions, self.membership, lambda: self.closing)
         self.has_callbacks = False
-        self.undelivered: dict[TopicPartitionState, int] = {}
         self.deferred_subscription: Subscription | None = None
         self.block_has_failed = False  # Whether the consumer's `with` block has ended with an exception.
         self._subscribing: Future[None] | None = None
@@ -201,9 +181,6 @@ class ConsumerCore:
         self._ends: dict[GroupPartition, int] | None = None
         self._ends_token: object = None
         self._unfinished: deque[TopicPartitionState] = deque()  # These were not at their ends in the last full check.
-        self._auto_commit_started = False
-        self._commit_warned_at = -math.inf
-        self._previous_commit_queued: Future[None] | None = None
 
         metadata.ends_at_rollback = True
         metadata.add_listener(self._on_metadata)
@@ -225,7 +202,7 @@ class ConsumerCore:
         """Returns the result of `Consumer.metrics`. Any thread may call this method."""
         states = list(self.subscriptions.assignment.values())
         known = [(state, at) for state in states if (at := state.position) is not None and state.readable_end >= 0]
-        commits = CommitCounters() if self._commits is None else self._commits.counters
+        commits = self.commits.counters
         return {
             "records-consumed-total": self.collector.returned_records,
             "bytes-consumed-total": self.collector.taken_bytes,
@@ -362,7 +339,7 @@ class ConsumerCore:
                 self._move(state, start)
         self._fetch_start_offsets(assignment.values())
         await self._resolve_resets(assignment.values())
-        await self._flush_commits()
+        await self.commits.flush()
 
     async def unassign(self, partitions: list[TopicPartition]) -> None:
         """Stops reading some manually assigned partitions."""
@@ -372,7 +349,7 @@ class ConsumerCore:
                 "A group member cannot unassign individual partitions. Pause them, or unsubscribe from the topic."
             )
         self._release(list(dict.fromkeys(states)))
-        await self._flush_commits()
+        await self.commits.flush()
 
     async def revoke_all(self) -> None:
         """Queues the callbacks for giving up all partitions. The caller runs them and then calls `unsubscribe`."""
@@ -393,10 +370,10 @@ class ConsumerCore:
         if self.membership is not None and self.membership.subscribed:
             # The member must leave even if the caller stops waiting.
             await self.scheduler.spawn(self._leave(self.membership))
-        await self._flush_commits()
+        await self.commits.flush()
 
     async def _leave(self, membership: GroupMembership) -> None:
-        await self._flush_commits()
+        await self.commits.flush()
         if self.subscriptions.subscription is None:
             membership.release(list(membership.owned))
             await membership.leave()
@@ -404,9 +381,7 @@ class ConsumerCore:
     def _start(self, tracked_topics: list[str] | None) -> None:
         self._has_started = True
         self.metadata.track(tracked_topics)
-        if self.membership is not None and self.config.enable_auto_commit and not self._auto_commit_started:
-            self._auto_commit_started = True
-            self.scheduler.spawn(self._commit_periodically())
+        self.commits.start_periodic_commits()
 
     def _add(self, topic: TopicInfo, partition: int, start: int | str) -> TopicPartitionState:
         state = self.subscriptions.add(topic, partition)
@@ -562,13 +537,13 @@ class ConsumerCore:
         if not states:
             return
         if commit:
-            self._auto_commit([state for state in states if not state.committed_on_revoke], final=True)
+            self.commits.auto_commit([state for state in states if not state.committed_on_revoke], final=True)
         self._remove(states)
         if self.membership is not None and self.is_member:
             self.scheduler.spawn(self._confirm_release(self.membership, states))
 
     async def _confirm_release(self, membership: GroupMembership, states: list[TopicPartitionState]) -> None:
-        await self._flush_commits()
+        await self.commits.flush()
         # In the meantime, the member may have lost a partition and acquired it again.
         in_use = {state.group_partition for state in self.subscriptions.assignment.values()}
         membership.release({state.group_partition for state in states} - in_use)
@@ -603,10 +578,7 @@ class ConsumerCore:
 
     async def commit_processed(self) -> None:
         """Makes an automatic commit without the latest result, and waits for all pending commits."""
-        if not self.closing:
-            states = [state for state in self.subscriptions.assignment.values() if not state.revoking]
-            self._auto_commit(states, final=False)
-        await self._flush_commits()
+        await self.commits.commit_processed()
 
     # Polling
 
@@ -638,18 +610,14 @@ class ConsumerCore:
         return self.metadata.error or (None if self.membership is None else self.membership.error)
 
     def restore_undelivered(self) -> None:
-        """Moves the positions back to `undelivered`. The caller must hold the lock."""
-        if self.undelivered:
+        """Moves the positions back to `SubscriptionState.undelivered`. The caller must hold the lock."""
+        if self.subscriptions.undelivered:
             self.scheduler.busy = True  # The recovery discards the buffers, which are ahead of the positions now.
-            self._rewind()
+            self.subscriptions.restore_positions()
             self.scheduler.wake()
 
-    def _rewind(self) -> None:
-        self.subscriptions.restore_positions(self.undelivered)
-        self.undelivered = {}
-
     def _recover(self) -> None:
-        self._rewind()
+        self.subscriptions.restore_positions()
         self.collector.recover()
         self.fetcher.recover()
         self._request_attention()
@@ -797,9 +765,9 @@ class ConsumerCore:
 
     async def seek_to_committed(self) -> None:
         """Moves all partitions back to the group's offsets, which are looked up in the background."""
-        self.require_group("seek_to_committed")
+        self.commits.require_group("seek_to_committed")
         states = self.subscriptions.select(None)
-        self.undelivered = {}
+        self.subscriptions.undelivered = {}
         self.subscriptions.returned = {}
         self.fetcher.has_lost_results = False
         for state in states:
@@ -876,14 +844,11 @@ class ConsumerCore:
             self.scheduler.spawn(self._start_at_committed_offsets(waiting))
 
     async def _start_at_committed_offsets(self, states: list[TopicPartitionState]) -> None:
-        assert self._commits is not None
         try:
-            await self._flush_commits()
-            fetched = await self._commits.fetch_committed(
-                [state.group_partition for state in states], self.is_member, stable=True
-            )
+            partitions = [state.group_partition for state in states]
+            fetched = await self.commits.fetch_committed(partitions, self.is_member, stable=True)
         except RayQueueError as error:
-            log.warning("Failed to fetch the committed offsets of %s. Retrying: %s", _names(states), error)
+            log.warning("Failed to fetch the committed offsets of %s. Retrying: %s", partition_names(states), error)
             await self.scheduler.sleep(self.config.retry_backoff_max_ms / 1000)
             self._fetch_start_offsets(filter(self.subscriptions.is_assigned, states))
             return
@@ -957,49 +922,23 @@ class ConsumerCore:
         lag = sum(max(0, state.readable_end - state.position) for state in states if state.position is not None)
         return f"the lag is {lag} records in {len(states)} partitions"
 
-    # Commits
-
-    def require_group(self, method: str) -> GroupMembership:
-        """Returns the membership, or raises `ConfigError` if there is no group. Any thread may call it."""
-        if self.membership is None:
-            raise ConfigError(
-                f"{method}() requires a consumer group. Set group_id, or store the result of position() yourself and "
-                "pass it to assign() after a restart."
-            )
-        return self.membership
-
-    def prepare_commit(self, given: list[tuple[str, CommittedOffset]] | None) -> Commit:
-        """Captures a commit on the caller's thread, which must hold the lock, before a later poll moves the positions.
-
-        Args:
-            given: The output of `parse_offsets`. None commits the positions or the stored offsets.
-        """
-        epoch = self.require_group("commit").commit_epoch
-        if given is None:
-            given = []
-            for state in self.subscriptions.select(None):
-                position = self.undelivered.get(state, state.position)
-                if not self.config.enable_auto_offset_store:
-                    given += [] if state.stored is None else [(state.topic, state.stored)]
-                elif position is not None:
-                    given.append((state.topic, state.offset_to_commit(position)))
-        return Commit([self._with_topic_id(*entry) for entry in given], epoch, self.subscriptions.returned)
+    # Transactions of the application
 
     def group_metadata(self) -> ConsumerGroupMetadata:
         """Returns the result of `Consumer.consumer_group_metadata`. The caller must hold the lock."""
-        membership = self.require_group("consumer_group_metadata")
+        membership = self.commits.require_group("consumer_group_metadata")
         if self.config.enable_auto_commit:
             raise ConfigError(
                 "A consumer whose offsets belong to transactions needs enable.auto.commit=False. It would otherwise "
                 "also commit the records of an aborted transaction."
             )
-        commit = self.prepare_commit(None)
+        commit = self.commits.prepare(None)
         self.fetcher.mark_results_reported()
         return ConsumerGroupMetadata(
             group_id=membership.group_id,
             member_id="" if commit.epoch is None else membership.member_id,
             member_epoch=-1 if commit.epoch is None else commit.epoch,
-            positions=[_public_offset(topic, offset) for topic, offset in commit.offsets],
+            positions=[public_offset(topic, offset) for topic, offset in commit.offsets],
             topic_ids={key: state.topic_id for key, state in self.subscriptions.assignment.items()},
             has_lost_records=self.fetcher.has_lost_results,
         )
@@ -1013,179 +952,7 @@ class ConsumerCore:
         """Records that the records before these positions have been processed and committed."""
         if self.membership is not None:
             self.membership.progress.on_success(frozenset((tp.topic, tp.partition, tp.offset) for tp in positions))
-        for tp in positions:
-            if (state := self.subscriptions.assignment.get((tp.topic, tp.partition))) and tp.offset is not None:
-                self.subscriptions.record_explicit_commit(state, tp.offset, self.subscriptions.returned)
-                state.committed = tp.offset
-
-    def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
-        known = self.subscriptions.assignment.get((topic, offset.partition))
-        return topic, offset if offset.topic_id or known is None else _replace_topic_id(offset, known.topic_id)
-
-    def _state_of(self, topic: str, offset: CommittedOffset) -> TopicPartitionState | None:
-        state = self.subscriptions.assignment.get((topic, offset.partition))
-        return state if state is not None and state.topic_id == offset.topic_id else None
-
-    async def commit(self, commit: Commit) -> list[TopicPartition]:
-        """Sends a commit after all earlier ones, and returns the committed offsets.
-
-        A member commits only its own partitions. The coordinator cannot detect that a partition has moved to another
-        member and back if this consumer has not acquired it again yet.
-        """
-        own = []
-        foreign = []
-        for topic, offset in commit.offsets:
-            if (state := self._state_of(topic, offset)) is not None:
-                self.subscriptions.record_explicit_commit(state, offset.offset, commit.result)
-                state.committed_on_revoke = state.revoking
-            if state is not None or commit.epoch is None:
-                own.append((topic, offset))
-            else:
-                foreign.append(f"{topic}-{offset.partition}")
-        if self._previous_commit_queued is not None or not all(offset.topic_id for _, offset in own):
-            own = await self._look_up_topic_ids(own)
-        await self._send_commit(own, commit.epoch)
-        if foreign:
-            raise PartitionNotOwned(
-                f"Cannot commit {', '.join(foreign[:10])}, because this member does not own the partition or its topic "
-                "was deleted."
-            )
-        return [_public_offset(topic, offset) for topic, offset in own]
-
-    async def _look_up_topic_ids(self, offsets: list[tuple[str, CommittedOffset]]) -> list[tuple[str, CommittedOffset]]:
-        """Completes offsets of topics that are not assigned. Later commits wait here too, which keeps their order."""
-        previous = self._previous_commit_queued
-        queued = self._previous_commit_queued = Future[None]()
-
-        async def look_up() -> list[tuple[str, CommittedOffset]]:
-            names = {topic for topic, offset in offsets if not offset.topic_id}
-            ids = {name: (await self.metadata.topic(name, refresh=True)).topic_id for name in names}
-            if previous is not None:
-                await previous
-            return [(topic, one if one.topic_id else _replace_topic_id(one, ids[topic])) for topic, one in offsets]
-
-        def let_next_commit_proceed() -> None:
-            queued.set_result(None)
-            if self._previous_commit_queued is queued:
-                self._previous_commit_queued = None
-
-        try:
-            return await self.metadata.with_default_timeout(look_up())
-        finally:
-            if previous is None:
-                let_next_commit_proceed()
-            else:  # If this commit has failed or was cancelled, the previous one may still be waiting.
-                previous.add_done_callback(let_next_commit_proceed)
-
-    def _send_commit(self, offsets: list[tuple[str, CommittedOffset]], epoch: int | None) -> Future[None]:
-        assert self._commits is not None
-        states = {state: offset for topic, offset in offsets if (state := self._state_of(topic, offset)) is not None}
-        for state, offset in states.items():
-            state.committed = None
-            state.last_commit = offset
-
-        def on_done() -> None:
-            for state, offset in states.items():
-                if future.error is None and state.last_commit is offset:
-                    state.committed = offset.offset
-
-        future = self._commits.commit([offset for _, offset in offsets], epoch)
-        future.add_done_callback(on_done)
-        return future
-
-    async def _flush_commits(self) -> None:
-        if self._previous_commit_queued is not None:
-            await self._previous_commit_queued
-        if self._commits is not None:
-            await self._commits.flush()
-
-    def store_offsets(self, offsets: list[tuple[str, CommittedOffset]] | None) -> None:
-        """Sets the offsets for the next commit. The caller must hold the lock."""
-        self.require_group("store_offsets")
-        if self.config.enable_auto_offset_store:
-            raise ConfigError("store_offsets() requires enable.auto.offset.store=False.")
-        if offsets is None:
-            raise ConfigError("store_offsets() requires a message or offsets.")
-        for topic, offset in [self._with_topic_id(*entry) for entry in offsets]:
-            if (state := self._state_of(topic, offset)) is None:
-                raise PartitionNotOwned(
-                    f"Cannot store an offset for {topic}-{offset.partition}, because the partition is not assigned to "
-                    "this consumer or its topic was deleted."
-                )
-            state.stored = offset
-            state.explicit_commit = None
-            state.committed_on_revoke = False
-
-    async def committed(self, partitions: list[TopicPartition] | None) -> list[TopicPartition]:
-        """Returns the group's offsets for the given partitions, or for the assigned ones."""
-        assert self._commits is not None
-        if partitions is None:
-            partitions = [TopicPartition(*key) for key in sorted(self.subscriptions.assignment)]
-        names = {partition.topic for partition in partitions}
-        topics = {name: await self.metadata.topic(name, refresh=True) for name in names}
-        keys = [GroupPartition(topics[partition.topic].topic_id, partition.partition) for partition in partitions]
-        await self._flush_commits()
-        fetched = await self._commits.fetch_committed(keys)
-        return [
-            TopicPartition(
-                partition.topic,
-                partition.partition,
-                found.offset,
-                found.metadata or None,
-                _known_epoch(found.leader_epoch),
-            )
-            for partition, found in zip(partitions, map(fetched.__getitem__, keys), strict=True)
-        ]
-
-    async def _commit_periodically(self) -> None:
-        refreshed_at = self.scheduler.now()
-        while True:
-            await self.scheduler.sleep(self.config.auto_commit_interval_ms / 1000)
-            if self.scheduler.now() - refreshed_at >= COMMIT_REFRESH_S:
-                refreshed_at = self.scheduler.now()
-                for state in self.subscriptions.assignment.values():
-                    state.committed = None
-            await self.commit_processed()
-
-    def _auto_commit(self, states: list[TopicPartitionState], final: bool) -> None:
-        """Commits the offsets that have changed, if `enable.auto.commit` is set.
-
-        A position is committed even if nothing was read yet. Otherwise, in a group that starts at the end of the log,
-        the next owner of the partition would start later and skip records.
-
-        Args:
-            states: The partitions.
-            final: Whether the partitions are being given up. A periodic commit leaves out the latest result, because
-                the application may still be processing it.
-        """
-        membership = self.membership
-        if membership is None or not self.config.enable_auto_commit or membership.lost:
-            return
-        offsets = []
-        for state in states:
-            offset = state.stored
-            if self.config.enable_auto_offset_store:
-                position = state.position if final else self.subscriptions.processed_offset(state)
-                offset = None if position is None else state.offset_to_commit(position)
-            if (
-                offset is not None
-                and offset.offset != state.committed
-                and offset.offset >= (state.explicit_commit or 0)
-            ):
-                offsets.append((state.topic, offset))
-        if offsets:
-            future = self._send_commit(offsets, membership.commit_epoch)
-            future.add_done_callback(partial(self._log_commit_failure, future, states if final else None))
-
-    def _log_commit_failure(self, future: Future[None], released: list[TopicPartitionState] | None) -> None:
-        if future.error is None:
-            return
-        if released is not None:
-            message = "Failed to commit the final offsets of %s, so some records will be read again: %s"
-            log.warning(message, _names(released), future.error)
-        elif self.scheduler.now() - self._commit_warned_at >= COMMIT_WARNING_INTERVAL_S and not self.closing:
-            self._commit_warned_at = self.scheduler.now()
-            log.warning("Failed to commit offsets. Retrying: %s", future.error)
+        self.commits.record_committed(positions)
 
     # Closing
 
@@ -1214,24 +981,6 @@ class ConsumerCore:
 
 def _deleted(topic: str) -> UnknownTopicOrPartition:
     return UnknownTopicOrPartition(f"Topic {topic!r} was deleted. Unsubscribe from it, or create it again.")
-
-
-def _names(states: list[TopicPartitionState]) -> str:
-    return ", ".join(map(str, states[:10]))
-
-
-def _public_offset(topic: str, offset: CommittedOffset) -> TopicPartition:
-    return TopicPartition(
-        topic, offset.partition, offset.offset, offset.metadata or None, _known_epoch(offset.leader_epoch)
-    )
-
-
-def _known_epoch(leader_epoch: int) -> int | None:
-    return leader_epoch if leader_epoch >= 0 else None
-
-
-def _replace_topic_id(offset: CommittedOffset, topic_id: bytes) -> CommittedOffset:
-    return CommittedOffset(topic_id, offset.partition, offset.offset, offset.leader_epoch, offset.metadata)
 
 
 # The arguments of the public methods. These functions raise `ConfigError` for invalid values.

@@ -24,6 +24,8 @@ MAX_JOINED_BYTES = 1 << 20
 class FetchBuffer:
     """The batches of one partition in offset order, and two offsets in them.
 
+    Other classes read the attributes, but only the buffer's own methods change them.
+
     The two offsets differ only while rows wait for an exact batch:
 
         consumed batches | current batch            | later batches
@@ -39,9 +41,9 @@ class FetchBuffer:
         last_epoch: The leader epoch of the record before `next_offset`, or -1 if it is unknown.
         waiting: The decoded rows between the two offsets.
         waiting_count: The number of those rows.
-        consumed: The fetches before `current`, which a seek can return to. The collector clears this list.
+        consumed: The fetches before `current`, which a seek can return to until `drop_consumed` is called.
         current: The fetch that contains `next_offset`, or None until `load` has found it.
-        decoded: The run of `current` that contains `next_offset`, if the collector has left it here.
+        decoded: The run of `current` that contains `next_offset`, if the collector has passed it to `keep_run`.
         size: The decompressed size of the received batches from `current` on, in bytes. Mapped ones do not count.
         turn_bytes: The amount that the collector has last wanted to decode at once, or 0.
         mapped_end: The offset up to which the mapped files can be read, or -1.
@@ -122,6 +124,14 @@ class FetchBuffer:
             self._fetches.popleft()
         self.size = sum(fetch.size for fetch in self._fetches if not fetch.is_mapped)
 
+    def restore_position(self, offset: int) -> None:
+        """Moves only the position back, after an interrupt. The buffer is invalid until the next `seek`."""
+        self.position = offset
+
+    def drop_consumed(self) -> None:
+        """Frees the batches before `current`. A seek must then fetch them again."""
+        self.consumed.clear()
+
     # The socket
 
     def add(self, fetch: CompletedFetch) -> None:
@@ -149,6 +159,10 @@ class FetchBuffer:
             return False
         self.mapped_end = end
         return True
+
+    def expect_aborted(self) -> None:
+        """Notes a new subscription at `next_offset`. The replica sends no transaction that has ended before it."""
+        self.aborted_start = self.next_offset
 
     def add_aborted(self, transactions: Sequence[tuple[int, int, int]], log_start: int) -> None:
         """Adds aborted transactions of the mapped files, and forgets the unneeded ones if they are the majority.
@@ -228,13 +242,16 @@ class FetchBuffer:
 
     # Reading
 
-    def load(self, max_bytes: int, log_start: int) -> CompletedFetch | None:
+    def load(self, max_bytes: int, turn_bytes: int, log_start: int) -> CompletedFetch | None:
         """Sets `current` from either source and returns it. It raises the errors of `read_mapped`.
 
         Args:
             max_bytes: The approximate limit for a read from the mapped files.
+            turn_bytes: The amount that the collector wants to decode at once.
             log_start: The first offset that has not been deleted.
         """
+        if self.next_offset < self.mapped_end:
+            self.turn_bytes = turn_bytes
         fetches = self._fetches
         while fetches and fetches[0].base_offset <= self.next_offset:
             fetch = fetches.popleft() if len(fetches) == 1 else _pop_joined(fetches)
@@ -245,6 +262,15 @@ class FetchBuffer:
         if self.next_offset < self.mapped_end:
             self.current = self.read_mapped(self.next_offset, max_bytes, log_start)
         return self.current
+
+    def keep_run(self, decoded: DecodedBatches, turn_bytes: int) -> None:
+        """Keeps a run of `current` until the buffer advances past it. `turn_bytes` was the limit for its size."""
+        self.decoded = decoded
+        self.turn_bytes = turn_bytes
+
+    def enter_epoch(self, leader_epoch: int) -> None:
+        """Notes that the records which the collector is taking have another leader epoch than the previous ones."""
+        self.last_epoch = leader_epoch
 
     def advance(self, offset: int) -> bool:
         """Moves `next_offset` forward, at most to the end of `current`. The position follows unless rows wait.

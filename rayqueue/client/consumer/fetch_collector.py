@@ -279,7 +279,7 @@ class FetchCollector:
         if not self._waiting or self._kept_bytes > self._config.fetch_max_bytes // 2:
             self._kept_bytes = 0
             while self._served:
-                self._served.pop().buffer.consumed.clear()
+                self._served.pop().buffer.drop_consumed()
         self._served.add(state)
         self._kept_bytes += size
 
@@ -325,10 +325,13 @@ class FetchCollector:
         position = state.buffer.position
         assert position is not None
         while self._served and not (returned or self._waiting):  # A seek to the previous result must now fetch it.
-            self._served.pop().buffer.consumed.clear()
+            if (served := self._served.pop().buffer).consumed:
+                served.drop_consumed()
         self._served.add(state)
         returned.setdefault(state, position)
-        state.consumed_epoch = state.buffer.last_epoch = leader_epoch
+        state.consumed_epoch = leader_epoch
+        if leader_epoch != state.buffer.last_epoch:
+            state.buffer.enter_epoch(leader_epoch)
         state.has_new_results = True
         if state.first_read is None:
             state.first_read = position
@@ -437,11 +440,8 @@ class FetchCollector:
             fetcher.discard(state)  # Records beyond the end would keep credit that other partitions need.
             return None
         if (fetch := buffer.current) is None:
-            mapped_bytes = 0
-            if position < buffer.mapped_end:
-                mapped_bytes = self._mapped_bytes(state, max_bytes)
-                buffer.turn_bytes = max_bytes
-            if (fetch := fetcher.next_fetch(state, mapped_bytes)) is None:
+            mapped_bytes = self._mapped_bytes(state, max_bytes) if position < buffer.mapped_end else 0
+            if (fetch := fetcher.next_fetch(state, mapped_bytes, max_bytes)) is None:
                 return None
             self.taken_bytes += fetch.stored_size
 
@@ -465,8 +465,7 @@ class FetchCollector:
             except CorruptRecord as error:
                 fetcher.on_corrupt_batch(state, error, fetch.offset_after_batch(position))
                 return None
-            buffer.decoded = decoded
-            buffer.turn_bytes = max_bytes
+            buffer.keep_run(decoded, max_bytes)
             if decoded.size:
                 self._bytes_per_row = decoded.size / (decoded.next_offset - decoded.base_offset)
             self._decoded_runs[state] = None
@@ -478,7 +477,7 @@ class FetchCollector:
         if start >= stop:  # For example, the batches are markers, or compaction has removed their records.
             buffer.advance(decoded.next_offset if end is None else min(decoded.next_offset, end))
             if not self._subscriptions.returned:
-                buffer.consumed.clear()  # Nothing else would free a long series of such runs.
+                buffer.drop_consumed()  # Nothing else would free a long series of such runs.
         elif decoder is not None:
             if (values := self._decode_values(state, decoder, decoded, range(start, stop), deserializers)) is None:
                 return None

@@ -302,16 +302,17 @@ class Fetcher:
 
     # Calls of the collector
 
-    def next_fetch(self, state: TopicPartitionState, max_bytes: int) -> CompletedFetch | None:
+    def next_fetch(self, state: TopicPartitionState, max_bytes: int, turn_bytes: int) -> CompletedFetch | None:
         """Returns the fetch that contains a partition's position, or None if it has not arrived.
 
         Args:
             state: A partition whose buffer has no current fetch.
             max_bytes: The approximate limit for a read from the mapped files.
+            turn_bytes: The amount that the collector wants to decode at once.
         """
         buffer = state.buffer
         try:
-            fetch = buffer.load(max_bytes, state.log_start)
+            fetch = buffer.load(max_bytes, turn_bytes, state.log_start)
         except _MAPPING_ERRORS as error:
             self._on_mapping_error(state, error)
             return None
@@ -468,7 +469,7 @@ class Fetcher:
         if self._reads_ranges and state.end is not None:
             request.credit = self._config.max_partition_fetch_bytes
         if request.mapped and request.read_committed:
-            state.buffer.aborted_start = request.offset  # The replica sends no transaction that ended before it.
+            state.buffer.expect_aborted()
         self._sessions.subscribe(state, replica, request)
 
     def _expected_mask(self, layout: TopicLayout) -> bytes:

@@ -152,7 +152,7 @@ class GroupMembership:
     3. For the partitions of `to_release`: commit, stop reading, wait for all pending commits, and call `release`.
     4. Call `acquire` with the partitions of `to_acquire` that its metadata contains, and start reading the result.
 
-    A consumer that uses `assign` never calls `subscribe`. It needs this object only for its `CommitManager`.
+    A consumer that uses `assign` never calls `subscribe`. It needs this object only for its commits.
 
     Args:
         metadata: The client's metadata cache.

@@ -165,6 +165,11 @@ class TopicPartitionState:
         return CommittedOffset(self.topic_id, self.partition, offset, self.consumed_epoch)
 
 
+def partition_names(states: list[TopicPartitionState]) -> str:
+    """Returns the names of the first ten partitions, for a log line."""
+    return ", ".join(map(str, states[:10]))
+
+
 class PreparedMessages:
     """Messages of one partition that the application receives one at a time.
 
@@ -215,6 +220,7 @@ class SubscriptionState:
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
+        undelivered: The first offsets of a result that did not reach the application, until they have been restored.
         create_layout: Returns the columns of a topic. See `ConsumerOptions`.
         last_removed_layout: The columns of the partition that was removed last, or None.
     """
@@ -227,6 +233,7 @@ class SubscriptionState:
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
+        self.undelivered: dict[TopicPartitionState, int] = {}
         self._commits_of_result: tuple[object, dict[TopicPartitionState, int]] = (None, {})
         self._layouts: dict[str, TopicLayout] = {}
         self._fixed_versions: dict[bytes, int | None] = {}
@@ -306,11 +313,12 @@ class SubscriptionState:
             prepared.state.buffer.advance(prepared.position)
             prepared.state.prepared = self._prepared = None
 
-    def restore_positions(self, positions: Mapping[TopicPartitionState, int]) -> None:
-        """Moves positions back after an interrupt. The buffers are invalid until `Fetcher.recover` has run."""
+    def restore_positions(self) -> None:
+        """Moves the positions back to `undelivered`. The buffers are invalid until `Fetcher.recover` has run."""
         self.settle_messages()
-        for state, offset in positions.items():
-            state.buffer.position = offset
+        for state, offset in self.undelivered.items():
+            state.buffer.restore_position(offset)
+        self.undelivered = {}
 
     def record_explicit_commit(self, state: TopicPartitionState, offset: int, result: object) -> None:
         """Notes that the user has committed `offset` while `result` was the value of `returned`."""

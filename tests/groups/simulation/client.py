@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rayqueue.client.consumer.commits import CommitManager
+from rayqueue.client.consumer.commits import CommitSender
 from rayqueue.client.consumer.hand_over import PartitionReader
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.network.client import Channel, NetworkClient
@@ -102,7 +102,7 @@ class MessageNetwork(NetworkClient):
 
 
 class GroupClient:
-    """The scheduler, the metadata cache, the membership and the commit manager of one consumer."""
+    """The scheduler, the metadata cache, the membership and the commit sender of one consumer."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class GroupClient:
         self.metadata = ClusterMetadata(MessageNetwork(config, self.scheduler, send_request, connect, seed))
         self.membership = GroupMembership(self.metadata, config, on_change, reader=reader)
         self.membership.thread = object()  # It shares its thread with no other client unless the test decides so.
-        self.commits = CommitManager(self.metadata, self.membership)
+        self.commits = CommitSender(self.metadata, self.membership)
 
     def run_due(self) -> None:
         """Runs everything that is due. Unlike a driver, it raises the error of a failed background operation."""

@@ -1,4 +1,4 @@
-"""A simulated consumer: the client's real membership and commit manager, and an application that polls and commits."""
+"""A simulated consumer: the client's real membership and commit sender, and an application that polls and commits."""
 
 from __future__ import annotations
 
