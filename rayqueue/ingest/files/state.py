@@ -62,7 +62,7 @@ from rayqueue.protocol.ledger import (
     path_in,
     path_key,
 )
-from rayqueue.stage.worker.schedule import retry_delay_s
+from rayqueue.stage.worker.failure_search import retry_delay_s
 
 # The first delay after a failed listing or read, and the delay of the listing after a file has changed under a read.
 RETRY_DELAY_S = 0.5

@@ -1,8 +1,20 @@
-"""The runs and the calls of a `CallSchedule`, and the indexes over them. All times are monotonic and in seconds.
+"""Keeps the results of a worker's calls in the order of their records. All times are monotonic and in seconds.
+
+The `ReorderBuffer` holds the records of each lane as a list of *runs* of consecutive records. A call takes one run from
+each of several lanes, and calls can end in any order. The results of a call cannot be divided, so they are released
+when all of its runs are the first of their lanes.
+
+Two calls must never wait for each other. A run therefore joins other lanes only if all earlier runs of its lane have
+started, and afterwards it joins only runs from that first call. The calls thus have the same order in all lanes.
 
 Thousands of finished and failed runs can wait behind one record. The indexes let the schedule choose a call without
 looking at those.
 """
+
+# Decision: With concurrent calls, a call can succeed while an earlier record of one of its partitions waits for a
+#   service. The worker then discards the results, and calls the other partitions again without that one.
+# Reason: The results cannot be divided. Holding them would make every partition wait for `retry_timeout`.
+# Cost: The function runs twice for those records. A sink has no results, so its calls are never discarded.
 
 from __future__ import annotations
 
@@ -10,11 +22,13 @@ import bisect
 import enum
 import heapq
 import itertools
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from rayqueue.stage.calls import CallFailed, CallSucceeded, Cause, Result
-from rayqueue.stage.records import Records, record_id
+from rayqueue.stage.records import Lane, Records, record_id
+from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.health import LocalCall
 
 # The group of the runs that no call has had yet.
@@ -154,6 +168,18 @@ class Call:
         return max(run.deaths for run in self.runs)
 
 
+class Candidate(NamedTuple):
+    """Rows of a pending run that the rules of its lane allow in the next call.
+
+    Attributes:
+        can_share: Whether all earlier runs of the lane have started without a failure.
+    """
+
+    run: Run
+    rows: range
+    can_share: bool
+
+
 class RunSet:
     """Some runs in the order of their addition.
 
@@ -269,6 +295,247 @@ class RetryQueue:
                 return run
             heapq.heappop(self._heap)
         return None
+
+
+class ReorderBuffer:
+    """The records that a worker has read and has not released. Only its own methods change its attributes.
+
+    Attributes:
+        lanes: The runs of each lane. None of the lanes is empty.
+        retries: The pending runs that are `WAITING`.
+        suspects: The `WAITING` runs that need a success before they can be given up.
+        started_calls: The number of calls that have started.
+        running_calls: The number of those that have not ended.
+    """
+
+    def __init__(self, spec: StageSpec) -> None:
+        self.lanes: dict[Lane, LaneRuns] = {}
+        self.retries = RetryQueue()
+        self.suspects: dict[Run, None] = {}
+        self.started_calls = 0
+        self.running_calls = 0
+        self._spec = spec
+        self._is_sequential = spec.ordered_calls and spec.max_batches_in_flight == 1
+        self._groups = itertools.count(UNTRIED + 1)
+
+    # Adding and removing records
+
+    def append(self, run: Run) -> None:
+        """Adds a run at the end of its lane. An isolated run shares no call with others."""
+        if run.records.lane not in self.lanes:
+            self.lanes[run.records.lane] = LaneRuns(self._spec.keeps_key_order)
+        if run.is_isolated:
+            run.group = next(self._groups)
+        self.lanes[run.records.lane].append(run)
+
+    def release_next(self) -> Call | None:
+        """Removes and returns a successful call whose runs are all the first of their lanes, or returns None."""
+        for lane in self.lanes.values():
+            call = lane.runs[0].call
+            if lane.runs[0].state is RunState.SUCCEEDED and call is not None and all(map(self.is_first, call.runs)):
+                for run in call.runs:
+                    self.remove(run)
+                return call
+        return None
+
+    def next_given_up(self) -> Run | None:
+        """Returns a run that has been given up and is the first of its lane, or None.
+
+        A failure of the deployment also passes a `WAITING` record. No later record of the lane is called, so that one
+        could wait forever for a success.
+        """
+        for lane in self.lanes.values():
+            if lane.runs[0].state is RunState.GIVEN_UP:
+                return lane.runs[0]
+            if lane.runs[0].is_waiting:
+                for run in lane.active:
+                    if run.fails_deployment:
+                        return run
+        return None
+
+    def is_first(self, run: Run) -> bool:
+        """Returns whether all earlier runs of a run's lane have been removed."""
+        lane = self.lanes.get(run.records.lane)
+        return lane is not None and lane.runs[0] is run
+
+    def remove(self, run: Run) -> None:
+        """Removes the first run of a lane."""
+        assert self.is_first(run)
+        lane = self.lanes[run.records.lane]
+        lane.replace(run, [])
+        run.call = None  # The memory of the records must not wait for the collector of reference cycles.
+        if not lane.runs:
+            del self.lanes[run.records.lane]
+
+    def drop(self, lanes: Collection[Lane]) -> None:
+        """Forgets the records of some lanes. The records that shared a call with them are called again."""
+        calls: dict[Call, None] = {}
+        for lane in sorted(self.lanes.keys() & lanes):
+            for run in self.lanes.pop(lane).runs:
+                self.retries.discard(run)
+                self.suspects.pop(run, None)
+                if run.call is not None:
+                    calls[run.call] = None
+                    run.call = None
+        for call in calls:
+            self.repeat(run for run in call.runs if run.records.lane not in lanes)
+
+    def positions(self) -> dict[Lane, int]:
+        """Returns the position of the first record that has not been released, for each lane that has one."""
+        return {number: lane.runs[0].records.start for number, lane in self.lanes.items()}
+
+    def all_runs(self) -> Iterator[Run]:
+        """Returns the runs of all lanes."""
+        return itertools.chain.from_iterable(lane.runs for lane in self.lanes.values())
+
+    def active_runs(self) -> Iterator[Run]:
+        """Returns the runs that are neither parked nor have succeeded."""
+        return itertools.chain.from_iterable(lane.active for lane in self.lanes.values())
+
+    # The records that can be called
+
+    def has_other_records(self) -> bool:
+        """Returns whether the worker is calling or can call a record that is not `WAITING`."""
+        return any(run.state is RunState.RUNNING for run in self.active_runs()) or any(self.candidates())
+
+    def candidates(self) -> Iterator[Candidate]:
+        """Yields the pending rows that the order of their lanes and keys allows in a call."""
+        for lane in self.lanes.values():
+            if any(run.state is RunState.PENDING for run in lane.active):
+                yield from self._candidates_in(lane)
+
+    def _candidates_in(self, lane: LaneRuns) -> Iterator[Candidate]:
+        is_blocked = bool(lane.parked)
+        can_share = not is_blocked
+        unfinished_keys = set(lane.parked_keys)  # It stays empty unless the stage keeps the order of keys.
+        for run in lane.active:
+            if run.state is RunState.PENDING:
+                rows = self._callable_rows(run.records, unfinished_keys, is_blocked)
+                # The process will end after a trigger, so the letter must not have to wait for earlier records.
+                if rows and (not run.is_trigger or run is lane.runs[0]):
+                    yield Candidate(run, rows, can_share)
+                # With ordered calls, later records may pass only a run that an outage delays.
+                if rows and self._is_sequential and not run.is_delayed:
+                    return
+                if not rows and not is_blocked:  # The lane continues when a running call has ended.
+                    return
+            elif run.fails_deployment:
+                return
+            is_blocked = is_blocked or run.blocks_lane
+            can_share = can_share and run.state is RunState.RUNNING and not is_blocked
+            if self._spec.keeps_key_order and run is not lane.active[-1]:
+                unfinished_keys |= run.records.key_set - {None}
+
+    def _callable_rows(self, records: Records, unfinished_keys: set[bytes | None], is_blocked: bool) -> range:
+        """Returns the first consecutive rows whose keys have no earlier record that is unfinished."""
+        count = len(records)
+        if not unfinished_keys or records.key_set.isdisjoint(unfinished_keys):
+            return range(count)
+        if not is_blocked:  # Waiting for the running call is better than many small calls.
+            rows = range(min(count, self._spec.batch_size))
+            return rows if unfinished_keys.isdisjoint(records.keys[: rows.stop]) else range(0)
+        if records.key_set <= unfinished_keys:
+            return range(0)
+        start = 0
+        while records.keys[start] in unfinished_keys:
+            start += 1
+        end = start
+        while end < count and records.keys[end] not in unfinished_keys:
+            end += 1
+        return range(start, end)
+
+    # Calls
+
+    def start(self, plan: list[Candidate], now_s: float) -> Call:
+        """Starts a call with the rows of some candidates."""
+        self.started_calls += 1
+        self.running_calls += 1
+        call = Call([], self.started_calls, now_s)
+        for run, rows, _ in plan:
+            bounds = sorted({0, rows.start, rows.stop, len(run.records)})
+            chosen = self.divide(run, bounds)[bounds.index(rows.start)]
+            chosen.call = call
+            call.runs.append(chosen)
+            self.set_state(chosen, RunState.RUNNING)
+        return call
+
+    def end(self, call: Call) -> bool:
+        """Counts the end of a call, and returns False if one of its lanes has been dropped."""
+        self.running_calls -= 1
+        return all(run.call is call for run in call.runs)
+
+    def store_results(self, call: Call, outcome: CallSucceeded) -> None:
+        """Holds the results of a call until `release_next` returns it."""
+        call.outcome = outcome
+        call.size = sum(result.size for result in outcome.results)
+        for run in call.runs:
+            if not outcome.results:  # Nothing ties the lanes together.
+                run.call = replace(call, runs=[run])
+            self.set_state(run, RunState.SUCCEEDED)
+
+    def detach_from_delayed_lanes(self, ended: Call) -> None:
+        """Discards the results that would make other lanes wait for an unreachable record.
+
+        Only concurrent calls have such results, and there are few, because a blocked lane joins no further calls.
+        """
+        if self._is_sequential or not self._spec.retry_timeout:
+            return
+        for lane in [self.lanes[run.records.lane] for run in ended.runs]:
+            if not lane.shared or not lane.is_blocked:
+                continue
+            is_delayed = False
+            for run in lane.runs:
+                if is_delayed and run in lane.shared and run.call is not None:
+                    self.repeat(run.call.runs)
+                is_delayed = is_delayed or run.is_unreachable
+
+    # Changing runs
+
+    def set_state(self, run: Run, state: RunState) -> None:
+        """Changes the state of a run, and updates the indexes. It must also follow a change to or from `WAITING`."""
+        run.state = state
+        self.lanes[run.records.lane].update(run)
+        if run.is_waiting and state is RunState.PENDING:
+            self.retries.put(run)
+        else:
+            self.retries.discard(run)
+        if not run.is_waiting:
+            self.suspects.pop(run, None)
+
+    def repeat(self, runs: Iterable[Run]) -> None:
+        """Makes runs of one call pending, in a group of their own."""
+        group = next(self._groups)
+        for run in runs:
+            run.group = group
+            run.call = None
+            self.set_state(run, RunState.PENDING)
+
+    def retry_at(self, run: Run, due_s: float) -> None:
+        """Sets the earliest time of a run's next call."""
+        run.due_s = due_s
+        self.set_state(run, run.state)
+
+    def add_suspect(self, run: Run) -> None:
+        """Marks a `WAITING` run as a suspect, until it stops waiting or `retry_suspect` is called."""
+        self.suspects[run] = None
+
+    def retry_suspect(self, run: Run, due_s: float) -> None:
+        """Removes the mark from a suspect, and sets the time of its next call."""
+        del self.suspects[run]
+        self.retry_at(run, due_s)
+
+    def divide(self, run: Run, bounds: Sequence[int]) -> list[Run]:
+        """Replaces a pending run with its parts between the bounds, and returns them."""
+        if len(bounds) == 2:
+            return [run]
+        parts = []
+        for start, end in itertools.pairwise(bounds):
+            part = replace(run, records=run.records.slice(start, end), attempts=0)
+            if not run.is_untried:
+                part.group = next(self._groups)
+            parts.append(part)
+        self.lanes[run.records.lane].replace(run, parts)
+        return parts
 
 
 def _start(run: Run) -> int:

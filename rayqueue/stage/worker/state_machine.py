@@ -36,8 +36,8 @@ from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSp
 from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.flow_control import FlowControl
 from rayqueue.stage.worker.health import LocalCall
-from rayqueue.stage.worker.runs import Call, Run
-from rayqueue.stage.worker.schedule import CallSchedule, Candidate
+from rayqueue.stage.worker.runs import Call, Candidate, Run
+from rayqueue.stage.worker.schedule import CallSchedule
 
 # A read takes up to this many batches of a backlog, and at least this many records even for small batches.
 # Each read takes a step for each column. A larger one would make the other lanes wait longer for their turn.
@@ -233,7 +233,7 @@ class WorkerStateMachine:
         self.last_error = ""
         self._spec = spec
         self._schedule = CallSchedule(spec, forwards_tombstones)
-        self.health = self._schedule.health
+        self.health = self._schedule.search.health
         self._phase = Phase.PROCESSING
         self._end = End()
         # The input.
@@ -315,7 +315,7 @@ class WorkerStateMachine:
 
     def _discard_work(self) -> None:
         self._must_rewind = True
-        self._schedule.drop(list(self._schedule.positions()))
+        self._schedule.drop(list(self._schedule.buffer.positions()))
         self._read_positions = {}
         self._shard_count = 0
         self._committed = {}
@@ -344,7 +344,7 @@ class WorkerStateMachine:
         self._verdict_request = None
         if self._phase is not Phase.PROCESSING:
             return
-        self._schedule.apply_verdict(verdict, now_s)
+        self._schedule.search.apply_verdict(verdict, now_s)
         if verdict is Verdict.REPLACE:
             self._end = End(broken_by=error)
             self.on_stop()
@@ -361,7 +361,7 @@ class WorkerStateMachine:
             self.on_stop()
 
     def on_isolation_changed(self, ranges: LaneRanges, triggers: Collection[int]) -> None:
-        self._schedule.isolate(ranges, triggers)
+        self._schedule.search.isolate(ranges, triggers)
 
     def on_gil_held(self, now_s: float) -> None:
         """Records that a call has blocked all threads. Such a call must not keep a transaction open."""
@@ -391,7 +391,7 @@ class WorkerStateMachine:
 
     def on_peer_call_ended(self, call: LocalCall, outcome: Outcome, now_s: float) -> None:
         self._calls_for_peers -= 1
-        self._schedule.end_local(call, outcome, now_s)
+        self._schedule.search.end_local(call, outcome, now_s)
         if isinstance(outcome, CallFailed) and outcome.cause is Cause.RECORD:
             self._decline_timer = Timer(now_s + doubled(PEER_PAUSE_S, self.health.streak.strikes, MAX_DECLINE_S))
             self.health.streak.strikes += 1
@@ -414,7 +414,7 @@ class WorkerStateMachine:
         self._letter = None
         record = request.run.records
         # While the letter was built, the worker has lost the lane, or has begun to end without further work.
-        if not self._schedule.is_first(request.run) or self._phase not in (Phase.PROCESSING, Phase.STOPPING):
+        if not self._schedule.buffer.is_first(request.run) or self._phase not in (Phase.PROCESSING, Phase.STOPPING):
             return
         if isinstance(letter, CallFailed):
             self._fail_at(record.lane, letter, now_s)
@@ -428,7 +428,7 @@ class WorkerStateMachine:
         # The record that reaches the limit still gets its letter. Beyond the limit, another worker has already stopped
         # the stage.
         if failures_left >= 0:
-            self._schedule.remove(request.run)
+            self._schedule.buffer.remove(request.run)
             self._checkpoint.add_letter(record, letter)
             self._commit_timer.fire_by(now_s + self._spec.commit_interval)
         if failures_left <= 0:
@@ -511,7 +511,7 @@ class WorkerStateMachine:
         return min((time_s for time_s in times if time_s is not None and time_s > now_s), default=math.inf)
 
     def _release_results(self) -> None:
-        while (call := self._schedule.release_next()) is not None:
+        while (call := self._schedule.buffer.release_next()) is not None:
             self._flow.use(call.results)
             self._checkpoint.add_results([run.records for run in call.runs], list(call.results))
             self._commit_timer.fire_by(call.started_s + self._spec.commit_interval)
@@ -523,7 +523,7 @@ class WorkerStateMachine:
 
     def _handle_failed_record(self, now_s: float) -> list[Action]:
         """Handles a record that has failed, when all earlier ones of its lane have been released."""
-        run = self._schedule.next_given_up()
+        run = self._schedule.buffer.next_given_up()
         if run is None or self._letter is not None:
             return []
         error = run.error
@@ -546,7 +546,7 @@ class WorkerStateMachine:
 
     def _positions(self) -> dict[Lane, int]:
         """Returns the position after the released records of each lane."""
-        return self._read_positions | self._schedule.positions()
+        return self._read_positions | self._schedule.buffer.positions()
 
     def _commit(self, now_s: float) -> list[Action]:
         if self._transaction is None and self._is_commit_due(now_s):
@@ -601,15 +601,17 @@ class WorkerStateMachine:
         # A running call can still succeed, which makes the verdict unnecessary.
         if self._phase is not Phase.PROCESSING or self._verdict_request or self._running or self._calls_for_peers:
             return []
-        if not self._schedule.needs_verdict(now_s):
+        if not self._schedule.search.needs_verdict(now_s):
             return []
-        self._verdict_request = RequestVerdict(self._schedule.failure_report(), self._schedule.suspected_error())
+        self._verdict_request = RequestVerdict(
+            self._schedule.search.failure_report(), self._schedule.search.suspected_error()
+        )
         return [self._verdict_request]
 
     def _may_start_calls(self, now_s: float) -> bool:
         if self._phase is not Phase.PROCESSING or self._input_state is InputState.REVOKING:
             return False
-        if self._verdict_request or self._schedule.needs_verdict(now_s):
+        if self._verdict_request or self._schedule.search.needs_verdict(now_s):
             return False
         return not self._is_checkpoint_full() and not self._flow.room.is_exhausted
 
@@ -703,7 +705,7 @@ class WorkerStateMachine:
 
     def problem(self) -> str:
         """Returns why records are not processed although the function is called, or ""."""
-        return self._schedule.problem()
+        return self._schedule.search.problem()
 
 
 def _has_deaths(plan: list[Candidate]) -> bool:

@@ -32,12 +32,12 @@ from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.timer import Timer
 from rayqueue.stage.waiting import ClusterWait, Stopped
 from rayqueue.stage.worker import output
+from rayqueue.stage.worker.failure_search import retry_delay_s
 from rayqueue.stage.worker.function import UserFunction
 from rayqueue.stage.worker.output import OutputProducer
 from rayqueue.stage.worker.results import ResultBuilder
 from rayqueue.stage.worker.runner import CallRunner, cannot_continue
 from rayqueue.stage.worker.runs import Call
-from rayqueue.stage.worker.schedule import retry_delay_s
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,

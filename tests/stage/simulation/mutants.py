@@ -7,7 +7,9 @@ from typing import Any
 
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.records import Records
+from rayqueue.stage.worker.failure_search import FailureSearch
 from rayqueue.stage.worker.flow_control import FlowControl
+from rayqueue.stage.worker.runs import ReorderBuffer
 from rayqueue.stage.worker.schedule import CallSchedule
 from rayqueue.stage.worker.state_machine import WorkerStateMachine
 from tests.simulation.framework import Mutants
@@ -15,8 +17,8 @@ from tests.simulation.framework import Mutants
 _add_results = Checkpoint.add_results
 _on_commit_ended = WorkerStateMachine.on_commit_ended
 _is_drained = WorkerStateMachine._is_drained
-_callable_rows = CallSchedule._callable_rows
-_fail_unreachable = CallSchedule._fail_unreachable
+_callable_rows = ReorderBuffer._callable_rows
+_fail_unreachable = FailureSearch._fail_unreachable
 
 
 def drained_without_commit(machine: WorkerStateMachine) -> bool:
@@ -49,13 +51,13 @@ def with_outcome(actual: CommitOutcome, assumed: CommitOutcome) -> Any:
     return on_commit_ended
 
 
-def ignore_keys(schedule: CallSchedule, records: Records, _: Any, is_blocked: bool) -> range:
-    return _callable_rows(schedule, records, set(), is_blocked)
+def ignore_keys(buffer: ReorderBuffer, records: Records, _: Any, is_blocked: bool) -> range:
+    return _callable_rows(buffer, records, set(), is_blocked)
 
 
-def blame_at_once(schedule: CallSchedule, run: Any, *arguments: Any) -> None:
+def blame_at_once(search: FailureSearch, run: Any, *arguments: Any) -> None:
     run.waiting_since_s = -math.inf
-    _fail_unreachable(schedule, run, *arguments)
+    _fail_unreachable(search, run, *arguments)
 
 
 MUTANTS: Mutants = {
@@ -73,10 +75,10 @@ MUTANTS: Mutants = {
         with_outcome(CommitOutcome.UNKNOWN, CommitOutcome.ABORTED),
     ),
     "a rebalance does not wait for calls": (WorkerStateMachine, "_is_drained", drained_with_running_calls),
-    "a sink ignores keys": (CallSchedule, "_callable_rows", ignore_keys),
+    "a sink ignores keys": (ReorderBuffer, "_callable_rows", ignore_keys),
     "a call continues after a tombstone": (Records, "end_before_reinsertion", lambda _, rows: rows.stop),
-    "a record is blamed without retry_timeout": (CallSchedule, "_fail_unreachable", blame_at_once),
-    "lanes stay tied to a delayed one": (CallSchedule, "_detach_from_delayed_lanes", lambda *_: None),
+    "a record is blamed without retry_timeout": (FailureSearch, "_fail_unreachable", blame_at_once),
+    "lanes stay tied to a delayed one": (ReorderBuffer, "detach_from_delayed_lanes", lambda *_: None),
     "the read-ahead has no limit": (CallSchedule, "_is_buffer_full", lambda *_: False),
     "a retry has no deadline": (CallSchedule, "next_due_s", lambda *_: math.inf),
     "results take no room": (FlowControl, "use", lambda *_: None),

@@ -296,7 +296,7 @@ class Worker:
         spec = self._world.spec
         runs = schedule.MAX_DELAYED_RUNS + spec.max_workers * spec.max_batches_in_flight + 4
         limit = runs * (spec.batch_size + max(spec.batch_size, state_machine.MIN_READ_RECORDS))
-        held = sum(len(run.records) for run in self._machine._schedule._all_runs())
+        held = sum(len(run.records) for run in self._machine._schedule.buffer.all_runs())
         assert held <= limit, f"unbounded memory: {self.name} holds {held} records"
 
     # The output

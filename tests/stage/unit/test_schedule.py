@@ -130,10 +130,10 @@ class Driver:
 
     def _release(self) -> None:
         while True:
-            if (call := self.schedule.release_next()) is not None:
+            if (call := self.schedule.buffer.release_next()) is not None:
                 numbers = numbers_in(call)
-            elif (run := self.schedule.next_given_up()) is not None:
-                self.schedule.remove(run)
+            elif (run := self.schedule.buffer.next_given_up()) is not None:
+                self.schedule.buffer.remove(run)
                 numbers = run.records.positions.tolist()
                 self.letters += numbers
             else:
@@ -149,14 +149,14 @@ class Driver:
         for partition in range(partitions):
             finished = [number for number in self.finished_s if number % partitions == partition]
             assert finished == sorted(finished)
-        assert self.schedule.problem() == ""
+        assert self.schedule.search.problem() == ""
 
     def reports_outage(self) -> bool:
-        problem = self.schedule.problem()
+        problem = self.schedule.search.problem()
         return CONNECTION_ERROR.reason in problem and "offset" not in problem
 
     def reports_record(self, number: int) -> bool:
-        return f"offset {number} of source-{number % len(self._unread)}" in self.schedule.problem()
+        return f"offset {number} of source-{number % len(self._unread)}" in self.schedule.search.problem()
 
 
 # Batches
@@ -201,9 +201,9 @@ def test_results_of_a_call_wait_for_the_earlier_records_of_all_its_partitions() 
 
     schedule.end(first, SUCCESS, 0.0)
     schedule.end(shared, SUCCESS, 0.0)
-    assert list(iter(schedule.release_next, None)) == [first]
+    assert list(iter(schedule.buffer.release_next, None)) == [first]
     schedule.end(slow, SUCCESS, 0.0)
-    assert list(iter(schedule.release_next, None)) == [slow, shared]
+    assert list(iter(schedule.buffer.release_next, None)) == [slow, shared]
 
 
 def test_call_ends_before_a_record_whose_key_it_deletes() -> None:
@@ -259,7 +259,7 @@ def test_records_on_which_workers_have_died_are_separated_and_given_up() -> None
     suspect = schedule.start(schedule.plan(0), 0)
     assert (numbers_in(suspect), suspect.deaths) == ([1], 2)
     schedule.end(suspect, CallSuspected(4), 0)
-    assert schedule.next_given_up() is suspect.runs[0]
+    assert schedule.buffer.next_given_up() is suspect.runs[0]
     assert numbers_in(schedule.start(schedule.plan(0), 0)) == [2]
 
 
@@ -271,7 +271,7 @@ def test_failure_of_the_deployment_passes_a_record_that_waits_for_a_success() ->
     second = schedule.start(schedule.plan(0), 0)
     schedule.end(second, invalid_result, 0)
     assert numbers_in(second) == [1]
-    assert schedule.next_given_up() is second.runs[0]
+    assert schedule.buffer.next_given_up() is second.runs[0]
 
 
 def test_outcome_of_a_dropped_lane_is_ignored_and_the_other_lanes_repeat_the_call() -> None:
@@ -282,8 +282,8 @@ def test_outcome_of_a_dropped_lane_is_ignored_and_the_other_lanes_repeat_the_cal
     schedule.drop([0])
     schedule.add(records_of([5], 0), 1)
     schedule.end(call, SUCCESS, 1)
-    assert schedule.release_next() is None
-    assert schedule.positions() == {0: 5, 1: 6}
+    assert schedule.buffer.release_next() is None
+    assert schedule.buffer.positions() == {0: 5, 1: 6}
     assert numbers_in(schedule.start(schedule.plan(1), 1)) == [6]
 
 
@@ -317,7 +317,7 @@ def test_short_outage_of_one_shard_gives_up_no_record(partitions: int, targets: 
         return CONNECTION_ERROR if is_down else CallSucceeded()
 
     driver = Driver(function, 100, partitions, interval_s=0.25, keys=21, targets=targets).until(19)
-    assert CONNECTION_ERROR.reason in driver.schedule.problem()
+    assert CONNECTION_ERROR.reason in driver.schedule.search.problem()
     driver.until(40).assert_letters(())
 
 
@@ -398,7 +398,7 @@ def test_many_unreachable_records_are_given_up_together(partitions: int) -> None
     unreachable = range(3, 200, 13)
     driver = Driver(failing(unreachable=unreachable), 200, partitions).until(RETRY_TIMEOUT_S)
     assert not driver.letters
-    assert "offset" in driver.schedule.problem()
+    assert "offset" in driver.schedule.search.problem()
     driver.until(1.6 * RETRY_TIMEOUT_S).assert_letters(unreachable)
 
 
@@ -410,7 +410,7 @@ def test_unreachable_records_are_given_up_together_at_the_read_ahead_limit(
     unreachable = range(3, 200, 21)
     driver = Driver(failing(unreachable=unreachable), 4_000, partitions).until(RETRY_TIMEOUT_S)
     assert driver.read < 2_500
-    assert "offset" in driver.schedule.problem()
+    assert "offset" in driver.schedule.search.problem()
     driver.until(1.4 * RETRY_TIMEOUT_S).assert_letters(unreachable)
 
 
@@ -470,7 +470,7 @@ def test_cost_of_a_decision_does_not_grow_with_the_waiting_runs() -> None:
             driver.schedule.demand()
             driver.schedule.plan(20)
             driver.schedule.next_due_s(20)
-            driver.schedule.next_given_up()
+            driver.schedule.buffer.next_given_up()
         return sum(entry.callcount for entry in profile.getstats())
 
     assert function_calls(400) < 2 * function_calls(8)
@@ -478,8 +478,8 @@ def test_cost_of_a_decision_does_not_grow_with_the_waiting_runs() -> None:
 
 def test_record_that_succeeds_after_its_verdict_is_not_given_up() -> None:
     driver = Driver(failing(bad={0}), 1).until(5)
-    assert driver.schedule.needs_verdict(5)
-    driver.schedule.apply_verdict(Verdict.GIVE_UP, 5)
+    assert driver.schedule.search.needs_verdict(5)
+    driver.schedule.search.apply_verdict(Verdict.GIVE_UP, 5)
     driver.function = failing()
     driver.until(6).assert_letters(())
 
