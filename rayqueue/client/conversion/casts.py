@@ -140,8 +140,7 @@ def _is_same_extension(source: ColumnType, target: ColumnType) -> bool:
 
 def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array:
     """Implements `_convert` for an array without nulls."""
-    types = pa.types
-    kind = target.storage
+    # These types are converted only through Python values.
     if (source.is_pickled and not source.is_opaque) or (target.is_pickled and source.has_pickles):
         raise TypeError("Python objects can be written only to a column of Python objects")
     if target.is_pickled:  # Ray Data infers the type of each block, so some blocks of objects have other types.
@@ -152,38 +151,48 @@ def _convert_present(rows: pa.Array, source: ColumnType, target: ColumnType) -> 
         if any(node.extension and not node.tensor for node in source.walk()):
             raise TypeError(f"it has the type {source}, whose extension types have no meaning in JSON")
         return exact_array([_to_json_value(value, source) for value in _python_values(rows, source)], target)
+
+    # An extension type gives its storage a meaning, which the conversion must keep.
     if not _is_same_extension(source, target):
         if _is_rearranged(source, target):
             rows = _rearrange_tensors(rows, source, target)
-            return _convert(rows, plain_column(rows.type), plain_column(kind))
+            return _convert(rows, plain_column(rows.type), plain_column(target.storage))
         # The stored number of an extension type is no time. That of a period has no meaning without its frequency.
-        is_reinterpreted = types.is_temporal(kind) and not types.is_temporal(rows.type)
+        is_reinterpreted = pa.types.is_temporal(target.storage) and not pa.types.is_temporal(rows.type)
         is_period = source.extension == _PANDAS_PERIOD
         if source.extension and (target.extension or is_reinterpreted or is_period):
             raise TypeError(f"it has the extension type {source}, but the topic has {target}")
 
-    converted = None
-    if types.is_struct(rows.type) and types.is_struct(kind):
-        converted = _convert_structs(rows, source, target)
-    elif types.is_struct(rows.type) and types.is_map(kind):
-        converted = _structs_to_maps(rows, source, target)
-    elif _has_entries(source) and types.is_map(kind):
-        converted = _convert_maps(rows, source, target)
-    elif is_list(rows.type) and is_list(kind):
-        converted = _convert_lists(rows, source, target)
-    elif _is_binary_number(rows.type) and _is_binary_number(kind):
-        converted = items_from_numpy(fixed_width_values(rows, numpy_dtype(rows.type)), kind)
-    elif types.is_float64(rows.type) and types.is_decimal128(kind):
-        converted = _floats_to_decimals(rows, kind)
-    elif types.is_decimal128(rows.type) and types.is_float64(kind):
-        converted = _decimals_to_floats(rows)
-    elif rows.type == pa.int64() and (types.is_timestamp(kind) or types.is_duration(kind)):
-        converted = rows.view(kind)
-    elif types.is_integer(rows.type) and types.is_decimal(kind):  # Arrow casts only to decimals that fit any integer.
-        converted = _cast_exactly(rows.cast(pa.decimal128(_MAX_DECIMAL_DIGITS)), kind)
-    elif not source.children:
-        converted = _cast_exactly(rows, kind)
+    # Only the storage remains to be converted.
+    converted = _convert_storage(rows, source, target)
     return exact_array(_python_values(rows, source), target) if converted is None else converted
+
+
+def _convert_storage(rows: pa.Array, source: ColumnType, target: ColumnType) -> pa.Array | None:
+    """Converts an array without nulls as a whole. It returns None if only Python values can show whether it fits."""
+    types = pa.types
+    kind = target.storage
+    # Nested types
+    if types.is_struct(rows.type) and types.is_struct(kind):
+        return _convert_structs(rows, source, target)
+    if types.is_struct(rows.type) and types.is_map(kind):
+        return _structs_to_maps(rows, source, target)
+    if _has_entries(source) and types.is_map(kind):
+        return _convert_maps(rows, source, target)
+    if is_list(rows.type) and is_list(kind):
+        return _convert_lists(rows, source, target)
+    # Numbers
+    if _is_binary_number(rows.type) and _is_binary_number(kind):
+        return items_from_numpy(fixed_width_values(rows, numpy_dtype(rows.type)), kind)
+    if types.is_float64(rows.type) and types.is_decimal128(kind):
+        return _floats_to_decimals(rows, kind)
+    if types.is_decimal128(rows.type) and types.is_float64(kind):
+        return _decimals_to_floats(rows)
+    if rows.type == pa.int64() and (types.is_timestamp(kind) or types.is_duration(kind)):
+        return rows.view(kind)
+    if types.is_integer(rows.type) and types.is_decimal(kind):  # Arrow casts only to decimals that fit any integer.
+        return _cast_exactly(rows.cast(pa.decimal128(_MAX_DECIMAL_DIGITS)), kind)
+    return None if source.children else _cast_exactly(rows, kind)
 
 
 def _needs_python_values(source: ColumnType, target: ColumnType) -> bool:

@@ -75,6 +75,9 @@ from rayqueue.protocol.replica import ProduceBatch
 _MAX_GROWTH_FACTOR = 8
 _MAX_GROWTH_BYTES = 128 * 1024
 
+# The number of rows, the number of null keys, and the smallest and the largest timestamp of a batch.
+_Summary = tuple[int, int, int, int]
+
 
 class ValidatedBatch(msgspec.Struct, gc=False):
     """A produced batch that may be appended once it has a header.
@@ -150,61 +153,48 @@ class LogValidator:
         size = len(body)
         layout = BatchLayout(batch.schema_version, batch.attributes & OPTIONAL_COLUMNS if self._typed else 0)
         target = BatchLayout(self._schemas.latest, layout.attributes | optional_columns)
-        # A batch with a summary skips Arrow's validation. The summary has the number of rows, the number of null keys,
-        # and the smallest and the largest timestamp. Checking record sizes and changing the layout both need Arrow.
-        summary = checker = None
+        # Decompression, the check of each record's size, and a change of the layout all need Arrow.
         is_within_limits = size <= config.max_message_bytes and size <= self._broker_config.socket_request_max_bytes
-        if is_within_limits and layout == target and not (is_from_converter and batch.attributes & COMPRESSION_MASK):
-            if is_from_converter and (self._typed or not config.compacted):
-                summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
-            elif size <= codec.SMALL_BATCH_BYTES and not batch.attributes & COMPRESSION_MASK:
-                checker = self._schemas.version(layout.schema_version).conversion(create_checker, layout.attributes)
-                summary = None if checker is None else checker.check(view)
-        if summary is not None:
-            rows, null_keys, low, high = summary
-            template = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :])
-            compression = "none"
-            if batch.attributes != layout.attributes:
-                raise _attributes_error(batch, compression)
-        else:
-            message = ipc.split_message(pa.py_buffer(view))
-            ignored = 0 if message.codec == "none" else SUBSTITUTE_CODEC
-            if batch.attributes & ~ignored != COMPRESSION_CODES[message.codec] | layout.attributes:
-                # This must precede decoding, because the attributes decide whether the event loop validates the batch.
-                raise _attributes_error(batch, message.codec)
-            schema = self._schemas.version(batch.schema_version)
-            stored = schema.stored(layout.attributes)
-            _check_layout(message, schema, layout.attributes)
-            size = self._check_sizes(message)
-            template = ipc.metadata_template(message)
-            rows = message.length
-            compression = message.codec
-            if is_from_converter and compression != "none" and not self._must_read_records(size, config):
-                null_keys = 0
-                low = batch.min_timestamp
-                high = batch.max_timestamp
-            elif checker is not None and (summary := checker.check(message)):  # The metadata is that of pyarrow.
-                _, null_keys, low, high = summary
-            else:
-                records = _decode(template, message.body, schema, stored)
-                if limits_records and size > config.max_message_bytes:
-                    for columns in schema.limited_columns(records):
-                        _check_record_sizes(columns, config.max_message_bytes)
-                null_keys = schema.record_keys(records).null_count if config.compacted else 0
-                values = int64_values(records.column(schema.names.timestamp))
-                low, high = int(values.min()), int(values.max())
+        may_skip_arrow = is_within_limits and layout == target and not batch.attributes & COMPRESSION_MASK
 
-        if rows != batch.record_count:
-            raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
-        if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
-            raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
-        if low != batch.min_timestamp or high != batch.max_timestamp:
-            raise ProtocolError(f"The batch has timestamps from {low} to {high}, but the request declares others.")
-        check_summary(config, now_ms, layout.attributes, rows, null_keys, low, high)
+        # In the usual case, the converter or the extension provides the summary.
+        summary = checker = None
+        if may_skip_arrow and is_from_converter and (self._typed or not config.compacted):
+            summary = batch.record_count, 0, batch.min_timestamp, batch.max_timestamp
+        elif may_skip_arrow and size <= codec.SMALL_BATCH_BYTES:
+            checker = self._schemas.version(layout.schema_version).conversion(create_checker, layout.attributes)
+            summary = None if checker is None else checker.check(view)
+        if summary is not None:
+            _check_attributes(batch, "none", layout)
+            _check_request(batch, summary, layout, config, now_ms)
+            template = (metadata[: ipc.VALUE_AT], metadata[ipc.CRC_END :])
+            return ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size, layout)
+
+        # Any other batch gets new metadata, after the checks that bound the cost of decoding it.
+        message = ipc.split_message(pa.py_buffer(view))
+        # This must precede decoding, because the attributes decide whether the event loop validates the batch.
+        _check_attributes(batch, message.codec, layout)
+        schema = self._schemas.version(batch.schema_version)
+        _check_layout(message, schema, layout.attributes)
+        size = self._check_sizes(message)
+        template = ipc.metadata_template(message)
+
+        # Arrow validates the records, unless the converter has created them or the extension accepts them now.
+        if is_from_converter and message.codec != "none" and not self._must_read_records(size, config):
+            summary = message.length, 0, batch.min_timestamp, batch.max_timestamp
+        elif checker is not None:  # It may have declined the batch only because the metadata is that of pyarrow.
+            summary = checker.check(message)
+        if summary is None:
+            records = _decode(template, message.body, schema, schema.stored(layout.attributes))
+            if limits_records and size > config.max_message_bytes:
+                _check_record_sizes(records, schema, config.max_message_bytes)
+            summary = _summarize(records, schema, config)
+        _check_request(batch, summary, layout, config, now_ms)
+
         validated = ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size, layout)
-        if not self._typed:
-            return validated
-        return validated if target == layout else self._convert(validated, records, compression, target)
+        if self._typed and target != layout:
+            return self._convert(validated, records, message.codec, target)
+        return validated
 
     def must_decompress(self, data: ipc.Bytes, config: TopicConfig, is_from_converter: bool) -> bool:
         """Returns whether `validate` decompresses a compressed batch, in which case it must not run on the loop."""
@@ -343,10 +333,34 @@ def _check_empty_arrays(array: pa.Array) -> None:
         _check_empty_arrays(array.field(index) if pa.types.is_struct(kind) else array.values)
 
 
-def _attributes_error(batch: ProduceBatch, compression: str) -> ProtocolError:
-    return ProtocolError(
-        f"The attributes {batch.attributes} do not match the batch's compression ({compression}) or its topic."
-    )
+def _summarize(records: pa.RecordBatch, schema: LogSchema, config: TopicConfig) -> _Summary:
+    """Returns the summary of decoded records. Null keys matter only in a compacted topic."""
+    null_keys = schema.record_keys(records).null_count if config.compacted else 0
+    timestamps = int64_values(records.column(schema.names.timestamp))
+    return records.num_rows, null_keys, int(timestamps.min()), int(timestamps.max())
+
+
+def _check_attributes(batch: ProduceBatch, compression: str, layout: BatchLayout) -> None:
+    """Requires the request's attributes to have the bits of the compression and of the layout, and no others."""
+    ignored = 0 if compression == "none" else SUBSTITUTE_CODEC
+    if batch.attributes & ~ignored != COMPRESSION_CODES[compression] | layout.attributes:
+        raise ProtocolError(
+            f"The attributes {batch.attributes} do not match the batch's compression ({compression}) or its topic."
+        )
+
+
+def _check_request(
+    batch: ProduceBatch, summary: _Summary, layout: BatchLayout, config: TopicConfig, now_ms: int
+) -> None:
+    """Checks the request against the summary of its records, and then the summary against the topic's rules."""
+    rows, null_keys, low, high = summary
+    if rows != batch.record_count:
+        raise ProtocolError(f"The batch has {rows} rows, but the request declares {batch.record_count}.")
+    if batch.producer_id != NO_PRODUCER and (batch.producer_epoch < 0 or batch.base_sequence < 0):
+        raise ProtocolError("An idempotent batch must have a producer epoch and a sequence number.")
+    if low != batch.min_timestamp or high != batch.max_timestamp:
+        raise ProtocolError(f"The batch has timestamps from {low} to {high}, but the request declares others.")
+    check_summary(config, now_ms, layout.attributes, rows, null_keys, low, high)
 
 
 class _MessageFile:
@@ -366,14 +380,15 @@ class _MessageFile:
         return part
 
 
-def _check_record_sizes(records: pa.RecordBatch, limit: int) -> None:
+def _check_record_sizes(records: pa.RecordBatch, schema: LogSchema, limit: int) -> None:
     """Rejects a batch that has a record above the limit."""
-    if oversized := find_oversized_row(records.columns, limit):
-        _, size = oversized
-        raise RecordTooLarge(
-            f"A record has {size} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "
-            "records, or raise the limit with 'rayqueue topic alter-config'."
-        )
+    for limited in schema.limited_columns(records):
+        if oversized := find_oversized_row(limited.columns, limit):
+            _, size = oversized
+            raise RecordTooLarge(
+                f"A record has {size} bytes, which exceeds the topic's max.message.bytes ({limit}). Send smaller "
+                "records, or raise the limit with 'rayqueue topic alter-config'."
+            )
 
 
 def parse_log_batches(entries: bytes, data: ipc.Bytes) -> list[LogBatch]:
