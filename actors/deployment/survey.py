@@ -174,7 +174,7 @@ class Survey:
         else:
             first_step = "Start them with their disks."
         return (
-            f"{first_step} If the old disks are gone for good, {_NEW_DIRECTORY}. The next start then creates a new "
+            f"{first_step} If the old disks are lost permanently, {_NEW_DIRECTORY}. The next start then creates a new "
             "cluster, or with backup.uri restores the backup."
         )
 

@@ -20,8 +20,8 @@ import psutil
 
 import rayqueue
 from rayqueue.health.status import ClusterStatus
-from tests.chaos.month.checker import Sample
 from tests.chaos.month import short_hours
+from tests.chaos.month.checker import Sample
 from tests.chaos.month.landing import Landing
 from tests.chaos.month.model_server import ModelServer
 from tests.chaos.processes import ROOT, descendants, is_running, python_environment, title
