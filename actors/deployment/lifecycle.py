@@ -271,6 +271,9 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     survey.check_locks()
     is_new = not plans[0].cluster_id
     log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
+    # A boot cannot tell its first run from one whose machines have all been replaced, including the head.
+    if is_new and request.is_unattended:
+        log.info("All disks are empty. That is normal only at the first boot. %s", EMPTY_DISK_CAUSES)
     created, *_ = [ray_actors.start_coordinator(options, reports) for options in plans]
     # This call has won the race to create the cluster, and no disk has a broker yet.
     if created is not None and not any(report.has_data for report in reports):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import signal
 import subprocess
@@ -16,6 +17,7 @@ import pytest
 import rayqueue
 from rayqueue._internal.commands import ADVISED_COMMAND
 from rayqueue.actors.deployment import lifecycle
+from rayqueue.actors.deployment.survey import EMPTY_DISK_CAUSES
 from rayqueue.errors import ClusterNotRunning, ConfigError
 from rayqueue.ray_api import named_actors
 from rayqueue.testing import wait_until
@@ -116,6 +118,17 @@ def test_start_that_has_ended_blocks_no_later_start(
     process.wait(RAY_TIMEOUT)
     wait_until(lambda: ADVISED_COMMAND.search(status_error()), RAY_TIMEOUT)
     assert rayqueue.start(NAME, data_dir=tmp_path / "other", config=SMALL).status().healthy
+
+
+def test_boot_that_creates_a_cluster_names_the_changes_that_empty_all_disks(
+    ray_connection: None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """If the head has been replaced too, no node has a sign of the earlier cluster."""
+    caplog.set_level(logging.INFO, "rayqueue.cluster")
+    for is_first_boot in (True, False):
+        caplog.clear()
+        rayqueue.start(NAME, data_dir=tmp_path, config=SMALL, min_nodes=1).shutdown()
+        assert (EMPTY_DISK_CAUSES in caplog.text) is is_first_boot
 
 
 def test_interrupted_call_removes_its_entry_although_its_process_continues(

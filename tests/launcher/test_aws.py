@@ -71,6 +71,8 @@ def test_cluster_yaml_keeps_every_row_and_has_a_backup(aws: SimulatedAws, operat
     operator.down()
     operator.up()
     wait_until(lambda: "node_config" in boot_log(head), TIMEOUT_S, "the boot to name the cause")
+    status = operator.run_on_head("rayqueue status 2>&1 || true")
+    assert "Waiting for nodes" in " ".join(status.split()) and "node_config" in status
     assert len(set(aws.running("broker")) - set(brokers)) == 3
 
     report("The reverted file brings the old disks back.")
