@@ -42,6 +42,7 @@ if importlib.metadata.version("ray").startswith("2.60."):
     os.environ.setdefault("RAY_AUTH_MODE", "token")
 
 SOAK = max(1, int(os.environ.get("RAYQUEUE_SOAK", "1")))
+CLUSTER_FIXTURES = {"cluster", "env", "servers", "shared_cluster"}  # Some unit tests have fakes with these names.
 WITHOUT_RAY = ("unit", "integration")
 # pyproject.toml selects these tests by default.
 FAST_TESTS = "not slow and not soak and not multihost and not launcher and not compat"
@@ -194,14 +195,14 @@ def hide_ray(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.setitem(sys.modules, "ray", None)
 
 
-@pytest.fixture(scope="module", autouse=True)
-def no_cluster_in_unit_tests(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fails a unit test that starts a cluster, also if a fixture of its module does so."""
-    with pytest.MonkeyPatch.context() as patch:
-        if request.path.parent.name == "unit":
-            message = "A unit test starts no cluster. Move this file to its feature's directory `integration`."
-            patch.setattr("rayqueue.testing.InProcessCluster.start", lambda *_: pytest.fail(message))
-        yield
+@pytest.fixture(autouse=True)
+def no_cluster_in_unit_tests(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fails a unit test that starts a cluster or a server, itself or through a fixture that has already run."""
+    if request.path.parent.name == "unit":
+        message = "A unit test starts no cluster. Move this file to its feature's directory `integration`."
+        monkeypatch.setattr("rayqueue.testing.InProcessCluster.start", lambda *_: pytest.fail(message))
+        kinds = {type(request.getfixturevalue(name)).__name__ for name in CLUSTER_FIXTURES & {*request.fixturenames}}
+        assert kinds.isdisjoint(["Env", "InProcessCluster", "Servers"]), message
 
 
 @pytest.fixture(scope="session")

@@ -228,15 +228,13 @@ class TopicDatasink(Datasink[TaskResult]):
         results: The result of the successful run of each task, once the write is complete.
     """
 
-    _schema_version: int | None = None  # The pickle from a driver of release 0.6 lacks it.
-
     def __init__(
         self,
         target: WriteTarget,
         omitted: frozenset[str],
         write_id: int,
         transaction: AddWriterRequest | None,
-        schema_version: int | None = None,
+        schema_version: int,
     ) -> None:
         self._schema_version = schema_version
         self._target = target

@@ -115,7 +115,7 @@ class ProduceResult(ApiMessage, gc=False):
         base_offset: The offset of the first record, or -1 after an error.
         timestamp: The append time if the topic uses `LogAppendTime`, or -1.
         appended: Whether the error occurred after the leader had appended the batch, which may still be committed.
-        schema_version: The current version of the topic's schema, or 0 after an error.
+        schema_version: The current version of the topic's schema, or 0 after an error. Only release 0.7 reads it.
     """
 
     base_offset: int

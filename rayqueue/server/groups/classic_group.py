@@ -238,13 +238,9 @@ class ClassicGroup:
         """Makes a JoinGroup call wait for the next generation, and starts a rebalance if there is none."""
         self._answer(self._joining, member_id, self._rebalance_error())  # The member has abandoned its earlier call.
         self._joining[member_id] = call
-        state = self._metadata.state
         delay = self._timer("delay")
-        if (
-            self._config.initial_rebalance_delay_ms
-            and is_new
-            and (state == EMPTY or delay in self._shard.timers.deadlines)
-        ):
+        is_forming = self._metadata.state == EMPTY or delay in self._shard.timers.deadlines
+        if is_new and is_forming and self._config.initial_rebalance_delay_ms:
             self._start_timer(delay, self._config.initial_rebalance_delay_ms)
         self._rebalance()
 

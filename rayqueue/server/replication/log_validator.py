@@ -192,7 +192,7 @@ class LogValidator:
         _check_request(batch, summary, layout, config, now_ms)
 
         validated = ValidatedBatch(template, body, body_crc, ipc.CRC_END + len(template[1]) + size, layout)
-        if self._typed and target != layout:
+        if self._typed and target != layout:  # Such a batch has no checker, so its records were decoded above.
             return self._convert(validated, records, message.codec, target)
         return validated
 

@@ -354,10 +354,8 @@ class FailureSearch:
             return True
         if not self._spec.retry_timeout and outages.failures == 1:  # The previous call has succeeded.
             return True
-        waiting = sum(len(other.records) for other in self._buffer.active_runs() if other.is_delayed) + len(
-            self._buffer.retries
-        )
-        return outages.succeeded_records - run.successes_before >= waiting
+        delayed = sum(len(other.records) for other in self._buffer.active_runs() if other.is_delayed)
+        return outages.succeeded_records - run.successes_before >= delayed + len(self._buffer.retries)
 
     def _isolate_after_deaths(self, runs: list[Run], deaths: int) -> None:
         """Handles records on which workers have died. Each death costs a start, so all are separated at once."""

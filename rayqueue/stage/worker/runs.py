@@ -298,7 +298,7 @@ class RetryQueue:
 
 
 class ReorderBuffer:
-    """The records that a worker has read and has not released. Only its own methods change its attributes.
+    """The records that a worker has read and has not released.
 
     Attributes:
         lanes: The runs of each lane. None of the lanes is empty.
