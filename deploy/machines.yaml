@@ -38,8 +38,6 @@ setup_commands:
   - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
     ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.8.0.dev0.tar.gz[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
-  # Without this variable, a `rayqueue start` by hand would create a second, empty cluster in the home directory.
-  - grep -q RAYQUEUE_DATA_DIR ~/.bashrc || echo 'export RAYQUEUE_DATA_DIR=/var/lib/rayqueue' >> ~/.bashrc
 
 # Ray runs its workers at a low CPU priority (nice 15). RAY_worker_niceness=0 gives the brokers normal priority.
 head_start_ray_commands:

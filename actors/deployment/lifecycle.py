@@ -27,7 +27,7 @@ from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
 from rayqueue.actors.deployment.survey import EMPTY_DISK_CAUSES, Survey, take_survey, wait_for_nodes
-from rayqueue.actors.deployment.waiting_start import StartReporter, find_compatible_start
+from rayqueue.actors.deployment.waiting_start import StartReporter, already_starting, find_compatible_start
 from rayqueue.config.broker import BrokerConfig, default_data_dir
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -150,6 +150,7 @@ class StartRequest:
         backup_uri: The location of the backup that empty disks get, or "".
         last_token: The client token that the node monitor knows. It replaces a generated one that the disks have lost.
         restore_at_ms: The argument `restore_at`, in milliseconds since the epoch.
+        waiting: Another start that was already waiting in the same directory, or None.
     """
 
     name: str
@@ -165,6 +166,7 @@ class StartRequest:
     backup_uri: str = ""
     last_token: str | None = field(default=None, repr=False)
     restore_at_ms: int | None = None
+    waiting: WaitingStart | None = None
 
     @property
     def is_unattended(self) -> bool:
@@ -243,9 +245,10 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
     data_dir = request.data_dir or resolve_data_dir(default_data_dir(request.name, os.environ))
     process = f"process {os.getpid()} on host {socket.gethostname()}"
     own = WaitingStart(process, data_dir, request.settings.node_selector, "It is looking at the nodes' disks.")
-    # Without the selector of the waiting start, this call could create a cluster that the other one cannot join.
-    if (waiting := find_compatible_start(request.name, own)) and own.node_selector is None:
-        request = replace(request, settings=replace(request.settings, node_selector=waiting.node_selector))
+    if waiting := find_compatible_start(request.name, own):
+        # Without the selector of the waiting start, this call could restore a cluster that the other one cannot join.
+        selector = waiting.node_selector if own.node_selector is None else own.node_selector
+        request = replace(request, settings=replace(request.settings, node_selector=selector), waiting=waiting)
     # Only the first actors are created here. All others inherit the runtime environment from them.
     return in_clean_job(partial(_start_visibly, request, own))
 
@@ -270,6 +273,9 @@ def start_coordinators(request: StartRequest, data_dir: str, on_wait: Callable[[
     plans = _plan_coordinators(request, data_dir, survey, settings.on_network)
     survey.check_locks()
     is_new = not plans[0].cluster_id
+    # The boot may be waiting for the nodes that have the data, or for enough nodes to restore its backup.
+    if is_new and request.waiting and not request.is_unattended:
+        raise already_starting(request.name, request.waiting, "and must wait for more nodes")
     log.info("%s in %s...", "Creating a new cluster" if is_new else "Loading the existing data", plans[0].data_dir)
     # A boot cannot tell its first run from one whose machines have all been replaced, including the head.
     if is_new and request.is_unattended:

@@ -20,6 +20,9 @@ from rayqueue.errors import ConfigError
 from rayqueue.ray_api import named_actors
 from rayqueue.ray_api.named_actors import WaitingStart
 
+# On a busy machine, the actor of an entry can take a minute to start.
+ENTRY_TIMEOUT_S = 90.0
+
 
 def find_compatible_start(cluster: str, own: WaitingStart) -> WaitingStart | None:
     """Returns the start that is already waiting, or None if there is none.
@@ -27,7 +30,7 @@ def find_compatible_start(cluster: str, own: WaitingStart) -> WaitingStart | Non
     Raises:
         ConfigError: That start has another directory or node selector, so it could not join the caller's cluster.
     """
-    waiting = named_actors.find_waiting_start(cluster)
+    waiting = named_actors.find_waiting_start(cluster, ENTRY_TIMEOUT_S)
     if waiting is None:
         return None
     if waiting.data_dir != own.data_dir:
@@ -36,7 +39,12 @@ def find_compatible_start(cluster: str, own: WaitingStart) -> WaitingStart | Non
         difference = f"with the node selector {waiting.node_selector}"
     else:
         return waiting
-    raise ConfigError(
+    raise already_starting(cluster, waiting, difference)
+
+
+def already_starting(cluster: str, waiting: WaitingStart, difference: str) -> ConfigError:
+    """Returns the error for a start that would create another cluster than the waiting one."""
+    return ConfigError(
         f"Cluster {cluster!r} is already starting {difference}. Wait until 'rayqueue status' shows that it is running. "
         f"To start it with other arguments, first end {waiting.process}, and the boot script that runs it. That start "
         f"reports: {waiting.reason}"

@@ -400,8 +400,11 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
         exit_on_signal(signal.SIGTERM)  # Ray's own handler would leave the writes stopped for a minute.
         with show_progress():
             outcome = lifecycle.finish_uploads(name, timeout_s)
-        if overview is None and (waiting := named_actors.find_waiting_start(name)):
-            output.info(f"Warning: {waiting.process} is waiting to start the cluster. End it to prevent that.")
+        try:
+            if overview is None and (waiting := named_actors.find_waiting_start(name)):
+                output.info(f"Warning: {waiting.process} is waiting to start the cluster. End it to prevent that.")
+        except RequestTimeout:
+            output.info("Warning: another process is waiting to start the cluster, and does not respond.")
     stopped = api.shutdown(name, timeout_s=0)
 
     options = None if overview is None else overview.options

@@ -293,11 +293,11 @@ def _connection_failure(error: RayQueueError, connection: ConnectionOptions) -> 
     if isinstance(error, AuthenticationError):
         found = "the cluster rejected the token" if connection.token else "the cluster requires a token"
         return Check("token", FAIL, found, "Set --token or RAYQUEUE_TOKEN to the token that 'rayqueue start' prints.")
-    start = advised("start")
-    if isinstance(error, ClusterNotRunning):
-        advice = f"Run {start}. To restore existing data, pass the same --data-dir as before."
-        return Check("cluster", FAIL, f"cluster {connection.cluster!r} is not running", advice)
-    return Check("cluster", FAIL, str(error), f"Run {start} to start missing processes and print the address.")
+    if isinstance(error, ClusterNotRunning):  # The error advises a start only if no other one is waiting.
+        return Check("cluster", FAIL, f"cluster {connection.cluster!r} is not running", str(error))
+    return Check(
+        "cluster", FAIL, str(error), f"Run {advised('start')} to start missing processes and print the address."
+    )
 
 
 def _check_login(cluster: ClusterDescription, connection: ConnectionOptions) -> Check:

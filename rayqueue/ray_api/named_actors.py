@@ -175,6 +175,7 @@ def waiting_start_name(cluster: str) -> str:
     return f"{cluster}/start"
 
 
+@on_cluster
 def find_waiting_start(cluster: str, timeout_s: float = CALL_TIMEOUT_S) -> WaitingStart | None:
     """Returns the start that is waiting to start a cluster, or None if there is none.
 

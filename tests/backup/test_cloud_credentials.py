@@ -95,7 +95,7 @@ def assert_names_the_cause(error: object, scheme: str) -> None:
     assert lacks_credentials(text), text
     assert f"host {socket.gethostname()} " in text
     assert ADVISED_VARIABLES[scheme] in text
-    assert not is_rejected(text)
+    assert is_rejected(text) and "store has rejected" not in text  # A caller does not wait for its timeout.
     assert not is_unavailable(text)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -123,6 +124,17 @@ def test_start_that_finds_only_empty_disks_names_the_causes():
     assert survey.EMPTY_DISK_CAUSES in first_reason(HEAD_OF_A_CLUSTER, *EMPTY_NODES)
     unreadable = replace(node("z"), is_usable=False)
     assert survey.EMPTY_DISK_CAUSES not in first_reason(HEAD_OF_A_CLUSTER, *EMPTY_NODES[:2], unreadable)
+
+
+def test_start_finds_a_disk_that_is_mounted_while_it_waits(monkeypatch):
+    joined = [HEAD_OF_A_CLUSTER, node("a"), node("b"), node("c")]
+    mounted = [HEAD_OF_A_CLUSTER, node("a", 0), node("b", 1), node("c", 2)]
+    monkeypatch.setattr(nodes, "list_nodes", lambda: joined)
+    monkeypatch.setattr(survey, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(survey, "REPROBE_INTERVAL_S", -1)
+    take = Mock(side_effect=[survey_of(*joined), survey_of(*mounted)])
+    report_once = Mock(side_effect=[None])
+    assert len(survey.wait_for_nodes(take, 3, lambda: False, report_once).replicas) == 3
 
 
 @pytest.mark.parametrize("error", [BrokerNotAvailable("No response."), ConfigError("Cannot set up the runtime_env.")])

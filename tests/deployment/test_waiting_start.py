@@ -35,10 +35,11 @@ Boot = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture
 def boot(ray_address: str, ray_connection: None, tmp_path: Path) -> Iterator[Boot]:
-    """Yields a function that runs a start in the background. It returns when that start waits for a second node."""
+    """Yields a function that runs a start in the background. It returns when that start waits for more nodes."""
 
-    def start(**variables: str) -> subprocess.Popen[str]:
-        options = [f"--name={NAME}", f"--data-dir={tmp_path}", "--min-nodes=2", "--node-selector=absent-label=!value"]
+    def start(nodes: int = 2, **variables: str) -> subprocess.Popen[str]:
+        options = [f"--name={NAME}", f"--data-dir={tmp_path}", f"--min-nodes={nodes}"]
+        options.append("--node-selector=absent-label=!value")
         process = subprocess.Popen(
             [sys.executable, "-m", "rayqueue", "start", *options],
             env={**os.environ, "RAY_ADDRESS": ray_address, **variables},
@@ -72,15 +73,19 @@ def test_status_and_clients_report_the_waiting_start_and_advise_no_other(
     assert str(process.pid) in message and str(tmp_path) in message and not ADVISED_COMMAND.search(message)
     with pytest.raises(ClusterNotRunning, match="1 of 2 nodes"), rayqueue.AdminClient(cluster=NAME) as admin:
         admin.list_topics()
-    shutdown = [sys.executable, "-m", "rayqueue", "shutdown", f"--name={NAME}"]
     variables = {**os.environ, "RAY_ADDRESS": ray_address}
-    assert str(process.pid) in subprocess.run(shutdown, env=variables, capture_output=True, text=True).stderr
+    for command in ("doctor", "shutdown"):
+        arguments = [sys.executable, "-m", "rayqueue", command, f"--name={NAME}"]
+        result = subprocess.run(arguments, env=variables, capture_output=True, text=True)
+        output = " ".join((result.stdout + result.stderr).split())
+        assert f"process {process.pid} " in output and "rayqueue start" not in output
 
 
 def test_only_a_start_with_the_same_directory_and_selector_is_accepted(
     boot: Boot, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    process = boot()
+    rayqueue.start(NAME, data_dir=tmp_path, config=SMALL).shutdown()
+    process = boot(3)
     other = tmp_path_factory.mktemp("other")
     monkeypatch.setenv("RAYQUEUE_DATA_DIR", str(other))
     for arguments in ({}, {"data_dir": other}, {"data_dir": tmp_path, "node_selector": {"absent-label": "!other"}}):
@@ -92,6 +97,14 @@ def test_only_a_start_with_the_same_directory_and_selector_is_accepted(
     rayqueue.start(NAME, data_dir=tmp_path, config=SMALL)
     assert lifecycle.overview(NAME).options.settings.node_selector == SELECTOR
     assert process.wait(RAY_TIMEOUT) == 0
+
+
+def test_start_by_hand_creates_no_cluster_in_the_directory_of_a_waiting_boot(boot: Boot, tmp_path: Path) -> None:
+    """The nodes that the boot is waiting for may have the data."""
+    process = boot()
+    with pytest.raises(ConfigError, match=str(process.pid)):
+        rayqueue.start(NAME, data_dir=tmp_path, config=SMALL)
+    assert not named_actors.actor_names(NAME)
 
 
 def test_second_boot_becomes_visible_when_the_first_one_is_killed(boot: Boot) -> None:

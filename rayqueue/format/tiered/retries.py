@@ -78,7 +78,7 @@ _WHERE_TO_SET = "Ray's processes need the variables in the environment of 'ray s
 def reason_of(error: Exception) -> str:
     """Describes an error of obstore. Of a response it keeps the status and the code, as the rest can name a key.
 
-    A failure to get credentials is never a rejection, because the store has received no request. Some examples::
+    A failure to get credentials does not blame the store, which has received no request. Some examples::
 
         The store has rejected the request (403 AccessDenied)
         The store is unavailable (503 SlowDown)
@@ -114,8 +114,8 @@ def is_unavailable(error: Exception | str) -> bool:
 
 
 def is_rejected(error: Exception | str) -> bool:
-    """Returns whether the cause of an error is a lasting refusal of a cloud store, such as 403 or a missing bucket."""
-    return _REJECTED in str(error)
+    """Returns whether the cause of an error is a lasting refusal, such as 403, a missing bucket or no credentials."""
+    return _REJECTED in str(error) or lacks_credentials(error)
 
 
 def lacks_credentials(error: Exception | str) -> bool:

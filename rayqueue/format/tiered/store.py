@@ -22,7 +22,7 @@ from rayqueue._internal.files import OsFiles
 from rayqueue._passwords import without_secrets
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError
 from rayqueue.format.ipc import Bytes
-from rayqueue.format.tiered.retries import is_rejected, is_unavailable, reason_of, repeat
+from rayqueue.format.tiered.retries import is_rejected, is_unavailable, lacks_credentials, reason_of, repeat
 
 log = logging.getLogger(__name__)
 
@@ -263,7 +263,8 @@ class CloudStore:
                     raise ObjectExists(f"{self.uri}/{key} already exists.") from None
                 if isinstance(error, FileNotFoundError) and action in ("read", "delete"):
                     raise _missing(self.uri, key) from None
-                kind = DeletionDenied if action == "delete" and is_rejected(reason) else RemoteStorageError
+                is_denied_by_store = is_rejected(reason) and not lacks_credentials(reason)
+                kind = DeletionDenied if action == "delete" and is_denied_by_store else RemoteStorageError
                 raise kind(f"Failed to {action} {without_secrets(self.uri)}/{key}: {reason}.") from None
 
         return repeat(attempt)
