@@ -36,7 +36,7 @@ log = logging.getLogger("rayqueue.cluster")
 
 POLL_INTERVAL_S = 0.5
 LATE_NODES_S = 20.0
-# A node that has failed its probe, or whose disk is unexpectedly empty, is probed again after this time.
+# The nodes are probed again after this time if a probe has failed, or if an operator may have changed their disks.
 REPROBE_INTERVAL_S = 30.0
 # A start assumes for this long that missing nodes are still booting. Until then it gives no advice for lost disks.
 NODE_BOOT_S = 600.0
@@ -297,8 +297,9 @@ def wait_for_nodes(
         current = {node.node_id for node in nodes.list_nodes() if not node.is_draining}
         has_changed = current != {node.node_id for node in survey.reports}
         has_errors = any(node.error for node in survey.broker_nodes())
-        may_get_disk = isinstance(obstacle, StorageError) and not all(node.has_data for node in survey.broker_nodes())
-        if has_changed or ((has_errors or may_get_disk) and time.monotonic() - taken_s > REPROBE_INTERVAL_S):
+        is_booting = len(survey.broker_nodes()) < min_nodes and time.monotonic() < boot_deadline_s
+        needs_operator = has_errors or (isinstance(obstacle, StorageError) and not is_booting)
+        if has_changed or (needs_operator and time.monotonic() - taken_s > REPROBE_INTERVAL_S):
             survey = take()
             taken_s = time.monotonic()
         if lacks_required_nodes:  # The time for the late nodes counts only while the cluster could start without them.
