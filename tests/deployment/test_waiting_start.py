@@ -21,6 +21,7 @@ from rayqueue.actors.deployment.survey import EMPTY_DISK_CAUSES
 from rayqueue.errors import ClusterNotRunning, ConfigError
 from rayqueue.ray_api import named_actors
 from rayqueue.testing import wait_until
+from tests.support.local_ray import local_ray
 from tests.support.ray_processes import RAY_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -79,6 +80,17 @@ def test_status_and_clients_report_the_waiting_start_and_advise_no_other(
         result = subprocess.run(arguments, env=variables, capture_output=True, text=True)
         output = " ".join((result.stdout + result.stderr).split())
         assert f"process {process.pid} " in output and "rayqueue start" not in output
+
+
+def test_client_reports_the_waiting_start_although_another_program_has_a_ray_instance(boot: Boot) -> None:
+    """The client looks for its cluster in that instance too."""
+    process = boot()
+    with (
+        local_ray(),
+        pytest.raises(ClusterNotRunning, match=f"process {process.pid} "),
+        rayqueue.AdminClient(cluster=NAME) as admin,
+    ):
+        admin.list_topics()
 
 
 def test_only_a_start_with_the_same_directory_and_selector_is_accepted(

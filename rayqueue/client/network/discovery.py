@@ -151,8 +151,15 @@ def _locate(name: str) -> _Location:
 
             # A program that uses another program's cluster starts a separate Ray for its stages and datasets.
             may_be_elsewhere = is_expected_in_other_ray(name) or ray_session.is_worker_beside_other_program()
-            if not may_be_elsewhere or ray_session.is_named_by_user():
-                raise
+            if may_be_elsewhere and not ray_session.is_named_by_user():
+                # The first error stays, because a start may be waiting in the connected instance.
+                with contextlib.suppress(ClusterNotRunning):
+                    return _locate_in_other_ray(name)
+            raise
+    return _locate_in_other_ray(name)
+
+
+def _locate_in_other_ray(name: str) -> _Location:
     if (address := _in_other_ray.get(name)) and not os.environ.get("RAY_ADDRESS"):
         with contextlib.suppress(ClusterNotRunning):  # Its program may have started the cluster again in a new one.
             return _Location(*ask_in_subprocess(name, address))
