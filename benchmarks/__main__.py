@@ -24,7 +24,7 @@ from benchmarks.metrics import Metric
 from benchmarks.report import format_number, format_report
 from benchmarks.results import UNOPTIMIZED_BUILD, Results, describe_environment
 from benchmarks.session import Options, Session
-from benchmarks.summary import format_summary
+from benchmarks.summary import format_summary, format_worst_variants
 from benchmarks.systems import kafka_install
 from benchmarks.workloads import DEFAULT_WORKLOADS, WORKLOADS
 from benchmarks.workloads.base import Workload
@@ -32,7 +32,8 @@ from benchmarks.workloads.base import Workload
 _EXIT_INTERRUPTED = 130
 _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
-_PAGES = (_DOCS / "performance.md", _DOCS / "development" / "benchmarks.md")
+_PERFORMANCE_PAGE = _DOCS / "performance.md"
+_PAGES = (_PERFORMANCE_PAGE, _DOCS / "development" / "benchmarks.md")
 _CHART = _DOCS / "images" / "benchmark.png"
 _SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
@@ -209,12 +210,16 @@ def publish() -> None:
         for page in _PAGES:
             page.write_text(_TABLE.sub(functools.partial(replace, set()), page.read_text()))
     published = Results.load(_PUBLISHED_RESULTS)
-    summary = format_summary(published, _metrics())
-    _README.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{summary}\n\n{match[2]}", _README.read_text()))
+    _replace_summary(_README, format_summary(published, _metrics()))
+    _replace_summary(_PERFORMANCE_PAGE, format_worst_variants(published, _metrics()))
     _draw_chart(published, (), _CHART)
     draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
     names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _SCALE_OUT_CHART))
     click.echo(f"Updated {names}. Check the text that quotes figures.")
+
+
+def _replace_summary(page: Path, table: str) -> None:
+    page.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{table}\n\n{match[2]}", page.read_text()))
 
 
 def _format_file(file: Path, names: Sequence[str], baseline: Path | None, targets: bool) -> str:

@@ -1,4 +1,4 @@
-"""Formats the short comparison that the README shows."""
+"""Formats the short comparison in the README, and the table of the worst variants on the performance page."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from benchmarks.metrics import Figure, Metric
 from benchmarks.report import format_number
 from benchmarks.results import Results
 from benchmarks.systems.base import KAFKA, RAYQUEUE
+from benchmarks.workloads import idle
 from benchmarks.workloads.growth import BY_PARTITIONS
 from benchmarks.workloads.single_writes import ROW_LATENCIES
 
 
 class Row(NamedTuple):
-    """A row of the table. It shows the variant of its workload in which rayqueue does worst.
+    """A row of a table. It shows the variant of its workload in which rayqueue does worst.
 
     Attributes:
         label: A description that needs no knowledge of the benchmarks. The variant's name replaces `{}`.
@@ -49,6 +50,19 @@ _FAULTS = {
     "failover_frozen": "frozen",
 }
 
+# The README shows what people do most, and a further row with the cost of an idle cluster.
+COMMON_ROWS = [
+    Row("Write events in a loop", {"rows_rate": ""}),
+    Row("Read single events as dicts", {"events_10_dicts": ""}),
+    Row("Latency of one event", {ROW_LATENCIES[10].key: ""}),
+    Row("Disk space for two million events", {"history_disk": ""}),
+    Row("Write tables of 100 rows", {"tables_100_rate": ""}),
+    Row("Write tables of 250 KB", {"batches_in_rf1": ""}),
+    Row("Read events with Ray Data", {"events_10_ray_data": ""}),
+    Row("{} JSON with Kafka's own client", {"kafka_events_in": "Write", "kafka_events_out": "Read"}),
+    Row("Put and get one item, against `ray.util.queue`", {"queue_items": ""}, "`ray.util.queue`"),
+]
+
 SECTIONS = {
     "Single events": [
         Row("Latency, {}", {metric.key: f"{columns} columns" for columns, metric in ROW_LATENCIES.items()}),
@@ -61,6 +75,7 @@ SECTIONS = {
     ],
     "Tables": [
         Row("Write, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),
+        Row("Write, 100 rows in each", {"tables_100_rate": ""}),
         Row("Write by key, {}", _KEYED_RATES),
         Row("Read", {"batches_out_streamed": ""}),
         Row("Read with Ray Data", {"ray_data_read": ""}),
@@ -87,29 +102,42 @@ MAX_LOST_SHARE = 0.2
 
 
 def format_summary(results: Results, metrics: Sequence[Metric]) -> str:
-    """Returns a Markdown table with the `SECTIONS`. The results must come from a default run with Kafka and Redis."""
+    """Returns the Markdown table of the README. The results must come from a default run with Kafka and Redis."""
+    lines = ["| Workload | Unit | rayqueue | Kafka or other | Better |", "| :-- | :-- | --: | --: | :-- |"]
+    lines += [_format_row(row, results, metrics) for row in COMMON_ROWS]
+    label = "Idle cluster with one broker, without Ray itself"
+    memory, cpu = (format_number(results.figures[metric.key].median) for metric in (idle.MEMORY, idle.CPU))
+    lines.append(f"| {label} | | {memory} MB, {cpu}% of a core | Not measured | |")
+    return "\n".join(lines)
 
+
+def format_worst_variants(results: Results, metrics: Sequence[Metric]) -> str:
+    """Works like `format_summary` for the `SECTIONS`."""
+    lines = ["| | Workload | Unit | rayqueue | Kafka or other | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
+    for section, rows in SECTIONS.items():
+        for index, row in enumerate(rows):
+            heading = "" if index else f" **{section}**"
+            lines.append(f"|{heading} {_format_row(row, results, metrics)}")
+    return "\n".join(lines)
+
+
+def _format_row(row: Row, results: Results, metrics: Sequence[Metric]) -> str:
     def rank(key: str) -> tuple[float, float]:
         """Puts a clear loss before a larger one that is within the noise."""
         metric, figure = by_key[key], results.figures[key]
         return _clear_advantage(metric, figure), metric.advantage(figure.ratio)
 
     by_key = {metric.key: metric for metric in metrics}
-    lines = ["| | Workload | Unit | rayqueue | Kafka or other | Better |", "| :-- | :-- | :-- | --: | --: | :-- |"]
-    for section, rows in SECTIONS.items():
-        for index, row in enumerate(rows):
-            key = min(row.variants, key=rank)
-            metric, figure = by_key[key], results.figures[key]
-            cells = (
-                row.label.format(row.variants[key]),
-                metric.unit,
-                format_number(figure.median),
-                format_number(figure.peer_median),
-                name_winner(metric, figure, row.peer),
-            )
-            heading = "" if index else f" **{section}**"
-            lines.append(f"|{heading} | {' | '.join(cells)} |")
-    return "\n".join(lines)
+    key = min(row.variants, key=rank)
+    metric, figure = by_key[key], results.figures[key]
+    cells = (
+        row.label.format(row.variants[key]),
+        metric.unit,
+        format_number(figure.median),
+        format_number(figure.peer_median),
+        name_winner(metric, figure, row.peer),
+    )
+    return f"| {' | '.join(cells)} |"
 
 
 def name_winner(metric: Metric, figure: Figure, peer: str) -> str:

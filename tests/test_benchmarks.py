@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.metrics import Figure, Metric
 from benchmarks.results import Results
-from benchmarks.summary import format_summary, name_winner
+from benchmarks.summary import format_summary, format_worst_variants, name_winner
 from benchmarks.workloads import DEFAULT_WORKLOADS
 
 ROOT = Path(__file__).parents[1]
@@ -46,6 +46,7 @@ def test_readme_shows_one_whole_run_of_the_default_workloads() -> None:
 
     assert set(published.figures) == {metric.key for metric in metrics}
     assert format_summary(published, metrics) in (ROOT / "README.md").read_text()
+    assert format_worst_variants(published, metrics) in (ROOT / "docs" / "performance.md").read_text()
 
 
 @pytest.mark.slow

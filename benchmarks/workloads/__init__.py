@@ -128,13 +128,19 @@ WORKLOADS: list[Workload] = [
 
 DEFAULT_WORKLOADS: list[Workload] = [
     # The targets of the present release
+    tables.SMALL,
+    tables.LARGE,
+    tables.AGAINST_KAFKA,
+    tables.STAGE,
+    queues.RECEIVE_BATCH,
+    # The other rows of the README and of the table of the worst variants
+    idle.WORKLOAD,
     single_events.NARROW,
     single_events.WIDE,
     history.WORKLOAD,
     backlog.WORKLOAD,
     backlog.LOOP,
     batches.CONSUME,
-    # The other rows of the README, with all their variants
     single_writes.LATENCY,
     typed_rows.AGAINST_JSON,
     batches.BURST_RF1,

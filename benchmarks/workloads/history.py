@@ -231,8 +231,8 @@ def _compare_latency(session: Session, admin: rayqueue.AdminClient, plain_topic:
     system = session.rayqueue(brokers=1)
     history = admin.describe_topic(plain_topic).partitions[0]
     node = system.leader_node(plain_topic)
-    # One share is for the warm-up, and one for the segments that are compressed after the end of a round.
-    share = (history.size or 0) / (session.options.rounds + 2)
+    # The rounds and the warm-up share one half. On a fast machine, the other half is compressed just after the rounds.
+    share = (history.size or 0) / 2 / (session.options.rounds + 1)
     steps = max(1, int(session.scaled(LATENCY_S) / LATENCY_STEP_S))
 
     def backlog() -> int:

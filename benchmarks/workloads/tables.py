@@ -301,7 +301,14 @@ def _cpu_workload(name: str, cases: dict[Metric, Case]) -> Workload:
 
 # The rate, against Kafka
 
-RATE = Metric("tables_100_rate", "Tables of 100 rows in, RF 1", "rows/s", higher_is_better=True, target_ratio=0.4)
+RATE = Metric(
+    "tables_100_rate",
+    "Tables of 100 rows in, RF 1",
+    "rows/s",
+    higher_is_better=True,
+    target_ratio=0.4,
+    chart_label="Tables of 100 rows in, RF 1",
+)
 
 
 @contextlib.contextmanager
