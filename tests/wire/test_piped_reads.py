@@ -94,6 +94,8 @@ async def until(condition) -> None:
 async def test_frames_keep_their_order_while_the_socket_is_full(run, token, tmp_path):
     async with serving() as server, raw_client(server, token) as client:
         callers = serve_file(server, tmp_path / "file")
+        # Linux would enlarge the buffer during the first response, until it could take all of the second one.
+        client.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 200_000)
         for _ in range(2):
             client.writer.write(frame(SEND_FILE.key, []))
             await until(lambda: callers and not callers[-1].connection.writable)
