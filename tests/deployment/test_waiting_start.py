@@ -100,7 +100,9 @@ def test_only_a_start_with_the_same_directory_and_selector_is_accepted(
     process = boot(3)
     other = tmp_path_factory.mktemp("other")
     monkeypatch.setenv("RAYQUEUE_DATA_DIR", str(other))
-    for arguments in ({}, {"data_dir": other}, {"data_dir": tmp_path, "node_selector": {"absent-label": "!other"}}):
+    other_selector = {"data_dir": tmp_path, "node_selector": {"absent-label": "!other"}}
+    # Only the directory rejects the start with `min_nodes`, because such a start may create a cluster.
+    for arguments in ({}, {"data_dir": other}, {"data_dir": other, "min_nodes": 1}, other_selector):
         with pytest.raises(ConfigError, match=str(process.pid)):
             rayqueue.start(NAME, config=SMALL, **arguments)
     assert not named_actors.actor_names(NAME) and not list(other.iterdir())
