@@ -1,6 +1,6 @@
 """Builds the root file system from which all simulated machines boot, and caches it in ~/.cache/rayqueue-launcher.
 
-The simulated machines boot from it. It is Debian 12 with sshd and the user `ubuntu`. They cannot reach a package
+The image is Debian 12 with sshd and the user `ubuntu`. The machines cannot reach a package
 registry, so the commands of cluster.yaml that need one run here instead, unchanged and as that user.
 """
 
