@@ -35,6 +35,7 @@ from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, 
 from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
+from rayqueue.client.queue.optional_ray import new_object_ref
 from rayqueue.config import names
 from rayqueue.config.broker import BrokerConfig, LiveConfig
 from rayqueue.config.group import GroupConfig
@@ -385,6 +386,7 @@ def _pickled_clients() -> Layouts:
         yield f"class rayqueue.aio:{kind.__name__}", "importable"
         yield f"class {describe.present_path(kind)}", "importable"
     yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
+    yield f"function {describe.present_path(new_object_ref)}", describe.signature(new_object_ref)
     constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
     yield f"pickle {describe.present_path(constructor)}", repr(arguments)
     # Serve stores the configuration of a deployment, and the code of its autoscaling policy.

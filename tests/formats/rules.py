@@ -27,6 +27,7 @@ DIRECTORY = Path(__file__).parent
 DIGESTS = {
     "0.6.0": "100a3248b0fbebe6605432498af2b7119f8db354e9638d7dde328d3c4bf6ccae",
     "0.7.0": "470b37e53f040b99a9104e953e16ae393ed091091cdb0f5813f42a559dfbc3e4",
+    "0.8.0": "0d58e6cfda2d456358666da94728762ecda9d54940cd0e79306ce4aa5a07e135",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}

@@ -52,6 +52,7 @@ SAMPLE_0_4 = Sample("0.4")
 SAMPLE_0_5 = Sample("0.5")
 SAMPLE_0_6 = Sample("0.6")
 SAMPLE_0_7 = Sample("0.7")
+SAMPLE_0_8 = Sample("0.8")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
@@ -74,7 +75,7 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
+@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
 def sample(request: pytest.FixtureRequest) -> Sample:
     return request.param
 
@@ -101,11 +102,13 @@ def open_sample(sample: Sample, directory: Path, *omitted: str, **options: Any) 
     shutil.copytree(sample.directory, directory, ignore=shutil.ignore_patterns(*omitted))
     if sample in (SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4) and "cluster" not in omitted:
         finalize_level_4(directory / "cluster")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
-        with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
-            yield env
-    open_store.cache_clear()
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
+            with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
+                yield env
+    finally:  # After a failed start, the next test would otherwise get the buckets of this one.
+        open_store.cache_clear()
 
 
 def contents(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:
@@ -320,7 +323,21 @@ class TestRelease07(TestRelease06):
             assert values(env, "singles", mapped_reads=mapped) == SINGLE_EVENTS
 
 
-@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
+class TestRelease08(TestRelease07):
+    sample = SAMPLE_0_8
+
+    def test_cluster_has_the_setting_that_release_0_7_ignores(self, env):
+        assert env.admin.describe_cluster_config()["log.scrubber.interval.ms"].value == str(3 * 86_400_000)
+
+    def test_shuffled_epoch_resumes_with_the_remaining_events(self, env):
+        checkpoint = json.loads((self.sample.directory / "training-checkpoint.json").read_text())
+        with rayqueue.train_iterator("singles", 8, shuffle=True, seed=7, bootstrap_servers=env.servers) as batches:
+            batches.load_state_dict(checkpoint["state"])
+            remaining = [number for batch in batches for number in batch["n"].to_pylist()]
+        assert sorted(checkpoint["seen"] + remaining) == [event["n"] for event in SINGLE_EVENTS]
+
+
+@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
 def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     instant = datetime.fromisoformat((request.param.directory / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
@@ -332,7 +349,7 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
     assert values(env_from_older_instant, "deleted") == [b"rescued"]
 
 
-@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7], ids=str)
+@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
 
@@ -346,7 +363,7 @@ def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7], indirect=True, ids=str)
+@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7, SAMPLE_0_8], indirect=True, ids=str)
 def test_compressed_pieces_of_the_backup_are_restored(env_from_backup):
     assert values(env_from_backup, "singles") == SINGLE_EVENTS
 
@@ -399,7 +416,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5)], ids=["0.6", "0.7"])
+@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5), (SAMPLE_0_8, 5)], ids=str)
 def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
     overview = load(sample, "overview")
@@ -420,7 +437,7 @@ def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
     assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7], ids=str)
+@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
 def test_arguments_from_ray_can_be_loaded(sample):
     options = load(sample, "broker-options")
     assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))

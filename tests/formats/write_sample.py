@@ -20,6 +20,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
+import itertools
 import json
 import os
 import pickle
@@ -77,6 +78,7 @@ TIMEOUT = 30.0
 CONFIG = {
     "backup.uri": "s3://backup",
     "log.retention.check.interval.ms": 100,
+    "log.scrubber.interval.ms": "3d",  # The metadata log has this setting in a record of its own.
     "offsets.topic.num.partitions": 1,
     "remote.storage.uri": "s3://sample",
 }
@@ -296,6 +298,12 @@ class SampleWriter:
 
         wait_until(lambda: closed_suffixes() == {".zst"}, TIMEOUT, "the compression")
 
+    def write_training_checkpoint(self) -> None:
+        """Saves the state of a shuffling iterator after two batches, and the numbers that those have returned."""
+        with rayqueue.train_iterator("singles", 8, shuffle=True, seed=7, **self.connection) as batches:
+            seen = [number for batch in itertools.islice(batches, 2) for number in batch["n"].to_pylist()]
+            Path("training-checkpoint.json").write_text(json.dumps({"state": batches.state_dict(), "seen": seen}))
+
     def write_older_instant(self) -> None:
         """Leaves a topic that only an older instant of the backup has."""
         self.admin.create_topic("deleted")
@@ -356,6 +364,7 @@ def write() -> list[object]:
         writer.write_documents()
         writer.write_replaced_file()
         writer.write_compressed_segments()
+        writer.write_training_checkpoint()
         writer.write_pickles()
     for path in Path("cluster").glob("0/shutdown/*.json"):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
@@ -370,6 +379,8 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary, contextlib.chdir(temporary):
         unfinished = write()
         with tempfile.TemporaryDirectory() as copy:
-            shutil.copytree(temporary, copy, ignore=shutil.ignore_patterns(*RECREATED_FILES), dirs_exist_ok=True)
+            # The copies get the present time, because a ZIP file cannot store the year 1970 of the sources' files.
+            ignore = shutil.ignore_patterns(*RECREATED_FILES)
+            shutil.copytree(temporary, copy, ignore=ignore, copy_function=shutil.copyfile, dirs_exist_ok=True)
             shutil.make_archive(str(DESTINATION).removesuffix(".zip"), "zip", copy)
     os._exit(0)  # The exit handlers of the unfinished clients would wait for the cluster, which has stopped.
