@@ -19,6 +19,7 @@ import resource
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from io import TextIOWrapper
@@ -41,6 +42,8 @@ GC_THRESHOLDS = (50_000, 20, 50)
 
 EXIT_FAILURE = 70  # EX_SOFTWARE
 EXIT_POLL_INTERVAL_S = 0.02
+# Ray normally ends a worker within a second of its raylet's exit. This is longer, so it never shortens an orderly stop.
+RAYLET_CHECK_INTERVAL_S = 3.0
 
 # These system calls have the same numbers on all Linux architectures that Ray supports.
 _SYS_PIDFD_SEND_SIGNAL = 424
@@ -177,6 +180,18 @@ def exit_process(error: BaseException) -> None:
     os._exit(EXIT_FAILURE)
 
 
+def _exit_after_raylet(raylet_pid: int) -> None:
+    """Waits until the parent of this process has exited, and then ends this process if Ray has not done so.
+
+    Ray takes a zombie for a running raylet. In a container whose first process reaps no orphans, the servers of a
+    killed program would therefore keep their locks for a minute, and the program could not start again.
+    """
+    while os.getppid() == raylet_pid:
+        time.sleep(RAYLET_CHECK_INTERVAL_S)
+    time.sleep(RAYLET_CHECK_INTERVAL_S)
+    exit_process(ProcessLookupError(f"The raylet of this node (process {raylet_pid}) has exited."))
+
+
 @contextlib.contextmanager
 def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
     """Configures logging, the interpreter and the resource limits of a process that runs one actor.
@@ -196,6 +211,9 @@ def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
     sys.modules.setdefault("hypothesis", None)  # type: ignore[arg-type]
     gc.set_threshold(*GC_THRESHOLDS)
     _raise_open_file_limit()
+    parent_pid = os.getppid()
+    if _name(parent_pid).strip() == "raylet":  # Under `uv run`, the parent is a wrapper.
+        threading.Thread(target=_exit_after_raylet, args=(parent_pid,), name="raylet-watch", daemon=True).start()
 
 
 class _LogFileHandler(logging.handlers.RotatingFileHandler):

@@ -20,6 +20,7 @@ from jupyter_client.manager import start_new_kernel
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
+ROOT = Path(__file__).parents[2]
 CELL_TIMEOUT_S = 150
 # Ray kills a driver this long after its instance has ended.
 RECONNECT_TIMEOUT_S = 1
@@ -136,6 +137,33 @@ def test_two_notebooks_share_a_cluster_and_survive_each_other(open_notebook: Cal
     second.run(start)  # This takes much longer than Ray waits before it kills the drivers of an ended instance.
     assert second.value(f"os.getpid(), cluster.owner_pid, {count}") == (survivor, None, 6)
     assert str(survivor) in first.run(start)
+
+
+# This process adopts all orphans and never waits for them, like `sleep infinity` as the first process of a container.
+CONTAINER = """
+import ctypes, os, signal, subprocess, sys
+from tests.chaos.interruption import PR_SET_CHILD_SUBREAPER
+from tests.chaos.processes import descendants, send_signal
+
+assert ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) == 0
+os.environ["RAY_gcs_rpc_server_reconnect_timeout_s"] = "600"  # Ray would end the orphans during a slow second start.
+program = sys.argv[1]
+try:
+    killed = subprocess.run([sys.executable, "-c", f"{program}; import os; os.kill(os.getpid(), 9)"])
+    assert killed.returncode == -signal.SIGKILL
+    subprocess.run([sys.executable, "-c", program], check=True)
+finally:
+    send_signal(set(descendants(os.getpid())) - {os.getpid()}, signal.SIGKILL)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has subreapers.")
+def test_killed_program_can_start_again_in_a_container_without_init(tmp_path: Path) -> None:
+    name = f"container-{uuid.uuid4().hex[:8]}"
+    program = f"import rayqueue; rayqueue.start({name!r}, data_dir={str(tmp_path)!r}, config={SMALL})"
+    command = [sys.executable, "-c", CONTAINER, program]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=2 * CELL_TIMEOUT_S)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 FROZEN_TEST = """
