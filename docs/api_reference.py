@@ -135,9 +135,9 @@ def _documented_attributes(cls: type) -> list[str]:
 
 
 def _members(cls: type) -> dict[str, Any]:
-    """Returns the public methods and properties in the order of the source, with the inherited ones last."""
+    """Returns the public methods and properties in the order of the source, with the inherited ones first."""
     members = {}
-    for base in _own_classes(cls):
+    for base in reversed(_own_classes(cls)):
         for name in vars(base):
             if name.startswith("_") and name not in SHOWN_SPECIAL_METHODS:
                 continue
@@ -233,7 +233,7 @@ def _summary(documented: Any) -> str:
 
 def _source_link(documented: Any) -> str:
     path = Path(inspect.getfile(inspect.unwrap(documented))).resolve().relative_to(ROOT)
-    return f"[Source](../../{path.as_posix()})"
+    return f"[Docstring and source](../../{path.as_posix()})"
 
 
 def _code(text: str) -> str:
