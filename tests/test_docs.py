@@ -150,7 +150,7 @@ def test_examples_run(page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     document.namespace["__name__"] = "__main__"  # Ray then pickles the page's functions by value.
     for example in document.examples():
         example.evaluate()
-        if page.name == "README.md":  # Each example is a program of its own, whose end stops its cluster.
+        if page.name == "README.md":  # The README advises this shutdown between its examples.
             rayqueue.shutdown()
             for name in document.namespace.keys() - {"__name__", "__output__"}:
                 del document.namespace[name]

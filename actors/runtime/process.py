@@ -212,7 +212,8 @@ def setting_up_process(log_file: str, log_level: str) -> Iterator[None]:
     gc.set_threshold(*GC_THRESHOLDS)
     _raise_open_file_limit()
     parent_pid = os.getppid()
-    if _name(parent_pid).strip() == "raylet":  # Under `uv run`, the parent is a wrapper.
+    # Under `uv run`, the parent is a wrapper, whose life shows nothing about the raylet.
+    if sys.platform == "linux" and _name(parent_pid).strip() == "raylet":
         threading.Thread(target=_exit_after_raylet, args=(parent_pid,), name="raylet-watch", daemon=True).start()
 
 
