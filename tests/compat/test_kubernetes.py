@@ -20,7 +20,7 @@ import trustme
 
 from tests.compat import install
 from tests.support import manifests
-from tests.support.manifests import DEPLOY
+from tests.support.manifests import DEPLOY, MACHINES_YAML
 
 pytestmark = pytest.mark.compat
 
@@ -129,7 +129,8 @@ def kubectl(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubectl]:
             "--metrics-addr=0",
             "--health-probe-bind-address=0",
         )
-        client.run("apply", "--validate=strict", "--warnings-as-errors", "--filename", DEPLOY)
+        files = sorted(set(DEPLOY.glob("*.yaml")) - {MACHINES_YAML})  # That file is for Ray's cluster launcher.
+        client.run("apply", "--validate=strict", "--warnings-as-errors", *(f"--filename={file}" for file in files))
         yield client
 
 
