@@ -23,7 +23,7 @@ from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.config.topic import TopicConfig
 from rayqueue.protocol.controller import METADATA, MetadataRequest
 from tests.controller.unit.harness import Harness
-from tests.deployment.builds import NEXT_SETTING, PREVIOUS_RPC_VERSION, Build, previous_release
+from tests.deployment.builds import NEXT_SETTING, PREVIOUS_RELEASE, PREVIOUS_RPC_VERSION, Build, previous_release
 from tests.formats import rules
 from tests.formats.describe import present_path
 from tests.formats.layouts import current_layouts
@@ -107,9 +107,9 @@ def test_functions_for_other_nodes_import_only_what_the_previous_release_has(old
 
 
 def test_previous_release_has_the_present_name_of_each_published_class(old: Build):
-    """A pickle of the checkout has these names."""
+    """A pickle of the checkout has these names. A name that was published later belongs to a new feature."""
     names = [name for name in current_layouts() if name.startswith(("portable ", "pickle ", "class ", "function "))]
-    published = rules.published_paths(rules.read_releases())
+    published = rules.published_paths([one for one in rules.read_releases() if one.version == PREVIOUS_RELEASE])
     paths = {present_path(pkgutil.resolve_name(path)) for path in published if any(path in name for name in names)}
     assert {"rayqueue.metadata.voter:Voter", "rayqueue.aio.producer:Producer"} <= paths
     old.python("-c", IMPORT, *sorted(paths))
