@@ -63,11 +63,13 @@ class _PartitionLocks:
         leases: The lease of each record that the application has not acknowledged, by offset.
         calls: The acknowledgements without an outcome, in order.
         request: The request in flight, which has the first calls. A retry must have the same number and content.
+        attempts: The number of times that this request has been sent.
     """
 
     leases: dict[int, _Lease] = field(default_factory=dict)
     calls: deque[tuple[list[Acknowledgement], Future[None]]] = field(default_factory=deque)
     request: ShareAcknowledgeRequest | None = None
+    attempts: int = 0
     sender: ScheduledTask[None] | None = None
 
 
@@ -79,14 +81,23 @@ class AcknowledgementSender:
         group_id: The share group.
         member_id: The member.
         auto_renew: Whether to renew each lock until its record is acknowledged.
+        on_repeated: Called with the partition when a request has its outcome after more than one attempt.
     """
 
-    def __init__(self, leaders: LeaderClient, group_id: str, member_id: str, auto_renew: bool) -> None:
+    def __init__(
+        self,
+        leaders: LeaderClient,
+        group_id: str,
+        member_id: str,
+        auto_renew: bool,
+        on_repeated: Callable[[GroupPartition], None],
+    ) -> None:
         self._leaders = leaders
         self._scheduler = leaders.metadata.scheduler
         self._group_id = group_id
         self._member_id = member_id
         self._auto_renew = auto_renew
+        self._on_repeated = on_repeated
         self._partitions: dict[GroupPartition, _PartitionLocks] = {}
         self._sequence = 0
         self._lock_duration = 0.0
@@ -152,7 +163,7 @@ class AcknowledgementSender:
 
         def begin() -> None:
             if not outcome.done and not locks.calls:
-                locks.request = request
+                locks.request, locks.attempts = request, 1
                 self._update_leases(locks, call)
                 locks.calls.append((call, outcome))
             on_queued(outcome)
@@ -211,7 +222,7 @@ class AcknowledgementSender:
         while locks.calls:
             if locks.request is None:
                 calls = list(_calls_of_one_request(call for call, _ in locks.calls))
-                locks.request = self._next_request(partition, calls)
+                locks.request, locks.attempts = self._next_request(partition, calls), 0
             count = len(locks.request.calls)
             try:
                 response = await self._leaders.metadata.network.retry(partial(self._attempt, locks.request))
@@ -225,6 +236,8 @@ class AcknowledgementSender:
                     outcome.set_exception(from_code(code, message))
                 else:
                     outcome.set_result(None)
+            if locks.attempts > 1:
+                self._on_repeated(partition)
         locks.sender = None
 
     def _next_request(self, partition: GroupPartition, calls: list[list[Acknowledgement]]) -> ShareAcknowledgeRequest:
@@ -237,6 +250,7 @@ class AcknowledgementSender:
 
     async def _attempt(self, request: ShareAcknowledgeRequest) -> ShareAcknowledgeResponse:
         connection = await self._leaders.connect(request.partition)
+        self._locks_of(request.partition).attempts += 1
         return await self._leaders.call(connection, request.partition, SHARE_ACKNOWLEDGE, request)
 
     # Renewal

@@ -125,7 +125,7 @@ class ShareFetcher:
 
     def __init__(self, leaders: LeaderClient, group_id: str, max_bytes: int, auto_renew: bool) -> None:
         self.member_id = new_member_id()
-        self.acknowledgements = AcknowledgementSender(leaders, group_id, self.member_id, auto_renew)
+        self.acknowledgements = AcknowledgementSender(leaders, group_id, self.member_id, auto_renew, self._report_again)
         self._leaders = leaders
         self._metadata = leaders.metadata
         self._scheduler = leaders.metadata.scheduler
@@ -259,6 +259,16 @@ class ShareFetcher:
                     self._failures.setdefault(partition, (0, self._scheduler.now()))
                     self._last_error = self._leaders.as_retriable(connection.error)
                     self._start_reporting()
+
+    def _report_again(self, partition: GroupPartition) -> None:
+        """Reports the locks after an acknowledgement that had to be repeated.
+
+        Its first attempt may have released a record, which the leader then locked for this member again, in a response
+        that was lost. An earlier report had to list that record, so it has kept the new lock.
+        """
+        count, retry_at = self._failures.get(partition, (0, self._scheduler.now()))
+        self._failures[partition] = count, retry_at  # The response to an earlier report does not remove a new entry.
+        self._start_reporting()
 
     def give_back(
         self, acquired: Sequence[AcquiredBatches], failed: tuple[int, int] = (-1, -1), error: str = ""

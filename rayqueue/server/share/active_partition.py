@@ -48,8 +48,10 @@ MAX_DEAD_LETTER_BACKOFF_S = 5.0
 COORDINATOR_WAIT_S = 5.0
 # The time that members have to reach the leader after a failover or a stall, as in a consumer group.
 RECOVERY_GRACE_MS = 10_000
-# A pause of the process or a write of the state is a *stall* if it lasts this long, or for a third of a lock.
+# A pause of the process or a write of the state is a *stall* if it lasts this long, or for a third of a lock or of
+# the time limit.
 STALL_MS = 1_000
+MIN_STALL_MS = 33  # With a tiny time limit, every ordinary write would otherwise extend it.
 TIMER_RESOLUTION_MS = 10
 
 
@@ -352,7 +354,9 @@ class ActiveSharePartition:
 
     @property
     def _stall_ms(self) -> int:
-        return min(STALL_MS, self._config.share_record_lock_duration_ms // 3)
+        lock_ms, limit_ms = self._config.share_record_lock_duration_ms, self._config.share_record_time_limit_ms
+        shortest_ms = min(lock_ms, limit_ms) if limit_ms > 0 else lock_ms
+        return min(STALL_MS, max(MIN_STALL_MS, shortest_ms // 3))
 
     def _excuse_stall(self, machine: SharePartition, since_ms: int) -> None:
         """Extends the locks if the leader has been unable to confirm renewals for long, which is no member's fault.

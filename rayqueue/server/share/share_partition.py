@@ -942,8 +942,9 @@ class SharePartition:
     def reclaim(self, member_id: str, held: Sequence[tuple[int, int]], now: Now) -> None:
         """Compares a member's locks with the ranges that it still holds.
 
-        The member's inherited locks outside of those ranges are returned, because it has not received the records. In a
-        queue, the member gets its abandoned locks within the ranges back.
+        The member's inherited locks outside of those ranges are returned, because it has not received the records. The
+        others stay inherited, because a range can refer to an earlier delivery, whose acknowledgement is being repeated.
+        In a queue, the member gets its abandoned locks within the ranges back.
         """
         ranges = list(_merged(held))
         for first, _ in ranges:  # A task of a queue holds one record, which has its own range.
@@ -959,7 +960,6 @@ class SharePartition:
             if batch.inherited and not _overlaps(ranges, batch):
                 self._remove(batch)
                 self._return(batch)
-            batch.inherited = False
         self._forget_if_idle(member_id)
 
     def _forget_if_idle(self, member_id: str) -> None:

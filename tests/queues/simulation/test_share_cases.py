@@ -9,12 +9,16 @@ from typing import Any
 
 import pytest
 
+from rayqueue.client.network.scheduler import Future
+from rayqueue.client.share.fetcher import Demand
 from rayqueue.format.batch_header import parse_entries
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.share import SHARE_FETCH, ShareFetchRequest
+from rayqueue.protocol.share import SHARE_FETCH, Acknowledgement, AcknowledgeType, ShareFetchRequest
+from rayqueue.server.share.active_partition import RECOVERY_GRACE_MS
 from rayqueue.server.share.share_partition import SENDING_TIME_MS
 from tests.queues.simulation.checker import Checker
+from tests.queues.simulation.client import ShareClient
 from tests.queues.simulation.cluster import GROUP, TOPIC_ID, Cluster, LeaderProcess
 from tests.replication.simulation.transport import SimulatedConnector, TcpNetwork
 from tests.simulation.framework import Scheduler, Trace
@@ -27,14 +31,16 @@ class Script:
     """Two partitions on broker 1, each with one record. Every action runs the cluster for a moment.
 
     Attributes:
-        stalled: The names of the methods of `LeaderProcess` that hang for partition 1.
+        stalled: The names of the methods of `LeaderProcess` that hang for partition 1. With "response", a
+            call takes effect before it hangs.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, time_limit_ms: int) -> None:
         random = Random(0)
         self.scheduler = Scheduler(random)
         self.stalled: set[str] = set()
         settings = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": LOCK_MS}
+        settings["share.record.time.limit.ms"] = time_limit_ms
         network = TcpNetwork(self.scheduler, random)
         self.cluster = Cluster(network, Trace(self.scheduler, False), Checker(self.scheduler), 2, settings)
         self._loop = self.cluster.new_loop()
@@ -60,6 +66,16 @@ class Script:
         self.run()
         return task
 
+    def client_with_both_records(self) -> ShareClient:
+        """Returns a real client that has just received the first delivery of both records."""
+        client = ShareClient("a", self.cluster, max_bytes=100, auto_renew=True)
+        client.scheduler.start(client.open())
+        self.run()
+        demand = Demand(2)
+        client.scheduler.start(client.fetcher.fetch(demand, None))
+        assert self.scheduler.run(self.scheduler.now_us + STEP_US, lambda: len(demand.acquired) == 2)
+        return client
+
     def resume(self) -> None:
         self.stalled.clear()
         self.run()
@@ -77,8 +93,13 @@ def delivered(fetch: asyncio.Task[Any]) -> list[tuple[int, int, int]]:
     ]
 
 
+def acknowledge(client: ShareClient, kind: AcknowledgeType) -> Future[None]:
+    """Acknowledges the first delivery of the record in partition 1."""
+    return client.fetcher.acknowledgements.send(GroupPartition(TOPIC_ID, 1), [Acknowledgement(0, 1, kind, 1)])
+
+
 @pytest.fixture
-def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+def script(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Script]:
     read, call = LeaderProcess.read, LeaderProcess.call
 
     async def stalling_read(process: LeaderProcess, partition: Any, *args: Any) -> Any:
@@ -87,11 +108,13 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
 
     async def stalling_call(process: LeaderProcess, api: Any, request: Any) -> Any:
         await script.wait_if_stalled("call", request.partition.partition)
-        return await call(process, api, request)
+        response = await call(process, api, request)
+        await script.wait_if_stalled("response", request.partition.partition)
+        return response
 
     monkeypatch.setattr(LeaderProcess, "read", stalling_read)
     monkeypatch.setattr(LeaderProcess, "call", stalling_call)
-    script = Script()
+    script = Script(time_limit_ms=getattr(request, "param", -1))
     yield script
     script.cluster.close()
 
@@ -120,3 +143,38 @@ def test_fetch_of_a_replaced_connection_does_not_reclaim_a_later_lock(script: Sc
     script.fetch("a", [0], max_records=0)
     script.resume()
     assert not delivered(script.fetch("b", [0]))
+
+
+@pytest.mark.parametrize(("kind", "next_delivery"), [(AcknowledgeType.RELEASE, 2), (AcknowledgeType.RETURN, 1)])
+def test_lost_redelivery_to_the_same_member_does_not_count(script: Script, kind: AcknowledgeType, next_delivery: int):
+    """The leader stores an acknowledgement and the member's next lock of that record, but responds to neither request."""
+    cluster, client, demand = script.cluster, script.client_with_both_records(), Demand(1)
+    client.scheduler.start(client.fetcher.fetch(demand, None))
+    script.run()
+    script.stalled.add("response")
+    outcome = acknowledge(client, kind)
+    script.run()
+    cluster.kill(1, cluster.leaders[1].loop)
+    for index in (0, 1):
+        cluster.elect(index, 2)
+    script.run()  # The member reports its locks while the acknowledgement has no outcome.
+    assert not outcome.done and not demand.acquired
+
+    script.resume()
+    script.run(2 * RECOVERY_GRACE_MS * 1_000)
+    assert outcome.error is None
+    assert [(one.partition.partition, one.delivery_count) for one in demand.acquired] == [(1, next_delivery)]
+    client.close()
+
+
+@pytest.mark.parametrize("script", [LOCK_MS // 5], indirect=True)
+def test_time_limit_does_not_end_during_a_stall_that_is_short_for_a_lock(script: Script) -> None:
+    client = script.client_with_both_records()
+    script.stalled.add("call")
+    acknowledge(client, AcknowledgeType.RENEW)
+    script.run(10_000)
+    outcome = acknowledge(client, AcknowledgeType.ACCEPT)  # It waits behind the renewal.
+    script.run(LOCK_MS // 4 * 1_000)
+    script.resume()
+    assert outcome.done and outcome.error is None
+    client.close()
