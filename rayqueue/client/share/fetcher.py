@@ -139,7 +139,7 @@ class ShareFetcher:
         self._ready_leaders: dict[Endpoint, None] = {}  # The leaders that probably have records.
         self._watched_at = -math.inf
         self._returns: dict[Future[None], None] = {}  # Each completes when records are back at their leader.
-        self._connections: set[NodeConnection] = set()  # The open connections that have delivered records.
+        self._connections: set[NodeConnection] = set()  # The open connections on which the member has had locks.
         self._reporting: ScheduledTask[None] | None = None
         self._requests: dict[_Request, None] = {}  # The requests without a response, the oldest first.
         self._is_stopped = False
@@ -250,6 +250,11 @@ class ShareFetcher:
             await self.open_partitions()  # Each request for a partition that has failed lists the locks.
         except RayQueueError as error:  # The topic was deleted or may no longer be read. The next call raises that.
             log.debug("Failed to report the locks in group %r: %s", self._group_id, error)
+
+    def _report_after_close(self, connection: NodeConnection) -> None:
+        if connection not in self._connections:
+            self._connections.add(connection)
+            connection.on_close(partial(self._connection_closed, connection))
 
     def _connection_closed(self, connection: NodeConnection) -> None:
         self._connections.remove(connection)
@@ -444,10 +449,14 @@ class ShareFetcher:
     def _send(self, leader: Endpoint, partitions: list[GroupPartition], demand: Demand | None, wait: float) -> _Request:
         message = self._message(partitions, demand, wait)
         request = _Request(self._leaders.connection(leader), message, demand)
+        # An acknowledgement that hangs at a former leader would hold up the renewals of new locks. A former leader must
+        # also not deliver records after a report, because the present one takes back what the report omits.
+        self._leaders.disconnect_former_leaders(partitions, request.connection)
+        # The leader ends the member's locks soon after this connection, also those that another one has delivered.
+        if any(map(self.acknowledgements.holds_locks, partitions)):
+            self._report_after_close(request.connection)
         # A response with records may have been lost, or the member would receive a record that it is still processing.
         if not self._failures.keys().isdisjoint(partitions) or self.acknowledgements.has_missed_renewals:
-            # The leader takes back what the report omits, so no former leader may deliver those records afterwards.
-            self._leaders.disconnect_former_leaders(partitions, request.connection)
             message.held = [self.acknowledgements.held(partition) for partition in partitions]
             request.failures = {key: self._failures[key] for key in partitions if key in self._failures}
         self._requests[request] = None
@@ -491,9 +500,8 @@ class ShareFetcher:
                     self.acknowledgements.add_locks(
                         one.partition, offsets, one.delivery_count, response.lock_duration_ms
                     )
-            if acquired and request.connection not in self._connections:
-                self._connections.add(request.connection)
-                request.connection.on_close(partial(self._connection_closed, request.connection))
+            if acquired:
+                self._report_after_close(request.connection)
             if request.demand is not None:
                 request.demand.time_limit_ms = response.time_limit_ms
         if request.message.max_records and any(error.retriable for error in errors.values()):

@@ -943,7 +943,7 @@ class SharePartition:
         """Compares a member's locks with the ranges that it still holds.
 
         The member's inherited locks outside of those ranges are returned, because it has not received the records. The
-        others stay inherited, because a range can refer to an earlier delivery, whose acknowledgement is being repeated.
+        others stay inherited, because a range can refer to an earlier delivery whose acknowledgement is being repeated.
         In a queue, the member gets its abandoned locks within the ranges back.
         """
         ranges = list(_merged(held))

@@ -147,7 +147,7 @@ def test_fetch_of_a_replaced_connection_does_not_reclaim_a_later_lock(script: Sc
 
 @pytest.mark.parametrize(("kind", "next_delivery"), [(AcknowledgeType.RELEASE, 2), (AcknowledgeType.RETURN, 1)])
 def test_lost_redelivery_to_the_same_member_does_not_count(script: Script, kind: AcknowledgeType, next_delivery: int):
-    """The leader stores an acknowledgement and the member's next lock of that record, but responds to neither request."""
+    """The leader stores an acknowledgement and the member's next lock of that record, but sends no response."""
     cluster, client, demand = script.cluster, script.client_with_both_records(), Demand(1)
     client.scheduler.start(client.fetcher.fetch(demand, None))
     script.run()
@@ -176,5 +176,38 @@ def test_time_limit_does_not_end_during_a_stall_that_is_short_for_a_lock(script:
     outcome = acknowledge(client, AcknowledgeType.ACCEPT)  # It waits behind the renewal.
     script.run(LOCK_MS // 4 * 1_000)
     script.resume()
+    assert outcome.done and outcome.error is None
+    client.close()
+
+
+def test_member_keeps_inherited_locks_if_its_connection_to_the_new_leader_breaks(script: Script) -> None:
+    """That connection has delivered no record."""
+    client = script.client_with_both_records()
+    for index in (0, 1):
+        script.cluster.elect(index, 2)
+    acknowledge(client, AcknowledgeType.RENEW)
+    client.scheduler.start(client.fetcher.fetch(Demand(1), 0.1))
+    script.run()
+    for transport in script.cluster.network.transports(2):
+        transport.shut_down()
+    script.run(LOCK_MS * 1_000)
+    outcome = acknowledge(client, AcknowledgeType.ACCEPT)
+    script.run()
+    assert outcome.done and outcome.error is None
+    client.close()
+
+
+def test_fetch_from_a_new_leader_ends_the_wait_for_a_frozen_one(script: Script) -> None:
+    """The renewals of the fetched records would wait behind the acknowledgement."""
+    client = script.client_with_both_records()
+    script.cluster.leaders[1].loop.pause()
+    outcome = acknowledge(client, AcknowledgeType.ACCEPT)
+    script.run(1_000)
+    for index in (0, 1):
+        script.cluster.elect(index, 2)
+    client.metadata.request_update()
+    script.run(STEP_US // 2)
+    client.scheduler.start(client.fetcher.fetch(Demand(1), 0.1))
+    script.run(STEP_US // 2)
     assert outcome.done and outcome.error is None
     client.close()
