@@ -6,6 +6,7 @@ Both commands read JSON through `read_json_lines`, so each accepts the files tha
 from __future__ import annotations
 
 import codecs
+import io
 import itertools
 import re
 from collections.abc import Iterable, Iterator
@@ -47,17 +48,17 @@ def split_lines(first: int, data: bytes) -> Iterator[tuple[int, bytes]]:
     return enumerate(data.removesuffix(b"\n").split(b"\n"), first)
 
 
-def read_lines(stream: IO[bytes]) -> Iterator[Chunk]:
+def read_lines(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[Chunk]:
     """Yield the lines of any input unchanged, as soon as they are complete."""
     return _lines(_blocks(stream))
 
 
-def read_text_lines(stream: IO[bytes]) -> Iterator[Chunk]:
+def read_text_lines(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[Chunk]:
     """Work like `read_lines` for text, which can start with a byte order mark. The lines are UTF-8."""
     return _lines(_utf8_blocks(stream))
 
 
-def read_json_lines(stream: IO[bytes]) -> Iterator[Chunk]:
+def read_json_lines(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[Chunk]:
     """Work like `read_text_lines` for JSON objects, which can also be indented or be the items of an array.
 
     Raises:
@@ -77,12 +78,12 @@ def read_json_lines(stream: IO[bytes]) -> Iterator[Chunk]:
     yield from divide(itertools.chain([bytes(head)], blocks))
 
 
-def _blocks(stream: IO[bytes]) -> Iterator[bytes]:
-    while block := stream.read1(READ_BYTES):  # type: ignore[attr-defined]
+def _blocks(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
+    while block := stream.read1(READ_BYTES):  # type: ignore[union-attr]
         yield block
 
 
-def _utf8_blocks(stream: IO[bytes]) -> Iterator[bytes]:
+def _utf8_blocks(stream: IO[bytes] | io.BufferedIOBase) -> Iterator[bytes]:
     """Yield the input without its byte order mark. Windows PowerShell writes UTF-16, which is converted."""
     rest = _blocks(stream)
     start = b""

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import io
 import os
+import select
 import sys
+from abc import ABC, abstractmethod
+from array import array
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing, suppress
+from typing import IO, TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import click
 
@@ -19,17 +23,25 @@ from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_b
 from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from rayqueue.client.producer.accumulator import BatchSlice, ProducerTopic, TableBatch
     from rayqueue.client.producer.futures import BatchFuture, RecordFuture
     from rayqueue.format.schema.log_schema import LogSchema
     from rayqueue.producer import InternalProducer
-    from rayqueue.record_text.input_records import InputRecord
+    from rayqueue.record_text.input_records import InputRecord, RecordConverter
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
 CLOSE_TIMEOUT_S = 5.0
 # The maximum number of unchecked futures. The producer's buffer limits the number of bytes.
 MAX_PENDING = 100_000
+# The maximum size of the unacknowledged lines that the command keeps for a typed topic.
+MAX_PENDING_BYTES = 32 << 20
+# The time between two checks of the unacknowledged records while the command waits for input.
+CHECK_INTERVAL_S = 0.05
 
 Headers = list[tuple[str, bytes | None]]
+Pending = TypeVar("Pending")
 
 
 def _parse_header(text: str) -> tuple[str, bytes]:
@@ -155,87 +167,29 @@ def produce(
     producer = InternalProducer(
         {**settings, "client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
     )
-    futures: Iterator[RecordFuture | BatchFuture]
     parser = LineParser(schema, input_format == "json", key, key_separator, headers, partition)
-    if schema.typed:
-        chunks = read_text_lines(stdin) if key_separator else read_json_lines(stdin)
-        is_lenient = metadata.configs.get("schema.validation") == "lenient"
-        futures = _send_tables(producer, topic, chunks, parser, is_lenient)
-    else:
-        chunks = read_json_lines(stdin) if input_format == "json" else read_lines(stdin)
-        futures = _send_records(producer, topic, chunks, parser)
-
     with progress_bar("Producing", None, enabled=not stdin.isatty() and not quiet) as advance:
-        deliveries = DeliveryTracker(advance)
+        sender: LineSender[Any]
+        if schema.typed:
+            read = read_text_lines if key_separator else read_json_lines
+            is_lenient = metadata.configs.get("schema.validation") == "lenient"
+            sender = TableSender(producer, topic, parser, advance, is_lenient)
+        else:
+            read = read_json_lines if input_format == "json" else read_lines
+            sender = RecordSender(producer, topic, parser, advance)
         try:
-            deliveries.track(futures)
-            producer.flush()
-            deliveries.collect(max_pending=0)
+            sender.send_all(read(WatchedInput(stdin, sender.check)))
         except BaseException:
-            producer.flush(timeout=CLOSE_TIMEOUT_S)
-            deliveries.collect(max_pending=MAX_PENDING + 1)
-            if as_json or deliveries.written:
-                deliveries.report(topic, as_json)
+            sender.finish(CLOSE_TIMEOUT_S)
+            if as_json or sender.written or sender.failed:
+                sender.report(as_json)
             raise
         finally:
             producer.close(timeout=CLOSE_TIMEOUT_S)
-    if as_json or not quiet or deliveries.error is not None:
-        deliveries.report(topic, as_json)
-    if deliveries.error is not None:
-        raise deliveries.error
-
-
-class DeliveryTracker:
-    """Counts delivered records and keeps the first delivery error.
-
-    Attributes:
-        written: The number of delivered records, by partition.
-        failed: The number of failed sends. A send is one record, or one batch of rows for a typed topic.
-        error: The first delivery error.
-    """
-
-    def __init__(self, advance: Callable[[int], None]) -> None:
-        self._advance = advance
-        self._pending: deque[RecordFuture | BatchFuture] = deque()
-        self.written: Counter[int] = Counter()
-        self.failed = 0
-        self.error: RayQueueError | None = None
-
-    def track(self, futures: Iterable[RecordFuture | BatchFuture]) -> None:
-        """Take futures from the iterable until it ends or a delivery fails."""
-        for future in futures:
-            self._pending.append(future)
-            # Checking a future costs as much as sending a record, so a long queue is checked only now and then.
-            if len(self._pending) < 256 or len(self._pending) % 256 == 0:
-                self.collect(MAX_PENDING - 256)
-                if self.error is not None:
-                    return
-
-    def collect(self, max_pending: int) -> None:
-        """Count the completed futures, and wait until at most `max_pending` remain."""
-        delivered = 0
-        while self._pending and (len(self._pending) > max_pending or self._pending[0].done()):
-            try:
-                result = self._pending.popleft().result()
-            except RayQueueError as error:
-                self.failed += 1
-                self.error = self.error or error
-                continue
-            for partition, _, count in result if isinstance(result, list) else [(result.partition, result.offset, 1)]:
-                self.written[partition] += count
-                delivered += count
-        if delivered:
-            self._advance(delivered)
-
-    def report(self, topic: str, as_json: bool) -> None:
-        """Print the summary."""
-        total = sum(self.written.values())
-        if as_json:
-            partitions = {str(partition): count for partition, count in sorted(self.written.items())}
-            output.write_json({"topic": topic, "records": total, "partitions": partitions, "failed": self.failed})
-        else:
-            failed = f" {output.count_text(self.failed, 'send')} failed." if self.failed else ""
-            output.info(f"Wrote {output.count_text(total, 'record')} to {topic}.{failed}")
+    if as_json or not quiet or sender.error is not None:
+        sender.report(as_json)
+    if sender.error is not None:
+        raise sender.error
 
 
 class LineParser:
@@ -295,56 +249,323 @@ class LineParser:
             yield number, record
 
 
-def _send_records(
-    producer: InternalProducer, topic: str, chunks: Iterable[Chunk], parser: LineParser
-) -> Iterator[RecordFuture]:
-    for chunk in chunks:
-        for _, record in parser.parse(*chunk):
-            yield producer.produce(topic, record.value, record.key, record.partition, record.headers, record.timestamp)
+class WatchedInput(io.BufferedIOBase):
+    """An input that checks the deliveries while it waits. With `tail -f`, the next line can take hours to arrive.
 
-
-def _parse_chunk(parser: LineParser, chunk: Chunk, advice: str) -> dict[int, InputRecord]:
-    try:
-        return dict(parser.parse(*chunk))
-    except SerializationError as error:
-        raise SerializationError(f"{error} {advice}") from None
-
-
-def _send_tables(
-    producer: InternalProducer, topic: str, chunks: Iterable[Chunk], parser: LineParser, is_lenient: bool
-) -> Iterator[BatchFuture]:
-    """Send each chunk of lines as a table. If a line does not match the schema, a newer version may accept it.
-
-    An invalid line prevents its whole chunk from being sent, so the error names the line at which to continue.
+    Args:
+        stream: The real input.
+        check: Handles the outcomes that have arrived, and returns whether further ones are missing.
     """
-    from rayqueue.format.json.json_columns import InvalidJson
-    from rayqueue.record_text.input_records import RecordConverter
 
-    core = producer.core
-    converter = RecordConverter(parser.schema)
-    for chunk in chunks:
+    def __init__(self, stream: IO[bytes], check: Callable[[], bool]) -> None:
+        self._stream = stream
+        self._check = check
+
+    def read1(self, size: int = -1) -> bytes:
+        """Return the next bytes of the input, or raise the error of `check`."""
+        while self._check() and not self._wait_for_input():
+            pass
+        return self._stream.read1(size)  # type: ignore[attr-defined,no-any-return]
+
+    def _wait_for_input(self) -> bool:
+        """Wait briefly, and return whether a read would return at once."""
+        try:
+            readable, _, _ = select.select([self._stream], [], [], CHECK_INTERVAL_S)
+        except io.UnsupportedOperation:  # The stream is in memory.
+            return True
+        return bool(readable)
+
+
+class _DeliveryFailed(Exception):
+    """Ends the reading of the input. `LineSender.finish` then counts the remaining outcomes."""
+
+
+class LineSender(ABC, Generic[Pending]):
+    """Sends the lines of the input until a delivery fails, and counts the outcomes.
+
+    Attributes:
+        written: The number of delivered records, by partition.
+        failed: The number of failed sends. A send is one record, or one chunk of lines for a typed topic.
+        error: The first delivery error.
+    """
+
+    def __init__(
+        self, producer: InternalProducer, topic: str, parser: LineParser, advance: Callable[[int], None]
+    ) -> None:
+        self.written: Counter[int] = Counter()
+        self.failed = 0
+        self.error: RayQueueError | None = None
+        self._producer = producer
+        self._topic = topic
+        self._parser = parser
+        self._advance = advance
+        self._shown_records = 0
+        self._pending: deque[Pending] = deque()  # The sends that have not been counted, from oldest to newest.
+
+    def send_all(self, chunks: Iterable[Chunk]) -> None:
+        """Send the lines up to the end of the input or the first failed delivery, and wait for their outcomes."""
+        with suppress(_DeliveryFailed):
+            for chunk in chunks:
+                self._send(chunk)
+            self._producer.flush()
+            self._collect(max_pending=0)
+        self.finish(None)
+
+    def check(self) -> bool:
+        """Handle the outcomes that have arrived, update the progress, and return whether outcomes are missing."""
+        self._collect(MAX_PENDING)
+        self._show_progress()
+        return bool(self._pending)
+
+    def finish(self, timeout: float | None) -> None:
+        """Wait at most `timeout` seconds for the missing outcomes, and count them. No line is sent again."""
+        self._producer.flush(timeout)
+        while self._pending and self._is_done(self._pending[0]):
+            self._count(self._pending.popleft())
+        self._show_progress()
+
+    def report(self, as_json: bool) -> None:
+        """Print the summary."""
+        topic = self._topic
+        total = self.written.total()
+        if as_json:
+            partitions = {str(partition): count for partition, count in sorted(self.written.items())}
+            output.write_json({"topic": topic, "records": total, "partitions": partitions, "failed": self.failed})
+        else:
+            failed = f" {output.count_text(self.failed, 'send')} failed." if self.failed else ""
+            output.info(f"Wrote {output.count_text(total, 'record')} to {topic}.{failed}")
+
+    def _show_progress(self) -> None:
+        total = self.written.total()
+        self._advance(total - self._shown_records)
+        self._shown_records = total
+
+    def _count_failure(self, error: RayQueueError) -> None:
+        self.failed += 1
+        self.error = self.error or error
+
+    @abstractmethod
+    def _send(self, chunk: Chunk) -> None:
+        """Pass the lines of a chunk to the producer."""
+
+    @abstractmethod
+    def _collect(self, max_pending: int) -> None:
+        """Handle the completed sends, and wait until at most `max_pending` remain. A failure raises an exception."""
+
+    @abstractmethod
+    def _is_done(self, sent: Pending) -> bool:
+        """Return whether a send has its outcome."""
+
+    @abstractmethod
+    def _count(self, sent: Pending) -> None:
+        """Wait for the outcome of a send, and count it."""
+
+
+class RecordSender(LineSender["RecordFuture"]):
+    """Sends each line as a record of an untyped topic."""
+
+    def _send(self, chunk: Chunk) -> None:
+        produce = self._producer.produce
+        pending = self._pending
+        for _, record in self._parser.parse(*chunk):
+            pending.append(
+                produce(self._topic, record.value, record.key, record.partition, record.headers, record.timestamp)
+            )
+            # Checking a future costs as much as sending a record, so a long queue is checked only now and then.
+            if len(pending) < 256 or len(pending) % 256 == 0:
+                self._collect(MAX_PENDING - 256)
+
+    def _collect(self, max_pending: int) -> None:
+        while self._pending and (len(self._pending) > max_pending or self._pending[0].done()):
+            self._count(self._pending.popleft())
+        if self.error is not None:
+            raise _DeliveryFailed
+
+    def _is_done(self, sent: RecordFuture) -> bool:
+        return sent.done()
+
+    def _count(self, sent: RecordFuture) -> None:
+        try:
+            self.written[sent.result().partition] += 1
+        except RayQueueError as error:
+            self._count_failure(error)
+
+
+class SentLines(NamedTuple):
+    """Lines of one chunk that the producer has accepted for a typed topic.
+
+    Attributes:
+        schema: The version with which the lines were parsed.
+        batches: The rows of the lines.
+        numbers: The number of the line for each row of `batches`.
+    """
+
+    chunk: Chunk
+    target: ProducerTopic
+    schema: LogSchema
+    batches: list[TableBatch]
+    numbers: array[int]
+    future: BatchFuture
+
+    def outcomes(self) -> Iterator[tuple[int, BatchSlice]]:
+        """Yield the number of each line together with the slice that has its outcome. The future must be done."""
+        outcomes = (batch.outcome(row) for batch in self.batches for row in range(batch.count))
+        for number, outcome in zip(self.numbers, outcomes, strict=True):
+            assert outcome is not None
+            yield number, outcome[0]
+
+    def is_outdated(self, error: RayQueueError) -> bool:
+        """Return whether an error means that the lines were not written, and may fit the current schema."""
+        return isinstance(error, SchemaMismatch) and self.target.schema.version > self.schema.version
+
+
+class TableSender(LineSender[SentLines]):
+    """Sends each chunk of lines to a typed topic as a table.
+
+    A leader rejects a table if a schema change has given a name another meaning, and the producer had not learned of
+    it yet. The producer cannot convert that table again, because the parser has resolved its names. This class
+    therefore keeps the lines until they are acknowledged, and parses the rejected ones again.
+
+    All pending lines have one version of the schema. A leader that rejects one of them thus rejects the later ones too,
+    and the lines of each partition keep their order.
+    """
+
+    def __init__(
+        self,
+        producer: InternalProducer,
+        topic: str,
+        parser: LineParser,
+        advance: Callable[[int], None],
+        is_lenient: bool,
+    ) -> None:
+        super().__init__(producer, topic, parser, advance)
+        self._is_lenient = is_lenient
+        self._converter: RecordConverter | None = None
+        self._pending_bytes = 0
+
+    def _send(self, chunk: Chunk) -> None:
+        # An invalid line prevents its whole chunk from being sent, so the error names the line at which to continue.
         advice = f"Nothing was written from {chunk.unit.lower()} {chunk.first} on, so continue the input there."
+        self._send_lines(chunk, None, advice)
+
+    def _send_lines(self, chunk: Chunk, selected: Collection[int] | None, advice: str) -> None:
+        """Send all lines of a chunk, or those with the selected numbers. `advice` follows the error for a line."""
+        from rayqueue.format.json.json_columns import InvalidJson
+        from rayqueue.record_text.input_records import RecordConverter
+
+        producer = self._producer
         while True:
-            target, _ = producer.call_core(core.find_topic, topic)
-            schema = parser.schema = target.schema
-            if schema is not converter.schema:
-                converter = RecordConverter(schema)
-            lines = _parse_chunk(parser, chunk, advice)
+            target, _ = producer.call_core(producer.core.find_topic, self._topic)
+            schema = target.schema
+            if self._pending and self._pending[-1].schema is not schema:
+                self._collect(max_pending=0)
+                continue
+            if self._converter is None or self._converter.schema is not schema:
+                self._converter = RecordConverter(schema)
+            lines = self._parse(chunk, selected, schema, advice)
             if not lines:
-                break
-            records = [record if is_lenient else record.original() for record in lines.values()]
+                return
             try:
-                table = converter.to_table(records)
+                table = self._converter.to_table(list(lines.values()))
             except InvalidJson as error:
-                producer.refresh_topic(topic)
+                producer.refresh_topic(self._topic)  # A newer version may accept the line.
                 if target.schema is schema:
                     raise SchemaMismatch(f"{chunk.unit} {list(lines)[error.index]}: {error} {advice}") from None
                 continue
-            rows: defaultdict[int | None, list[int]] = defaultdict(list)
-            for index, record in enumerate(records):
-                rows[record.partition].append(index)
-            for partition, indices in rows.items():
-                producer.call_core(core.find_topic, topic, partition)
-                stored = target.convert_parsed(table if len(rows) == 1 else table.take(indices), schema)
-                yield producer.append_table(topic, core.route_table(target, stored, partition))
-            break
+            self._append(chunk, lines, table, target, schema)
+            return
+
+    def _parse(
+        self, chunk: Chunk, selected: Collection[int] | None, schema: LogSchema, advice: str
+    ) -> dict[int, InputRecord]:
+        """Return the records of the selected lines, by the number of the line."""
+        self._parser.schema = schema
+        try:
+            return {
+                number: record if self._is_lenient else record.original()
+                for number, record in self._parser.parse(*chunk)
+                if selected is None or number in selected
+            }
+        except SerializationError as error:
+            raise SerializationError(f"{error} {advice}") from None
+
+    def _append(
+        self, chunk: Chunk, lines: dict[int, InputRecord], table: pa.Table, target: ProducerTopic, schema: LogSchema
+    ) -> None:
+        """Pass a table with one row for each line to the producer."""
+        producer = self._producer
+        rows: defaultdict[int | None, list[int]] = defaultdict(list)
+        for index, record in enumerate(lines.values()):
+            rows[record.partition].append(index)
+        number_of_row = list(lines)
+        numbers = array("q")
+        batches = []
+        for partition, indices in rows.items():
+            producer.call_core(producer.core.find_topic, self._topic, partition)
+            stored = target.convert_parsed(table if len(rows) == 1 else table.take(indices), schema)
+            batches += producer.core.route_table(target, stored, partition)
+            numbers.extend(map(number_of_row.__getitem__, indices))
+        future = producer.append_table(self._topic, batches)
+        self._pending.append(SentLines(chunk, target, schema, batches, numbers, future))
+        self._pending_bytes += len(chunk.data)
+
+    def _collect(self, max_pending: int) -> None:
+        while self._pending:
+            must_wait = len(self._pending) > max_pending or self._pending_bytes > MAX_PENDING_BYTES
+            oldest = self._pending[0]
+            if not must_wait and not oldest.future.done():
+                return
+            if oldest.future.exception() is None:
+                self._count(self._pending.popleft())
+            else:
+                self._send_rejected_lines()
+
+    def _send_rejected_lines(self) -> None:
+        """Wait for all outcomes, and then send the lines again that were rejected because of a schema change."""
+        self._producer.flush()
+        if not self._can_send_again():
+            raise _DeliveryFailed
+        rejected: list[tuple[Chunk, set[int]]] = []
+        while self._pending:
+            sent = self._pending.popleft()
+            self._count_written(sent)
+            # Without this call of `exception`, the producer would log the failure when it closes.
+            if sent.future.exception() is not None:
+                numbers = {number for number, piece in sent.outcomes() if piece.error is not None}
+                rejected.append((sent.chunk, numbers))
+        for chunk, numbers in rejected:
+            advice = (
+                f"The topic's schema has just changed. The input from {chunk.unit.lower()} {min(numbers)} on was not "
+                "written, or only in part."
+            )
+            self._send_lines(chunk, numbers, advice)
+
+    def _can_send_again(self) -> bool:
+        """Return whether all failed lines are outdated, and no partition has accepted a line after one of them."""
+        partitions_with_gap = set()
+        for sent in self._pending:
+            for _, piece in sent.outcomes():
+                if piece.error is None:
+                    if piece.partition in partitions_with_gap:  # A second change has undone the first one.
+                        return False
+                elif sent.is_outdated(piece.error):
+                    partitions_with_gap.add(piece.partition)
+                else:
+                    return False
+        return True
+
+    def _is_done(self, sent: SentLines) -> bool:
+        return sent.future.done()
+
+    def _count(self, sent: SentLines) -> None:
+        if (error := sent.future.exception()) is not None:
+            self._count_failure(error)
+        self._count_written(sent)
+
+    def _count_written(self, sent: SentLines) -> None:
+        """Count the acknowledged lines of a send that is no longer pending."""
+        self._pending_bytes -= len(sent.chunk.data)
+        for batch in sent.batches:
+            for piece in batch.slices or ():
+                if piece.error is None:
+                    self.written[piece.partition] += len(piece.rows)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -11,6 +12,8 @@ from typing import Any
 import pytest
 
 import rayqueue
+from rayqueue.client.producer import core as producer_core
+from rayqueue.server.replication.apis import ProduceSession
 from rayqueue.testing import InProcessCluster
 from tests.security.support import TOKEN, SecureEnv
 from tests.support import asyncio_adapters, env as support, tiering_support
@@ -43,6 +46,13 @@ def env(shared_cluster: InProcessCluster) -> Iterator[Env]:
     """Clients for the shared cluster. Each test creates its own topics with `env.topic()`."""
     with closing(Env(shared_cluster)) as env:
         yield env
+
+
+@pytest.fixture
+def no_notices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Drops the leaders' notices, so a producer learns of a schema change only from the response to a write."""
+    monkeypatch.setattr(ProduceSession, "_send_notice", lambda *_: None)
+    monkeypatch.setattr(producer_core, "SCHEMA_REFRESH_INTERVAL_S", math.inf)
 
 
 @pytest.fixture

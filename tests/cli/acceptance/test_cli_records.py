@@ -97,6 +97,19 @@ def test_produce_sends_each_line_without_waiting_for_more_input(cli, env):
         assert process.wait(TIMEOUT) == 130
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("schema", [None, {"id": int}])
+def test_produce_ends_at_a_failed_delivery_without_waiting_for_more_input(cli, env, schema):
+    topic = env.topic(schema=schema)
+    with cli.process("topic", "produce", topic, "--json") as process:
+        print('{"id": 1}', file=process.stdin, flush=True)
+        wait_until(lambda: env.read(topic), TIMEOUT, "the record")
+        env.admin.delete_topic(topic)
+        print('{"id": 2}', file=process.stdin, flush=True)
+        assert process.wait(TIMEOUT) == FAILURE
+        assert topic in process.stderr.read()
+
+
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -92,7 +92,10 @@ def test_key_option_fills_the_key_column_and_must_match_it(cli, env):
 
 
 @pytest.mark.slow
-def test_running_commands_follow_a_schema_change(cli, env):
+@pytest.mark.parametrize("notice_arrives", [True, False])
+def test_running_commands_follow_a_schema_change(cli, env, request, notice_arrives):
+    if not notice_arrives:
+        request.getfixturevalue("no_notices")
     topic = env.topic(schema=RIDES)
     with cli.process("topic", "produce", topic) as producer, cli.process("topic", "consume", topic) as consumer:
 

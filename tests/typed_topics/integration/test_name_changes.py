@@ -19,7 +19,6 @@ from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.sender import Sender
 from rayqueue.data.writer import RowWriter, task_producer_id
 from rayqueue.ingest.files import stores
-from rayqueue.server.replication.apis import ProduceSession
 from rayqueue.stage.worker import threads
 from rayqueue.testing import wait_until
 from tests.data.integration.support import target_of
@@ -31,13 +30,6 @@ NOON = datetime(2026, 1, 31, 12, 0, 0, 123456, UTC)
 PLACE = {"lat": float, "lon": float}
 SWAP = {"rename": {"lat": "lon", "lon": "lat"}}
 OSLO = {"lat": 59.9, "lon": 10.7}
-
-
-@pytest.fixture
-def no_notices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets the notice lose its race. A producer then learns of a change only from the response to a write."""
-    monkeypatch.setattr(ProduceSession, "_send_notice", lambda *_: None)
-    monkeypatch.setattr(core, "SCHEMA_REFRESH_INTERVAL_S", math.inf)
 
 
 def connected_producer(env: Env, topic: str, **settings: Any) -> Producer:

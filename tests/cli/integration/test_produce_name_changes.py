@@ -1,0 +1,129 @@
+"""`rayqueue topic produce` parses the lines again that a leader rejects after a name has got another meaning."""
+
+import io
+import json
+
+import pytest
+
+from rayqueue.client.conversion.name_changes import outdated_names
+from rayqueue.client.producer.futures import BatchFuture
+from rayqueue.producer import InternalProducer
+from rayqueue.testing import wait_until
+from tests.support.cli_support import FAILURE, Cli
+from tests.support.env import TIMEOUT
+
+pytestmark = pytest.mark.usefixtures("no_notices")
+
+OSLO = {"lat": 59.9, "lon": 10.7}
+SWAP = {"lat": "lon", "lon": "lat"}
+
+
+class ScriptedInput(io.BytesIO):
+    """An input that returns one list of rows for each read. The generator of the lists can act between two reads."""
+
+    def __init__(self, script):
+        super().__init__()
+        self._script = script
+
+    def read1(self, size=-1):
+        return "".join(json.dumps(row) + "\n" for row in next(self._script, [])).encode()
+
+
+@pytest.fixture
+def cli(env):
+    return Cli(env.servers)
+
+
+@pytest.fixture
+def topic(env):
+    """A topic whose column `note` has been dropped, so that the command discards the values with this name."""
+    name = env.topic(2, schema={"id": int, "note": str}, key_column="id")
+    env.admin.alter_topic_schema(name, drop=["note"])
+    return name
+
+
+def wait_for_records(env, topic, count):
+    wait_until(lambda: len(env.read(topic)) == count, TIMEOUT, f"{count} records")
+
+
+@pytest.mark.parametrize("acks", ["all", "1"])
+def test_rejected_lines_are_written_once_and_in_order(cli, env, topic, acks, caplog):
+    def script():
+        yield [{"id": 0, "note": "discarded"}]
+        wait_for_records(env, topic, 1)
+        env.admin.alter_topic_schema(topic, add={"note": int})
+        for start in range(1, 401, 10):
+            yield [{"id": number, "note": number} for number in range(start, start + 10)]
+
+    summary = cli.json("topic", "produce", topic, "--acks", acks, input=ScriptedInput(script()))
+
+    assert (summary["records"], summary["failed"]) == (401, 0)
+    assert not [record for record in caplog.records if record.name == "rayqueue.producer"], "No line has failed."
+    wait_for_records(env, topic, 401)
+    records = env.read(topic)
+    assert {record.value["id"]: record.value["note"] for record in records} == {n: n or None for n in range(401)}
+    for partition in (0, 1):
+        ids = [record.value["id"] for record in records if record.partition == partition]
+        assert ids and ids == sorted(ids)
+
+
+def test_only_the_rejected_lines_of_a_chunk_are_sent_again(cli, env, topic, monkeypatch):
+    append_table = InternalProducer.append_table
+    changes = [{"add": {"note": int}}]
+
+    def change_after_the_first_partition(producer, name, batches):
+        if changes:
+            append_table(producer, name, batches[:1]).result(TIMEOUT)
+            env.admin.alter_topic_schema(topic, **changes.pop())
+            append_table(producer, name, batches[1:])
+            return BatchFuture(name, batches)
+        return append_table(producer, name, batches)
+
+    monkeypatch.setattr(InternalProducer, "append_table", change_after_the_first_partition)
+    lines = "\n\n".join(json.dumps({"value": {"id": n, "note": n}, "partition": n % 2}) for n in range(6))
+
+    summary = cli.json("topic", "produce", topic, "--input-format", "json", input=lines)
+
+    assert (summary["partitions"], summary["failed"]) == ({"0": 3, "1": 3}, 0)
+    rows = sorted((record.partition, record.offset, *record.value.values()) for record in env.read(topic))
+    assert rows == [(0, 0, 0, None), (0, 1, 2, None), (0, 2, 4, None), (1, 0, 1, 1), (1, 1, 3, 3), (1, 2, 5, 5)]
+
+
+def test_line_that_the_change_has_made_invalid_ends_the_command(cli, env, topic):
+    def script():
+        yield [{"id": 0}]
+        wait_for_records(env, topic, 1)
+        env.admin.alter_topic_schema(topic, add={"note": int})
+        yield [{"id": 1, "note": "rain"}]
+
+    result = cli("topic", "produce", topic, "--json", input=ScriptedInput(script()), status=FAILURE)
+
+    assert "Line 2" in result.stderr and json.loads(result.stdout)["records"] == 1
+    assert [record.value["id"] for record in env.read(topic)] == [0]
+
+
+def test_rejected_line_is_not_written_after_a_later_line(cli, env, monkeypatch):
+    """A second change undoes the first one, so the leader rejects the second line and accepts the third."""
+    topic = env.topic(schema={"id": int, "lat": float, "lon": float})
+    append_table = InternalProducer.append_table
+    calls = []
+
+    def reject_the_second_line(producer, name, batches):
+        calls.append(batches)
+        if len(calls) == 2:
+            return BatchFuture(name, batches)  # The batch is in flight until the next call.
+        if len(calls) == 3:
+            wait_for_records(env, topic, 1)
+            for _ in range(2):
+                env.admin.alter_topic_schema(topic, rename=SWAP)
+            producer.refresh_topic(topic)
+            calls[1][0].reject(outdated_names(topic)).partition = 0
+        return append_table(producer, name, batches)
+
+    monkeypatch.setattr(InternalProducer, "append_table", reject_the_second_line)
+    script = iter([[{"id": number, **OSLO}] for number in range(3)])
+
+    summary = cli.json("topic", "produce", topic, input=ScriptedInput(script), status=FAILURE)
+
+    assert (summary["records"], summary["failed"]) == (2, 1)
+    assert [record.value["id"] for record in env.read(topic)] == [0, 2]
