@@ -20,7 +20,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.input_lines import Chunk, read_json_lines, read_lines, read_text_lines, split_lines
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by, unescape
-from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
+from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -305,14 +305,23 @@ class LineSender(ABC, Generic[Pending]):
     def send_all(self, chunks: Iterable[Chunk]) -> None:
         """Send the lines up to the end of the input or the first failed delivery, and wait for their outcomes."""
         with suppress(_DeliveryFailed):
-            for chunk in chunks:
-                self._send(chunk)
+            try:
+                for chunk in chunks:
+                    self._send(chunk)
+            except (RecordTooLarge, SchemaMismatch, SerializationError):
+                # The user will continue at the invalid line, so an earlier failure takes precedence over this error.
+                self._collect(max_pending=0)
+                raise
             self._producer.flush()
             self._collect(max_pending=0)
         self.finish(None)
 
     def check(self) -> bool:
-        """Handle the outcomes that have arrived, update the progress, and return whether outcomes are missing."""
+        """Handle the outcomes that have arrived, update the progress, and return whether outcomes are missing.
+
+        The call blocks if too many are missing, or if lines must be sent again. After a failed delivery, it raises an
+        exception that passes through the reader of the input to `send_all`.
+        """
         self._collect(MAX_PENDING)
         self._show_progress()
         return bool(self._pending)
@@ -427,7 +436,7 @@ class TableSender(LineSender[SentLines]):
     therefore keeps the lines until they are acknowledged, and parses the rejected ones again.
 
     All pending lines have one version of the schema. A leader that rejects one of them thus rejects the later ones too,
-    and the lines of each partition keep their order.
+    and the lines of each partition keep their order. A line without a key can get another partition by round robin.
     """
 
     def __init__(
@@ -442,14 +451,10 @@ class TableSender(LineSender[SentLines]):
         self._is_lenient = is_lenient
         self._converter: RecordConverter | None = None
         self._pending_bytes = 0
+        self._last_written_line = 0  # It covers only the sends that were pending when a leader rejected some lines.
 
-    def _send(self, chunk: Chunk) -> None:
-        # An invalid line prevents its whole chunk from being sent, so the error names the line at which to continue.
-        advice = f"Nothing was written from {chunk.unit.lower()} {chunk.first} on, so continue the input there."
-        self._send_lines(chunk, None, advice)
-
-    def _send_lines(self, chunk: Chunk, selected: Collection[int] | None, advice: str) -> None:
-        """Send all lines of a chunk, or those with the selected numbers. `advice` follows the error for a line."""
+    def _send(self, chunk: Chunk, selected: Collection[int] | None = None) -> None:
+        """Send all lines of a chunk, or those with the selected numbers."""
         from rayqueue.format.json.json_columns import InvalidJson
         from rayqueue.record_text.input_records import RecordConverter
 
@@ -462,6 +467,7 @@ class TableSender(LineSender[SentLines]):
                 continue
             if self._converter is None or self._converter.schema is not schema:
                 self._converter = RecordConverter(schema)
+            advice = self._advice(chunk.unit.lower(), chunk.first if selected is None else min(selected))
             lines = self._parse(chunk, selected, schema, advice)
             if not lines:
                 return
@@ -474,6 +480,16 @@ class TableSender(LineSender[SentLines]):
                 continue
             self._append(chunk, lines, table, target, schema)
             return
+
+    def _advice(self, unit: str, first: int) -> str:
+        """Return where to continue after an invalid line, which prevents the lines from `first` on from being sent."""
+        last = self._last_written_line
+        if last < first:
+            return f"Nothing was written from {unit} {first} on, so continue the input there."
+        return (
+            f"Because of a schema change, only some of the {unit}s {first} to {last} were written. Compare them with "
+            f"the topic, and then continue the input after {unit} {last}."
+        )
 
     def _parse(
         self, chunk: Chunk, selected: Collection[int] | None, schema: LogSchema, advice: str
@@ -529,16 +545,15 @@ class TableSender(LineSender[SentLines]):
         while self._pending:
             sent = self._pending.popleft()
             self._count_written(sent)
+            failed = {number for number, piece in sent.outcomes() if piece.error is not None}
+            self._last_written_line = max([self._last_written_line, *set(sent.numbers) - failed])
             # Without this call of `exception`, the producer would log the failure when it closes.
             if sent.future.exception() is not None:
-                numbers = {number for number, piece in sent.outcomes() if piece.error is not None}
-                rejected.append((sent.chunk, numbers))
+                rejected.append((sent.chunk, failed))
+        self.failed += len(rejected)  # An invalid line or Ctrl-C can end the next loop.
         for chunk, numbers in rejected:
-            advice = (
-                f"The topic's schema has just changed. The input from {chunk.unit.lower()} {min(numbers)} on was not "
-                "written, or only in part."
-            )
-            self._send_lines(chunk, numbers, advice)
+            self._send(chunk, numbers)
+            self.failed -= 1
 
     def _can_send_again(self) -> bool:
         """Return whether all failed lines are outdated, and no partition has accepted a line after one of them."""

@@ -153,6 +153,8 @@ class ActiveSharePartition:
         self._archiving: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline_ms: int | None = None
+        # A series of stalls continues as long as each one begins before the last extension of the locks has ended.
+        self._series_started_ms = self._extended_until_ms = self.now().monotonic_ms
         partition.add_consumer(self)
         self._loading = self._context.spawn(self._load(partition_count))
 
@@ -364,8 +366,20 @@ class ActiveSharePartition:
         A member sends one request at a time. While that one waits, the member cannot renew its other locks.
         """
         now_ms = self.now().monotonic_ms
-        if (stalled_ms := now_ms - since_ms) >= self._stall_ms:
-            machine.extend_locks(now_ms + min(2 * stalled_ms, self._services.recovery_grace_ms))
+        stalled_ms = now_ms - since_ms
+        if stalled_ms < self._stall_ms:
+            return
+        grace_ms = self._services.recovery_grace_ms
+        if since_ms > self._extended_until_ms:
+            self._series_started_ms = since_ms
+        # With a short time limit, every write of a busy leader can be a stall. A hung task must still reach its limit.
+        is_steady = since_ms - self._series_started_ms > grace_ms
+        endangers_renewals = stalled_ms >= min(STALL_MS, self._config.share_record_lock_duration_ms // 3)
+        if is_steady and not endangers_renewals:
+            return
+        until_ms = now_ms + min(2 * stalled_ms, grace_ms)
+        self._extended_until_ms = max(self._extended_until_ms, until_ms)
+        machine.extend_locks(until_ms)
 
     # Storing
 

@@ -5,8 +5,10 @@ import json
 
 import pytest
 
+from rayqueue.cli import produce
 from rayqueue.client.conversion.name_changes import outdated_names
 from rayqueue.client.producer.futures import BatchFuture
+from rayqueue.errors import SchemaMismatch
 from rayqueue.producer import InternalProducer
 from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, Cli
@@ -67,7 +69,9 @@ def test_rejected_lines_are_written_once_and_in_order(cli, env, topic, acks, cap
         assert ids and ids == sorted(ids)
 
 
-def test_only_the_rejected_lines_of_a_chunk_are_sent_again(cli, env, topic, monkeypatch):
+@pytest.fixture
+def change_within_a_chunk(env, topic, monkeypatch):
+    """Adds the column `note` after the first partition has accepted its lines, and before the second one does."""
     append_table = InternalProducer.append_table
     changes = [{"add": {"note": int}}]
 
@@ -80,6 +84,19 @@ def test_only_the_rejected_lines_of_a_chunk_are_sent_again(cli, env, topic, monk
         return append_table(producer, name, batches)
 
     monkeypatch.setattr(InternalProducer, "append_table", change_after_the_first_partition)
+
+
+@pytest.mark.usefixtures("change_within_a_chunk")
+def test_error_names_the_lines_that_were_written_in_part(cli, topic):
+    lines = "\n".join(json.dumps({"value": {"id": n, "note": "rain"}, "partition": n % 2}) for n in range(6))
+
+    result = cli("topic", "produce", topic, "--input-format", "json", input=lines, status=FAILURE)
+
+    assert "lines 2 to 5" in result.stderr
+
+
+@pytest.mark.usefixtures("change_within_a_chunk")
+def test_only_the_rejected_lines_of_a_chunk_are_sent_again(cli, env, topic):
     lines = "\n\n".join(json.dumps({"value": {"id": n, "note": n}, "partition": n % 2}) for n in range(6))
 
     summary = cli.json("topic", "produce", topic, "--input-format", "json", input=lines)
@@ -98,7 +115,8 @@ def test_line_that_the_change_has_made_invalid_ends_the_command(cli, env, topic)
 
     result = cli("topic", "produce", topic, "--json", input=ScriptedInput(script()), status=FAILURE)
 
-    assert "Line 2" in result.stderr and json.loads(result.stdout)["records"] == 1
+    summary = json.loads(result.stdout)
+    assert "Line 2" in result.stderr and (summary["records"], summary["failed"]) == (1, 1)
     assert [record.value["id"] for record in env.read(topic)] == [0]
 
 
@@ -127,3 +145,49 @@ def test_rejected_line_is_not_written_after_a_later_line(cli, env, monkeypatch):
 
     assert (summary["records"], summary["failed"]) == (2, 1)
     assert [record.value["id"] for record in env.read(topic)] == [0, 2]
+
+
+def test_rejected_line_is_written_before_the_error_for_a_later_line(cli, env, topic):
+    """The error advises to continue at the invalid line, which would skip an earlier line that is missing."""
+
+    def script():
+        yield [{"value": {"id": 0}}]
+        wait_for_records(env, topic, 1)
+        env.admin.alter_topic_schema(topic, add={"note": int})
+        yield [{"value": {"id": 1, "note": 1}}]
+        yield [{"no record": 2}]
+
+    result = cli("topic", "produce", topic, "--input-format", "json", input=ScriptedInput(script()), status=FAILURE)
+
+    assert "line 3" in result.stderr
+    assert sorted(record.value["id"] for record in env.read(topic)) == [0, 1]
+
+
+def test_rejection_without_a_newer_schema_is_final(cli, topic, monkeypatch):
+    calls = []
+
+    def reject(producer, name, batches):
+        calls.append(batches)
+        assert len(calls) == 1
+        batches[0].reject(SchemaMismatch("The leader has rejected the batch."))
+        return BatchFuture(name, batches)
+
+    monkeypatch.setattr(InternalProducer, "append_table", reject)
+
+    assert cli.json("topic", "produce", topic, input='{"id": 1}', status=FAILURE)["failed"] == 1
+
+
+def test_size_of_the_kept_lines_is_bounded(cli, topic, monkeypatch):
+    append_table = InternalProducer.append_table
+    futures = []
+
+    def check_earlier_sends(producer, name, batches):
+        assert all(future.done() for future in futures[:-1])
+        futures.append(append_table(producer, name, batches))
+        return futures[-1]
+
+    monkeypatch.setattr(InternalProducer, "append_table", check_earlier_sends)
+    monkeypatch.setattr(produce, "MAX_PENDING_BYTES", len('{"id": 10}\n'))
+    script = iter([[{"id": number}] for number in range(10, 30)])
+
+    assert cli.json("topic", "produce", topic, input=ScriptedInput(script))["records"] == 20

@@ -15,7 +15,7 @@ from rayqueue.format.batch_header import parse_entries
 from rayqueue.net.connection import ClientConnection
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import SHARE_FETCH, Acknowledgement, AcknowledgeType, ShareFetchRequest
-from rayqueue.server.share.active_partition import RECOVERY_GRACE_MS
+from rayqueue.server.share.active_partition import RECOVERY_GRACE_MS, ActiveSharePartition
 from rayqueue.server.share.share_partition import SENDING_TIME_MS
 from tests.queues.simulation.checker import Checker
 from tests.queues.simulation.client import ShareClient
@@ -210,4 +210,32 @@ def test_fetch_from_a_new_leader_ends_the_wait_for_a_frozen_one(script: Script) 
     client.scheduler.start(client.fetcher.fetch(Demand(1), 0.1))
     script.run(STEP_US // 2)
     assert outcome.done and outcome.error is None
+    client.close()
+
+
+@pytest.mark.parametrize("script", [LOCK_MS // 5], indirect=True)
+def test_time_limit_ends_although_every_write_is_slow(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
+    start_store, call = ActiveSharePartition.start_store, LeaderProcess.call
+    partitions: list[ActiveSharePartition] = []
+
+    def note_partition(partition: ActiveSharePartition) -> Any:
+        partitions.append(partition)
+        return start_store(partition)
+
+    async def slow_call(process: LeaderProcess, api: Any, request: Any) -> Any:
+        await asyncio.sleep(LOCK_MS / 10 / 1_000)
+        return await call(process, api, request)
+
+    async def write_steadily(partition: ActiveSharePartition) -> None:
+        while partition.serving_machine().has_locks:
+            await partition.store()
+
+    monkeypatch.setattr(ActiveSharePartition, "start_store", note_partition)
+    client = script.client_with_both_records()
+    monkeypatch.setattr(LeaderProcess, "call", slow_call)
+    writes = script.cluster.leaders[1].loop.create_task(write_steadily(partitions[0]))
+
+    script.run(2 * RECOVERY_GRACE_MS * 1_000)
+
+    assert writes.done() and writes.exception() is None
     client.close()
