@@ -455,13 +455,14 @@ class InProcessCluster:
         Each file is an Arrow IPC stream. A name that ends with `.zst` is that of a compressed segment, which
         `pyarrow.input_stream` can read. The list is empty if the broker stores nothing for the partition.
         """
-        directories = self._partition_directories(broker_id, topic, partition)
-        files = OsFiles()
-        return [
-            Path(SegmentFile.find(files, offset_path(str(directory), base, DATA_SUFFIX)).path)
-            for directory in sorted(directories)
-            for base in segment_offsets(files.list_directory(str(directory)) or [], DATA_SUFFIX)
-        ]
+        paths = []
+        for directory in sorted(self._partition_directories(broker_id, topic, partition)):
+            # Only the names are used, because a running replica can move or delete a file at any time.
+            names = set(OsFiles().list_directory(str(directory)) or ())
+            for base in segment_offsets(names, DATA_SUFFIX):
+                plain = Path(offset_path(str(directory), base, DATA_SUFFIX))
+                paths.append(plain if plain.name in names else plain.with_name(plain.name + COMPRESSED_SUFFIX))
+        return paths
 
     def corrupt_record(self, broker_id: int, topic: str, partition: int = 0, *, offset: int) -> None:
         """Flips one bit on a broker's disk, in the batch that contains the record at `offset`.
