@@ -41,7 +41,7 @@ MAX_PENDING_BYTES = 32 << 20
 CHECK_INTERVAL_S = 0.05
 
 Headers = list[tuple[str, bytes | None]]
-Pending = TypeVar("Pending")
+Pending = TypeVar("Pending", bound="RecordFuture | SentLines")
 
 
 def _parse_header(text: str) -> tuple[str, bytes]:
@@ -329,7 +329,7 @@ class LineSender(ABC, Generic[Pending]):
     def finish(self, timeout: float | None) -> None:
         """Wait at most `timeout` seconds for the missing outcomes, and count them. No line is sent again."""
         self._producer.flush(timeout)
-        while self._pending and self._is_done(self._pending[0]):
+        while self._pending and self._pending[0].done():
             self._count(self._pending.popleft())
         self._show_progress()
 
@@ -362,10 +362,6 @@ class LineSender(ABC, Generic[Pending]):
         """Handle the completed sends, and wait until at most `max_pending` remain. A failure raises an exception."""
 
     @abstractmethod
-    def _is_done(self, sent: Pending) -> bool:
-        """Return whether a send has its outcome."""
-
-    @abstractmethod
     def _count(self, sent: Pending) -> None:
         """Wait for the outcome of a send, and count it."""
 
@@ -390,9 +386,6 @@ class RecordSender(LineSender["RecordFuture"]):
         if self.error is not None:
             raise _DeliveryFailed
 
-    def _is_done(self, sent: RecordFuture) -> bool:
-        return sent.done()
-
     def _count(self, sent: RecordFuture) -> None:
         try:
             self.written[sent.result().partition] += 1
@@ -415,6 +408,10 @@ class SentLines(NamedTuple):
     batches: list[TableBatch]
     numbers: array[int]
     future: BatchFuture
+
+    def done(self) -> bool:
+        """Return whether every line has its outcome."""
+        return self.future.done()
 
     def outcomes(self) -> Iterator[tuple[int, BatchSlice]]:
         """Yield the number of each line together with the slice that has its outcome. The future must be done."""
@@ -529,7 +526,7 @@ class TableSender(LineSender[SentLines]):
         while self._pending:
             must_wait = len(self._pending) > max_pending or self._pending_bytes > MAX_PENDING_BYTES
             oldest = self._pending[0]
-            if not must_wait and not oldest.future.done():
+            if not must_wait and not oldest.done():
                 return
             if oldest.future.exception() is None:
                 self._count(self._pending.popleft())
@@ -568,9 +565,6 @@ class TableSender(LineSender[SentLines]):
                 else:
                     return False
         return True
-
-    def _is_done(self, sent: SentLines) -> bool:
-        return sent.future.done()
 
     def _count(self, sent: SentLines) -> None:
         if (error := sent.future.exception()) is not None:
