@@ -578,11 +578,20 @@ class TooManyProducers(RayQueueError):
 class DeliveryTimeout(RayQueueError, TimeoutError):
     """The records may or may not have been written. Any other delivery error means that they were not.
 
-    No acknowledgement arrived within `delivery.timeout.ms`, or the producer had to give up after an attempt whose
-    outcome is unknown. In the second case, `__cause__` is the error that ended the delivery.
+    A call has waited for two minutes without an acknowledgement, `delivery.timeout.ms` has expired, or the producer had
+    to give up after an attempt whose outcome is unknown. `__cause__` can be the error that prevented the delivery.
+
+    Attributes:
+        is_pending: Whether the records can still arrive, because the producer has them and keeps trying. Sending them
+            again would then duplicate them. If it is false, the producer has given them up.
+        accepted_rows: If `produce_batch` has raised this error with `is_pending`, the number of leading rows that the
+            producer has accepted. It does not send the other rows. Otherwise it is None.
     """
 
     code = 1004
+
+    is_pending: bool = False
+    accepted_rows: int | None = None
 
 
 class WriteFailed(RayQueueError):

@@ -24,6 +24,7 @@ from rayqueue.client.producer.accumulator import CollectedBatch, OnDelivery, Pro
 from rayqueue.client.producer.core import PreparedRecord, ProducerCore, WouldBlock, has_key
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.outages import is_pending
 from rayqueue.client.producer.table_stream import TableStream
 from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.config.clients import ProducerConfig
@@ -245,21 +246,18 @@ class BaseProducer(ABC, Generic[DriverT]):
         """Surrounds the `close` at the end of a `with` block, and yields its timeout.
 
         Args:
-            kind: The type of the exception that has ended the block, or None.
-
-        Raises:
-            RayQueueError: The block has ended normally, but records have failed unnoticed.
+            kind: The type of the exception that has ended the block, or None. No delivery error replaces it.
         """
-        if kind is not None:
-            yield None if issubclass(kind, Exception) else INTERRUPTED_FLUSH_S
-            return
-        core = self._core
-        core.caller_reports_failures = True
         try:
-            yield None
-        finally:
-            core.caller_reports_failures = False  # A close that was cancelled continues in the background.
-        if not self._driver.forked and (error := core.context.failures.as_error()) is not None:
+            yield None if kind is None or issubclass(kind, Exception) else INTERRUPTED_FLUSH_S
+        except RayQueueError as error:
+            if kind is None:
+                raise
+            log.error("%s: %s", type(error).__name__, error)
+
+    def _raise_failure(self) -> None:
+        """Ends `flush` or `close` with the failures that the application has not noticed."""
+        if not self._driver.forked and (error := self._core.take_failure()) is not None:
             raise error
 
     def metrics(self) -> dict[str, float | None]:
@@ -313,8 +311,12 @@ class Producer(BaseProducer[BlockingDriver]):
     If it is garbage collected or the process exits first, it delivers its records for at most `request.timeout.ms`,
     and then fails the remaining ones and logs their number.
 
-    The end of a `with` block raises the delivery error if a record has failed and you had no way to notice. That is the
-    case unless the record has a callback, you have inspected its future, or its transaction was aborted.
+    During an outage, records wait in the buffer without a limit, unless you set `delivery.timeout.ms`. Only a record
+    whose request got no response fails, after two minutes. A call that waits without a timeout raises `DeliveryTimeout`
+    once the outage has lasted for two minutes of that wait.
+
+    `flush`, `close` and the end of a `with` block raise the delivery error if a record has failed unnoticed. That is
+    the case unless the record has a callback, you have inspected its future, or it belongs to a transaction.
 
     `len(producer)` is the number of records that have no outcome yet. You can pickle a producer, which copies only its
     settings, and you can keep using it in a forked child. Only the parent sends the records from before the fork.
@@ -393,6 +395,8 @@ class Producer(BaseProducer[BlockingDriver]):
             InvalidRecord: A row lacks a key or has an invalid timestamp, as in `produce`.
             UnknownTopicOrPartition: The topic or the partition does not exist.
             BufferFull: The buffer (`buffer.memory`) stayed full for `max.block.ms`.
+            DeliveryTimeout: With `is_pending`, an outage has lasted for two minutes while the call waited for earlier
+                parts. The first `accepted_rows` rows can still arrive, and the others are not sent.
             RayQueueError: The reader of a stream has raised an error, which is the cause of this one, or rows of the
                 stream were not delivered.
         """
@@ -411,24 +415,28 @@ class Producer(BaseProducer[BlockingDriver]):
         try:
             while (table := stream.read()) is not None:
                 batches = self._call(partial(stream.prepare, table))
-                self._append_table(topic, batches, has_accepted_rows=stream.accepted_rows > 0)
+                self._append_table(topic, batches, stream.accepted_rows)
                 stream.add(batches)
         except RayQueueError as error:
-            stream.future(BatchFuture).result()
+            if is_pending(error):
+                raise
+            with stream.reporting_stall():
+                stream.future(BatchFuture).result()
             raise stream.fail(error) from error.__cause__
         return stream.future(BatchFuture)
 
-    def _append_table(self, topic: str, batches: list[TableBatch], has_accepted_rows: bool = False) -> BatchFuture:
-        """Queues the parts of a table that the core has prepared. The call may have accepted other rows before."""
+    def _append_table(self, topic: str, batches: list[TableBatch], accepted_rows: int = 0) -> BatchFuture:
+        """Queues the parts of a table that the core has prepared. The call may have `accepted_rows` before."""
         for batch in batches:
-            if batch is batches[0] and not has_accepted_rows:
+            if not accepted_rows:
                 batch.partition()
                 self._call(partial(self._core.append, batch))
             else:
-                # Once a part has been accepted, `BufferFull` would be misleading. The delivery timeout bounds the wait.
-                with self._core.failing_in_future(batch):
+                # Once a part has been accepted, `BufferFull` would be misleading. Only an outage ends the wait.
+                with self._core.failing_in_future(batch, accepted_rows):
                     batch.partition()
                     self._call(partial(self._core.append, batch), bounded=False)
+            accepted_rows += batch.count
         return BatchFuture(topic, batches)
 
     def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
@@ -559,17 +567,21 @@ class Producer(BaseProducer[BlockingDriver]):
     def flush(self, timeout: Duration | None = None) -> int:
         """Sends all buffered records and waits for their acknowledgements and callbacks.
 
-        This method does not raise delivery errors. Check the futures, or use `on_delivery`.
-
-        You can call it in a delivery callback, where it does not wait for other callbacks, and in a signal handler. If
-        the handler has interrupted the producer while it was sending, the call starts the flush without waiting.
+        You can call it in a delivery callback, where it neither waits for other callbacks nor raises the errors of
+        failed records, and in a signal handler. If the handler has interrupted the producer while it was sending, the
+        call starts the flush without waiting.
 
         Args:
-            timeout: The maximum time to wait, in seconds. With `None` or a negative value, the call waits until every
-                record has succeeded or failed, which takes at most `delivery.timeout.ms`.
+            timeout: The maximum time to wait, in seconds. With `None` or a negative value, the call waits until an
+                outage has lasted for two minutes, or for `delivery.timeout.ms` if you have set it.
 
         Returns:
             The number of records that are still in flight.
+
+        Raises:
+            DeliveryTimeout: With `is_pending`, an outage has ended the wait. The producer keeps trying.
+            RayQueueError: A record has failed that had no callback and whose future you have not inspected. The error
+                has the type of the delivery error, and each failure is raised once.
         """
         return self._finish(self._core.flush, timeout_seconds(timeout))
 
@@ -589,33 +601,42 @@ class Producer(BaseProducer[BlockingDriver]):
         An open transaction is aborted. Ctrl-C ends the wait like an expired timeout. In callbacks and signal handlers,
         the rules of `flush` apply.
 
-        Unlike the end of a `with` block, this method raises no delivery error. It logs an error if a record has failed
-        that had no callback and whose future you have not inspected.
-
         Args:
-            timeout: The maximum time to wait for the flush, in seconds. `None` means no limit.
+            timeout: The maximum time to wait for the flush, in seconds. With `None`, the limit of `flush` applies.
 
         Returns:
             The number of records that were not delivered within the timeout. Their futures fail with `ClientClosed`,
                 which is also a `DeliveryTimeout` if the record may have been written.
+
+        Raises:
+            DeliveryTimeout: An outage has ended a wait without a timeout. The producer has given up its records.
+            RayQueueError: A record has failed unnoticed, as in `flush`. The producer is closed in either case.
         """
         seconds = timeout_seconds(timeout)
         self._core.reject_new_records()
-        return self._finish(self._core.close, seconds)
+        return self._finish(partial(self._core.close, caller_reports=self._can_raise_failures), seconds)
+
+    @property
+    def _can_raise_failures(self) -> bool:
+        """False in a callback, whose error would only be logged, and for a caller that cannot wait for the outcomes."""
+        return self._driver.can_wait and not self._driver.callbacks.is_current
 
     def _finish(self, method: Callable[[float | None, bool], Operation[int]], timeout: float | None) -> int:
         """Runs the core's `flush` or `close`, and waits for it unless that would deadlock."""
         driver = self._driver
         if driver.forked or driver.scheduler.stopped:
-            return len(self)
-        operation = method(timeout, not driver.callbacks.is_current)
-        if not driver.can_wait:
-            driver.submit(operation)
-            return len(self)
-        try:
-            return driver.run(operation)
-        except ClientClosed:  # A concurrent `close` has given every record its outcome.
-            return 0
+            undelivered = len(self)
+        elif not driver.can_wait:
+            driver.submit(method(timeout, not driver.callbacks.is_current))
+            undelivered = len(self)
+        else:
+            try:
+                undelivered = driver.run(method(timeout, not driver.callbacks.is_current))
+            except ClientClosed:  # A concurrent `close` has given every record its outcome.
+                undelivered = 0
+        if self._can_raise_failures:
+            self._raise_failure()
+        return undelivered
 
     def __enter__(self) -> Producer:
         self._core.check_open()
@@ -627,8 +648,8 @@ class Producer(BaseProducer[BlockingDriver]):
         """Flushes and closes the producer. After Ctrl-C, it waits at most three seconds for the flush.
 
         Raises:
-            RayQueueError: The block has ended normally, but a record has failed that had no callback and whose future
-                was not inspected. The error has the type of the delivery error.
+            RayQueueError: The block has ended normally, and `close` has raised this error. After an exception in the
+                block, the producer logs the error instead.
         """
         with self._leaving_block(kind) as timeout:
             self.close(timeout)
@@ -642,6 +663,7 @@ class InternalProducer(Producer):
     """The base class of the producers in rayqueue's own tools. It is not part of the public API.
 
     A subclass uses the public methods of `Producer` and the members that this class declares, but no private ones.
+    The owner inspects the futures itself, so `flush` and `close` do not raise the errors of failed records.
 
     Args:
         config: The producer's settings.
@@ -651,6 +673,7 @@ class InternalProducer(Producer):
     def __init__(self, config: Mapping[str, Any], identity: FixedIdentity | None = None) -> None:
         self._identity = identity
         super().__init__(config)
+        self._core.context.failures.stop_counting()
 
     @property
     def core(self) -> ProducerCore:

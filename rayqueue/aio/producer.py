@@ -31,6 +31,7 @@ from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.accumulator import Calls, OnDelivery, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
+from rayqueue.client.producer.outages import is_pending
 from rayqueue.client.producer.table_stream import TableStream
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
@@ -216,16 +217,19 @@ class Producer(BaseProducer[AsyncioDriver]):
         try:
             while (table := await asyncio.to_thread(stream.read)) is not None:
                 deadline = monotonic_s() + self._config.max_block_ms / 1000
-                stream.add(await self._append_table(stream.prepare, table, deadline, stream.accepted_rows > 0))
+                stream.add(await self._append_table(stream.prepare, table, deadline, stream.accepted_rows))
         except RayQueueError as error:
-            await stream.future(AsyncBatchFuture)
+            if is_pending(error):
+                raise
+            with stream.reporting_stall():
+                await stream.future(AsyncBatchFuture)
             raise stream.fail(error) from error.__cause__
         return stream.future(AsyncBatchFuture)
 
     async def _append_table(
-        self, prepare: Callable[[Any], list[TableBatch]], data: Any, deadline: float, has_accepted_rows: bool = False
+        self, prepare: Callable[[Any], list[TableBatch]], data: Any, deadline: float, accepted_rows: int = 0
     ) -> list[TableBatch]:
-        """Converts a table with `prepare`, and queues its parts. The call may have accepted other rows before."""
+        """Converts a table with `prepare`, and queues its parts. The call may have `accepted_rows` before."""
         core = self._core
         inline = _is_small(data)
         batches = None
@@ -235,13 +239,14 @@ class Producer(BaseProducer[AsyncioDriver]):
             except WouldBlock as blocked:
                 await self._driver.run(blocked.wait(max(0.0, deadline - monotonic_s())))
         for batch in batches:
-            is_first = batch is batches[0] and not has_accepted_rows
-            with nullcontext() if is_first else core.failing_in_future(batch):
+            is_first = not accepted_rows
+            with nullcontext() if is_first else core.failing_in_future(batch, accepted_rows):
                 if inline:
                     batch.partition()
                 else:
                     await asyncio.to_thread(batch.partition)
                 await self._resume(partial(core.append, batch), deadline if is_first else None)
+            accepted_rows += batch.count
         return batches
 
     @asynccontextmanager
@@ -331,7 +336,9 @@ class Producer(BaseProducer[AsyncioDriver]):
 
     async def flush(self, timeout: Duration | None = None) -> int:
         """Waits for all accepted records, and returns how many are still in flight. See `rayqueue.Producer.flush`."""
-        return await self._finish(self._core.flush, timeout_seconds(timeout))
+        undelivered = await self._finish(self._core.flush, timeout_seconds(timeout))
+        self._raise_failure()
+        return undelivered
 
     async def close(self, timeout: Duration | None = None) -> int:
         """Flushes and closes the producer, and returns the number of undelivered records.
@@ -343,13 +350,15 @@ class Producer(BaseProducer[AsyncioDriver]):
         self._core.reject_new_records()
         self._finalizer.detach()
         try:
-            await self._finish(self._core.flush, seconds)
-            return await self._finish(self._core.close, 0)
+            await self._finish(self._core.flush_before_close, seconds)
+            undelivered = await self._finish(partial(self._core.close, caller_reports=True), 0)
         except asyncio.CancelledError:
             task = asyncio.create_task(self._close_in_background())
             _closing_tasks.add(task)
             task.add_done_callback(_closing_tasks.discard)
             raise
+        self._raise_failure()
+        return undelivered
 
     async def _close_in_background(self) -> None:
         """Closes the producer within a few seconds. It ignores the cancellation at the end of `asyncio.run`."""
@@ -379,7 +388,7 @@ class Producer(BaseProducer[AsyncioDriver]):
         """Flushes and closes the producer. After a cancellation, it waits at most three seconds for the flush.
 
         Raises:
-            RayQueueError: The block has ended normally, but records have failed unnoticed. See `rayqueue.Producer`.
+            RayQueueError: The block has ended normally, and `close` has raised this error. See `rayqueue.Producer`.
         """
         with self._leaving_block(kind) as timeout:
             await self.close(timeout)

@@ -20,7 +20,7 @@ from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.input_lines import Chunk, read_json_lines, read_lines, read_text_lines, split_lines
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by, unescape
-from rayqueue.errors import RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
+from rayqueue.errors import DeliveryTimeout, RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -184,8 +184,6 @@ def produce(
             if as_json or sender.written or sender.failed:
                 sender.report(as_json)
             raise
-        finally:
-            producer.close(timeout=CLOSE_TIMEOUT_S)
     if as_json or not quiet or sender.error is not None:
         sender.report(as_json)
     if sender.error is not None:
@@ -304,17 +302,25 @@ class LineSender(ABC, Generic[Pending]):
 
     def send_all(self, chunks: Iterable[Chunk]) -> None:
         """Send the lines up to the end of the input or the first failed delivery, and wait for their outcomes."""
-        with suppress(_DeliveryFailed):
-            try:
-                for chunk in chunks:
-                    self._send(chunk)
-            except (RecordTooLarge, SchemaMismatch, SerializationError):
-                # The user will continue at the invalid line, so an earlier failure takes precedence over this error.
+        try:
+            with suppress(_DeliveryFailed):
+                try:
+                    for chunk in chunks:
+                        self._send(chunk)
+                except (RecordTooLarge, SchemaMismatch, SerializationError):
+                    # The user will continue at the invalid line, so an earlier failure takes precedence.
+                    self._collect(max_pending=0)
+                    raise
+                self._producer.flush()
                 self._collect(max_pending=0)
-                raise
             self._producer.flush()
-            self._collect(max_pending=0)
-        self.finish(None)
+        except DeliveryTimeout as stall:
+            # Its advice is for a program that keeps its producer open.
+            self.error = self.error or DeliveryTimeout(
+                f"The command has stopped waiting for the cluster, and has given up the remaining lines. Some of them "
+                f"may have been written. Run `rayqueue status`. The last error was: {stall.__cause__}"
+            )
+        self.finish(0)
 
     def check(self) -> bool:
         """Handle the outcomes that have arrived, update the progress, and return whether outcomes are missing.
@@ -326,10 +332,10 @@ class LineSender(ABC, Generic[Pending]):
         self._show_progress()
         return bool(self._pending)
 
-    def finish(self, timeout: float | None) -> None:
-        """Wait at most `timeout` seconds for the missing outcomes, and count them. No line is sent again."""
-        self._producer.flush(timeout)
-        while self._pending and self._pending[0].done():
+    def finish(self, timeout: float) -> None:
+        """Close the producer within `timeout` seconds, and count the remaining outcomes. No line is sent again."""
+        self._producer.close(timeout)
+        while self._pending:
             self._count(self._pending.popleft())
         self._show_progress()
 
@@ -382,7 +388,8 @@ class RecordSender(LineSender["RecordFuture"]):
 
     def _collect(self, max_pending: int) -> None:
         while self._pending and (len(self._pending) > max_pending or self._pending[0].done()):
-            self._count(self._pending.popleft())
+            self._count(self._pending[0])
+            self._pending.popleft()
         if self.error is not None:
             raise _DeliveryFailed
 
@@ -390,6 +397,8 @@ class RecordSender(LineSender["RecordFuture"]):
         try:
             self.written[sent.result().partition] += 1
         except RayQueueError as error:
+            if isinstance(error, DeliveryTimeout) and error.is_pending:
+                raise
             self._count_failure(error)
 
 
@@ -544,8 +553,7 @@ class TableSender(LineSender[SentLines]):
             self._count_written(sent)
             failed = {number for number, piece in sent.outcomes() if piece.error is not None}
             self._last_written_line = max([self._last_written_line, *set(sent.numbers) - failed])
-            # Without this call of `exception`, the producer would log the failure when it closes.
-            if sent.future.exception() is not None:
+            if failed:
                 rejected.append((sent.chunk, failed))
         self.failed += len(rejected)  # An invalid line or Ctrl-C can end the next loop.
         for chunk, numbers in rejected:

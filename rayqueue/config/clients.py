@@ -45,6 +45,9 @@ MAX_PASSWORD_CHARACTERS = 512
 
 # A partition leader keeps the sequence numbers of this many batches per producer to detect duplicates.
 _IDEMPOTENT_MAX_IN_FLIGHT = 5
+# A producer can rely on a leader to recognize its duplicates for this long. A leader can forget it after five minutes.
+# The same time limits a call that has no timeout.
+OUTAGE_TIMEOUT_MS = 120_000
 _ISO_DURATION = re.compile(r"P(?!$)(?:(\d+)D)?(?:T(?=\d)(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?", re.ASCII)
 _LOG_ENDS = {
     **dict.fromkeys(["earliest", "start", "beginning", "smallest"], "earliest"),
@@ -402,10 +405,12 @@ class ProducerConfig(CommonConfig, kind="producer"):
         milliseconds(0, INT32_MAX),
         "Maximum time that `produce` waits for buffer space or topic metadata, in milliseconds.",
     )
-    delivery_timeout_ms: int = setting(
-        120_000,
-        milliseconds(1, INT32_MAX),
-        "Maximum time to deliver a record, including all retries, in milliseconds. It must be at least `linger.ms`.",
+    delivery_timeout_ms: int | None = setting(
+        None,
+        optional(milliseconds(1, INT32_MAX)),
+        "Maximum time to deliver a record, including all retries, in milliseconds. It must be at least `linger.ms`. If "
+        "it is not set, a record waits for the cluster without a limit. It then fails only two minutes after an "
+        "attempt whose outcome is unknown, or after two minutes in a transaction.",
         aliases=["message.timeout.ms"],
         convert_alias=_zero_as_unlimited,
     )
@@ -461,7 +466,7 @@ class ProducerConfig(CommonConfig, kind="producer"):
             ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
         """
         config = cls(**cls.defaults() | cls.normalize(given))
-        if config.delivery_timeout_ms < config.linger_ms:
+        if config.delivery_timeout_ms is not None and config.delivery_timeout_ms < config.linger_ms:
             raise ConfigError(
                 f"delivery.timeout.ms={config.delivery_timeout_ms} is less than linger.ms={config.linger_ms:g}, so "
                 "records would expire before they are sent. Set it to at least "
@@ -483,6 +488,16 @@ class ProducerConfig(CommonConfig, kind="producer"):
                 "enable.idempotence=False."
             )
         return config
+
+    @property
+    def outage_timeout_s(self) -> float:
+        """The time for which a call waits for a cluster that is unavailable, in seconds."""
+        return (self.delivery_timeout_ms or OUTAGE_TIMEOUT_MS) / 1000
+
+    def with_delivery_timeout(self) -> ProducerConfig:
+        """Returns the settings with a `delivery.timeout.ms`, for records that must not outlast their caller's wait."""
+        default_ms = OUTAGE_TIMEOUT_MS + round(self.linger_ms)
+        return replace(self, delivery_timeout_ms=self.delivery_timeout_ms or default_ms)
 
     def _idempotence_conflict(self) -> str:
         """Returns the setting that rules out idempotence, or an empty string."""

@@ -315,7 +315,7 @@ class RowWriter:
     def join(self, transaction: AddWriterRequest) -> int:
         """Becomes a writer of a transaction, and returns the producer id to pass to `write`. See `add_writer`."""
         operation = add_writer(self._driver.metadata, transaction)
-        self._writer = self._driver.run(operation, self._config.delivery_timeout_ms / 1000)
+        self._writer = self._driver.run(operation, self._config.outage_timeout_s)
         return self._writer.producer_id
 
     def write(self, producer_id: int, rows: Rows) -> int:
@@ -340,7 +340,7 @@ class RowWriter:
         most_written = -1
         attempts_without_progress = 0
         while True:
-            progress = driver.run(self._describe_producer(producer_id), self._config.delivery_timeout_ms / 1000)
+            progress = driver.run(self._describe_producer(producer_id), self._config.outage_timeout_s)
             next_sequences = {number: result.next_sequence for number, result in enumerate(progress)}
             written = sum(next_sequences.values())
             attempts_without_progress = 0 if written > most_written else attempts_without_progress + 1

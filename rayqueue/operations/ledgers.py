@@ -22,7 +22,7 @@ from rayqueue.errors import ConfigError, RequestTimeout
 from rayqueue.health.stages import SourceFile, StageStatus, stages_before
 from rayqueue.operations.dead_letters import discard_dead_letters
 from rayqueue.operations.runner import Session
-from rayqueue.producer import Producer
+from rayqueue.producer import InternalProducer, Producer
 from rayqueue.protocol.client_json import decode_client_json
 from rayqueue.protocol.ledger import (
     FILE_PREFIX,
@@ -171,7 +171,7 @@ def request_poll(settings: Mapping[str, Any], ledger: str, partitions: int, time
     Raises:
         RayQueueError: The requests have not been written in time.
     """
-    producer = Producer(settings, max_block_ms=round(1000 * timeout_s))
+    producer = InternalProducer({**settings, "max_block_ms": round(1000 * timeout_s)})
     try:
         futures = [producer.produce(ledger, b"", POLL_KEY, partition=partition) for partition in range(partitions)]
         return {partition: future.result(timeout_s).offset for partition, future in enumerate(futures)}

@@ -43,7 +43,7 @@ import pyarrow as pa
 from rayqueue._internal.clock import wall_ms
 from rayqueue.admin import AdminClient, find_topic
 from rayqueue.client.consumer.message import Message
-from rayqueue.config.clients import AdminConfig
+from rayqueue.config.clients import OUTAGE_TIMEOUT_MS, AdminConfig
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClusterRolledBack, RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
 from rayqueue.producer import Producer
@@ -157,7 +157,10 @@ class ResultStore:
     def _connect(self) -> None:
         """Creates the clients and an empty cache. Earlier clients close when their last call has ended."""
         settings = self._settings
-        self._producer = Producer(settings, linger_ms=0, buffer_memory=2 * MAX_QUEUE_ITEM_BYTES)
+        # A task runs again after a write has failed. The status of its earlier run must not arrive after the outage.
+        self._producer = Producer(
+            settings, linger_ms=0, buffer_memory=2 * MAX_QUEUE_ITEM_BYTES, delivery_timeout_ms=OUTAGE_TIMEOUT_MS
+        )
         self._statuses = _RangeReader(self.status_topic, 256 << 10, settings)
         self._results = _RangeReader(self.result_topic, 1 << 10, settings)
         self._blocks: OrderedDict[int, Block] = OrderedDict()  # By number. The most recently used block is last.

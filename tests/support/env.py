@@ -7,13 +7,14 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
 from rayqueue import AdminClient, Consumer, Message, Producer
+from rayqueue.errors import RayQueueError
 from rayqueue.testing import wait_until
 
 # The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
@@ -23,6 +24,12 @@ INDEX_BYTES_PER_BATCH = 96  # The guide to operations has this figure.
 
 def unique_name(prefix: str) -> str:
     return f"{prefix}-{uuid.uuid4().hex[:8]}"
+
+
+def discard(producer: Producer) -> None:
+    """Closes a producer at once. A test that causes failures need not inspect each of them."""
+    with suppress(RayQueueError):
+        producer.close(0)
 
 
 class Env:
@@ -46,7 +53,7 @@ class Env:
 
     def producer(self, **settings: Any) -> Producer:
         producer = Producer(bootstrap_servers=self.servers, **settings)
-        self._clients.callback(producer.close, 0)
+        self._clients.callback(discard, producer)
         return producer
 
     def consumer(self, *topics: Any, **settings: Any) -> Consumer:

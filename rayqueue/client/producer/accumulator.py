@@ -567,7 +567,7 @@ class BatchSlice(msgspec.Struct, eq=False):
         is_done: Whether the records have their outcome.
         base_offset: The offset of the first record. It is -1 after an error and with `acks=0`.
         append_time: The timestamp that the leader assigned, or -1.
-        is_counted_as_failure: Whether `UnnoticedFailures` has counted the slice.
+        failure_report: The number of the report in which `UnnoticedFailures` has counted the slice, or -1.
     """
 
     owner: weakref.ref[TopicBatch]
@@ -585,7 +585,7 @@ class BatchSlice(msgspec.Struct, eq=False):
     base_offset: int = -1
     append_time: int = -1
     error: RayQueueError | None = None
-    is_counted_as_failure: bool = False
+    failure_report: int = -1
 
     @property
     def batch(self) -> TopicBatch:
@@ -1088,7 +1088,8 @@ class PartitionQueue:
         connection: The connection to the leader, or None if the sender has not requested one.
         retry_at: The time before which the sender skips the partition.
         failures: The number of consecutive failures, which determines the backoff.
-        last_error: The latest error, for the message of a timeout.
+        last_error: The latest error since the last acknowledgement, or None.
+        acknowledged_at: The time at which the last acknowledged request was sent.
     """
 
     def __init__(self, topic: ProducerTopic, partition: int) -> None:
@@ -1103,6 +1104,7 @@ class PartitionQueue:
         self.retry_at = 0.0
         self.failures = 0
         self.last_error: RayQueueError | None = None
+        self.acknowledged_at = -math.inf
 
     def build_batch(self) -> ProducerBatch | None:
         """Removes as many slices as fit into one batch, and encodes them. Returns None if there are no slices."""

@@ -49,8 +49,16 @@ from rayqueue.client.producer.accumulator import (
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.futures import FutureContext
 from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.client.producer.outages import (
+    LimitedWaiter,
+    count_records,
+    explain,
+    failing_queue_of,
+    is_pending,
+    stall_error,
+)
 from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
-from rayqueue.client.producer.sender import Sender
+from rayqueue.client.producer.sender import LEADER_CHECK_S, Sender
 from rayqueue.client.producer.transactions import TransactionManager
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.errors import (
@@ -58,6 +66,7 @@ from rayqueue.errors import (
     BufferFull,
     ClientClosed,
     ConfigError,
+    DeliveryTimeout,
     InvalidRecord,
     RayQueueError,
     RecordTooLarge,
@@ -125,7 +134,6 @@ class ProducerCore:
     Attributes:
         topics: The topics that accept records, by name.
         expiry_warnings: The warnings about records that were already older than their topic's retention.
-        caller_reports_failures: Whether the caller of `close` raises the unnoticed failures, instead of a log line.
 
     Raises:
         ConfigError: A serializer setting is invalid.
@@ -141,14 +149,15 @@ class ProducerCore:
     ) -> None:
         self.accumulator = RecordAccumulator(config, context.callbacks, context.failures.add)
         self.expiry_warnings = ExpiryWarnings(logs=identity is None)
-        self.caller_reports_failures = False
-        self._has_logged_failures = False
+        self._caller_reports_failures = False
+        self._closing_error: DeliveryTimeout | None = None  # The report of a `close` whose wait has stalled.
         on_failure = None
         if config.transactional_id is not None:
             on_failure = self._fail_transaction
             identity = FixedIdentity(NO_PRODUCER, {})  # The transaction coordinator assigns the real one.
         if identity is not None:
             context.failures.stop_counting()  # A failed record fails the whole transaction or the whole write.
+            config = config.with_delivery_timeout()
         self.sender = Sender(config, metadata, self.accumulator, self.expiry_warnings, identity, on_failure)
         self._transactions: TransactionManager | None = None
         if config.transactional_id is not None:
@@ -349,16 +358,29 @@ class ProducerCore:
         return result
 
     @contextmanager
-    def failing_in_future(self, batch: TopicBatch) -> Iterator[None]:
+    def failing_in_future(self, batch: TopicBatch, accepted_rows: int) -> Iterator[None]:
         """Makes an error of the block the outcome of a batch that the block has failed to append.
 
         A call must not raise an error after it has accepted an earlier part of its table, which may still be written.
+        The exception is a stalled wait for memory, whose error has the number of `accepted_rows` before this batch.
         """
         try:
             yield
         except RayQueueError as error:
+            if is_pending(error):
+                raise self.stalled_table_error(accepted_rows) from error.__cause__
             self.context.failures.add(batch, batch.reject(error))
             self.fail_transaction_soon(error)
+
+    def stalled_table_error(self, accepted_rows: int) -> DeliveryTimeout:
+        """Returns the error of a `produce_batch` call that an outage has stopped after some rows."""
+        advice = (
+            f"The producer has accepted the first {accepted_rows} rows of this call. They can still arrive, because it "
+            f"keeps trying until it is closed. To continue, send the data from row {accepted_rows} on."
+        )
+        error = stall_error(self._config, self.sender.outages.failing_queue(), advice)
+        error.accepted_rows = accepted_rows
+        return error
 
     def fail_transaction_soon(self, error: RayQueueError) -> None:
         """Prevents the commit of the open transaction, if there is one. This method is safe in any thread."""
@@ -372,17 +394,27 @@ class ProducerCore:
         accumulator.memory_waiters[waiter] = batch
         try:
             self.sender.run()  # Open batches stop lingering and return their unused memory while a caller waits.
-            if not await self._scheduler.wait(waiter, timeout):
+            if timeout is None:
+                await self._wait_unless_buffer_stalls(waiter)
+            elif not await self._scheduler.wait(waiter, timeout):
                 raise BufferFull(
                     f"The buffer (buffer.memory={self._config.buffer_memory}) stayed full for max.block.ms="
                     f"{self._config.max_block_ms}. The brokers are unavailable or slower than the producer. Run "
                     "`rayqueue status`, produce more slowly, or raise these settings."
+                    f"{explain(self.sender.outages.failing_queue())}"
                 )
         except BaseException:
             accumulator.memory_waiters.pop(waiter, None)
             accumulator.revoke_memory(batch)
             raise
         self._scheduler.call_later(MEMORY_GRANT_S, partial(accumulator.revoke_memory, batch))
+
+    async def _wait_unless_buffer_stalls(self, waiter: Future[None]) -> None:
+        outages = self.sender.outages
+        started = self._scheduler.now()
+        while not await self._scheduler.wait(waiter, LEADER_CHECK_S):
+            if outages.has_buffer_stalled(started, self._scheduler.now()):
+                raise stall_error(self._config, outages.failing_queue())
 
     # Tables. These methods do not take the lock, so they can run on any thread.
 
@@ -545,8 +577,13 @@ class ProducerCore:
     # Flushing and closing
 
     async def flush(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
-        """Sends all records immediately, waits for their outcomes, and returns how many have none after the timeout."""
-        deadline = math.inf if timeout is None else self._scheduler.now() + timeout
+        """Sends all records immediately, waits for their outcomes, and returns how many have none after the timeout.
+
+        Raises:
+            DeliveryTimeout: The wait has no timeout, and has stalled.
+        """
+        started = self._scheduler.now()
+        deadline = math.inf if timeout is None else started + timeout
         self.sender.policy.flush()
         batches = list(self.accumulator.incomplete)
         self.sender.run()
@@ -554,13 +591,17 @@ class ProducerCore:
             if batch.is_done(ALL_ROWS):
                 continue
             done: Future[None] = Future()
-            wake = partial(done.set_result, None)
+            wake: Callable[[], object] = partial(done.set_result, None)
+            if timeout is None:
+                wake = LimitedWaiter(wake, started)
             batch.waiters[wake] = ALL_ROWS
             try:
                 if not await self._wait_until(done, deadline):
                     return sum(batch.count - batch.completed for batch in batches)
             finally:
                 batch.waiters.pop(wake, None)
+            if not batch.is_done(ALL_ROWS):
+                raise stall_error(self._config, failing_queue_of(batch))
         if wait_for_callbacks:
             await self._wait_for_callbacks(deadline)
         return 0
@@ -583,10 +624,27 @@ class ProducerCore:
         """Starts closing the producer. This method is safe in any thread and in signal handlers."""
         self.sender.reject_new_records(ClientClosed("The producer is closed. Create a new one."))
 
-    async def close(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
+    async def flush_before_close(self, timeout: float | None, wait_for_callbacks: bool = True) -> int:
+        """Works like `flush`, but leaves the report of a stalled wait to `take_failure`. `close` must follow."""
+        try:
+            return await self.flush(timeout, wait_for_callbacks)
+        except DeliveryTimeout as stall:
+            outages = self.sender.outages
+            was_sent = any(batch.open_attempts for queue in outages.queues() for batch in queue.sequence.batches)
+            outcome = "Some of them may have been written." if was_sent else "None of them was written."
+            self._closing_error = DeliveryTimeout(
+                f"No acknowledgement has arrived for {self._config.outage_timeout_s:g} s, so the producer has closed "
+                f"and has given up {count_records(self.accumulator.undelivered())}. {outcome} To wait longer, pass a "
+                f"timeout to close().{explain(outages.failing_queue())}"
+            )
+            self._closing_error.__cause__ = stall.__cause__
+            return self.accumulator.undelivered()
+
+    async def close(self, timeout: float | None, wait_for_callbacks: bool = True, caller_reports: bool = False) -> int:
         """Flushes, fails the remaining records, stops the client, and returns the number of those records.
 
-        If the operation is cancelled, it fails the remaining records immediately.
+        If the operation is cancelled, it fails the remaining records immediately. The producer logs the unnoticed
+        failures, unless the operation completes and `caller_reports` them with `take_failure`.
         """
         deadline = math.inf if timeout is None else self._scheduler.now() + timeout
         self.reject_new_records()
@@ -594,22 +652,25 @@ class ProducerCore:
             if self._transactions is not None:
                 limit = MAX_ABORT_WAIT_S if timeout is None else min(MAX_ABORT_WAIT_S, timeout + CALLBACK_GRACE_S)
                 await self._transactions.close(limit)
-            await self.flush(timeout, wait_for_callbacks=False)
-            self.context.failures.stop_counting()  # The result of this call covers the remaining records.
+            await self.flush_before_close(timeout, wait_for_callbacks=False)
             self._abort()
             if wait_for_callbacks:
                 await self._wait_for_callbacks(deadline + CALLBACK_GRACE_S)
+            self._caller_reports_failures |= caller_reports
         finally:
-            self._log_failures()
             self._scheduler.stop()
         return self._aborted_records
 
-    def _log_failures(self) -> None:
-        if self.caller_reports_failures or self._has_logged_failures:
-            return
-        if (error := self.context.failures.as_error()) is not None:
-            self._has_logged_failures = True  # Several threads can close the producer at the same time.
-            log.error("%s: %s", type(error).__name__, error)
+    def take_failure(self) -> RayQueueError | None:
+        """Returns the error for `flush` or `close` to raise, or None. It reports each failure only once."""
+        unnoticed = self.context.failures.take_error()
+        closing_error, self._closing_error = self._closing_error, None
+        if closing_error is None:
+            return unnoticed
+        if unnoticed is not None:
+            closing_error.args = (f"{closing_error}\nOther records had failed before. {unnoticed}",)
+        self._config.add_cluster_to(closing_error)
+        return closing_error
 
     async def flush_at_exit(self) -> None:
         """Flushes when the process exits. After a timeout, it closes the producer so that the exit waits only once."""
@@ -621,6 +682,7 @@ class ProducerCore:
         await self.close(self._config.request_timeout_ms / 1000)
 
     def _abort(self) -> None:
+        self.context.failures.stop_counting()  # The result of `close` and the log cover the remaining records.
         self.reject_new_records()
         self.topics.clear()
         undelivered = self.accumulator.undelivered()
@@ -634,7 +696,12 @@ class ProducerCore:
     def _watch_scheduler(self) -> None:
         """Gives every record an outcome when the scheduler stops for any reason, because that cancels all tasks."""
         task = self._scheduler.start(self._scheduler.wait(Future(), None))
-        task.add_done_callback(self._abort)
+        task.add_done_callback(self._on_stopped)
+
+    def _on_stopped(self) -> None:
+        self._abort()
+        if not self._caller_reports_failures and (error := self.context.failures.as_error()) is not None:
+            log.error("%s: %s", type(error).__name__, error)
 
 
 def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> list[ConvertedTable]:

@@ -1,16 +1,16 @@
 """Counts the failed records that the application has had no way to notice.
 
 The application notices the outcome of a record if it passes `on_delivery`, or if it inspects the record's future. The
-producer reports the other failures when it closes.
+producer reports each other failure once, in `flush` or `close`.
 """
 
-# Decision: The end of a producer's `with` block raises the delivery error of records that had no callback, and whose
-#   future was not inspected. A wait that has timed out is no inspection, because it returns no outcome. The error has
-#   the type of the delivery error.
-# Reason: Python's `with` suggests that the work is done when the block ends. Kafka's producers drop such failures, and
-#   a script that loads a file then reports success. The producer stores only a count for each topic and type of error,
-#   so it can fail for any length of time.
-# Cost: Code that inspects its futures only after the block now gets the error from the block.
+# Decision: `flush`, `close` and the end of a `with` block raise the delivery error of records that had no callback, and
+#   whose future was not inspected. A wait that has timed out is no inspection, because it returns no outcome. The error
+#   has the type of the delivery error.
+# Reason: A program takes the return of these calls for success. Kafka's producers drop such failures, and a script that
+#   loads a file then reports success. The producer stores only a count for each topic and type of error, so it can fail
+#   for any length of time.
+# Cost: Code that inspects its futures only after such a call gets the error from that call first.
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from collections import Counter
 
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, TopicBatch
+from rayqueue.client.producer.outages import count_records
 from rayqueue.errors import DeliveryTimeout, RayQueueError
 
 # A topic and a type of error.
@@ -36,6 +37,7 @@ class UnnoticedFailures:
         self._counts: Counter[_Kind] = Counter()
         self._first_errors: dict[_Kind, RayQueueError] = {}
         self._is_counting = True
+        self._report = 0  # The number of the report to which the counts belong.
 
     def stop_counting(self) -> None:
         """Ignores all later failures, because the application learns of them in another way."""
@@ -56,7 +58,7 @@ class UnnoticedFailures:
             kind = (batch.topic.name, type(piece.error))
             self._first_errors.setdefault(kind, piece.error)
             self._counts[kind] += count
-            piece.is_counted_as_failure = True
+            piece.failure_report = self._report
 
     def notice(self, batch: TopicBatch, row: int) -> None:
         """Records that the application receives the outcome of a record, or of `ALL_ROWS` of a table."""
@@ -72,8 +74,18 @@ class UnnoticedFailures:
                 self._subtract(batch, outcome[0], 1)
 
     def _subtract(self, batch: TopicBatch, piece: BatchSlice, count: int) -> None:
-        if piece.error is not None and piece.is_counted_as_failure:
+        if piece.error is not None and piece.failure_report == self._report:
             self._counts[batch.topic.name, type(piece.error)] -= count
+
+    def take_error(self) -> RayQueueError | None:
+        """Returns the result of `as_error`, and forgets those failures."""
+        with self._lock:
+            error = self.as_error()
+            if error is not None:
+                self._report += 1
+                self._counts.clear()
+                self._first_errors.clear()
+            return error
 
     def as_error(self) -> RayQueueError | None:
         """Returns an error that describes the unnoticed failures, or None if there are none.
@@ -87,11 +99,11 @@ class UnnoticedFailures:
             return None
         cause = next((error for error in errors if isinstance(error, DeliveryTimeout)), errors[0])
         topics = ", ".join(sorted({repr(topic) for topic, _ in counts}))
-        records = "1 record" if counts.total() == 1 else f"{counts.total()} records"
+        records = count_records(counts.total())
         error = copy_error(cause)
         error.args = (
             f"The producer failed to deliver {records} to {topics}. To handle such a failure when it occurs, pass "
-            f"on_delivery, or call result() on the future before the producer closes. The error was: {cause}",
+            f"on_delivery, or call result() on the future before you flush or close. The error was: {cause}",
         )
         return error
 

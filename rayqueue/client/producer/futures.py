@@ -28,7 +28,7 @@ from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
 from rayqueue.client.producer.accumulator import ALL_ROWS, BatchSlice, CallbackExecutor, TopicBatch
 from rayqueue.client.producer.failures import UnnoticedFailures
-from rayqueue.client.producer.sender import explain_delay
+from rayqueue.client.producer.outages import LimitedWaiter, explain, failing_queue_of, stall_error
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
 from rayqueue.types import Duration, RecordMetadata
 
@@ -60,12 +60,17 @@ def _prepare_wait(batch: TopicBatch) -> None:
 
 
 def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float) -> None:
-    """Blocks until a record, or `ALL_ROWS`, has an outcome, but at most until `timeout` seconds after `started`."""
+    """Blocks until a record, or `ALL_ROWS`, has an outcome.
+
+    Raises:
+        RequestTimeout: `timeout` seconds have passed since `started`.
+        DeliveryTimeout: The wait has no timeout, and has stalled.
+    """
     seconds = None if timeout is None else timeout_seconds(timeout)
     deadline = math.inf if seconds is None else started + seconds
     done = threading.Lock()
     done.acquire()
-    wake = done.release
+    wake: Callable[[], object] = LimitedWaiter(done.release, started) if seconds is None else done.release
     try:
         batch.waiters[wake] = row
         while batch.completed != batch.count and not (batch.completed and batch.is_done(row)):
@@ -73,28 +78,37 @@ def _wait(batch: TopicBatch, row: int, timeout: Duration | None, started: float)
             if remaining <= 0:
                 error = RequestTimeout(
                     f"No acknowledgement arrived within {seconds} s. The producer is still trying to deliver the "
-                    f"record.{explain_delay(batch)}"
+                    f"record.{explain(failing_queue_of(batch, row))}"
                 )
                 batch.topic.config.add_cluster_to(error)
                 raise error
             _prepare_wait(batch)
-            done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S)
+            if done.acquire(timeout=remaining if remaining < WAIT_SLICE_S else WAIT_SLICE_S):
+                _check_outcome(batch, row)
+                return
     finally:
         batch.waiters.pop(wake, None)
 
 
-def _wait_on_loop(batch: TopicBatch, row: int) -> Generator[Any, None, None]:
+def _check_outcome(batch: TopicBatch, row: int) -> None:
+    """Raises `DeliveryTimeout` if a waiter was called without an outcome, which means that the wait has stalled."""
+    if not batch.is_done(row):
+        raise stall_error(batch.topic.config, failing_queue_of(batch, row))
+
+
+def _wait_on_loop(batch: TopicBatch, row: int, started: float | None = None) -> Generator[Any, None, None]:
     """Suspends the task until a record has an outcome. Each wait has its own future, which the task can cancel."""
     if batch.is_done(row):
         return
     _prepare_wait(batch)
     done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-    wake = partial(resolve, done)
+    wake = LimitedWaiter(partial(resolve, done), monotonic_s() if started is None else started)
     batch.waiters[wake] = row
     try:
         yield from done
     finally:
         batch.waiters.pop(wake, None)
+    _check_outcome(batch, row)
 
 
 class _DoneCallback:
@@ -208,10 +222,12 @@ class RecordFuture(_DeliveryFuture, frozen=True):
         """Waits for the acknowledgement and returns the record's position.
 
         Args:
-            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
+            timeout: The maximum time to wait, in seconds. With `None`, the call waits until an outage has lasted for
+                two minutes, or for `delivery.timeout.ms` if you have set it.
 
         Raises:
-            DeliveryTimeout: No acknowledgement arrived in time or within `retries`. The record may have been written.
+            DeliveryTimeout: With `is_pending`, an outage has ended the wait, and the producer keeps trying to deliver
+                the record. Otherwise the producer has given up, and the record may have been written.
             RequestTimeout: `timeout` expired. The producer keeps trying to deliver the record.
             RayQueueError: The record was not written. The subclass gives the reason.
         """
@@ -277,13 +293,14 @@ class BatchFuture(_DeliveryFuture, frozen=True):
         """Waits for the acknowledgements of all rows and returns their positions.
 
         Args:
-            timeout: The maximum time to wait, in seconds. With `None`, the wait is limited by `delivery.timeout.ms`.
+            timeout: The maximum time to wait, in seconds. With `None`, the limit of `RecordFuture.result` applies.
 
         Returns:
             A sorted list with one `(partition, base_offset, count)` tuple for each run of consecutive offsets.
                 `base_offset` is -1 with `acks=0`.
 
         Raises:
+            DeliveryTimeout: With `is_pending`, an outage has ended the wait, and the producer keeps trying.
             RequestTimeout: `timeout` expired. The producer keeps trying to deliver the rows.
             RayQueueError: Some rows failed. A table is not written atomically, and the message states how many rows
                 were written.
@@ -342,8 +359,9 @@ def _check_done(future: _DeliveryFuture) -> None:
 class AsyncRecordFuture(RecordFuture, frozen=True):
     """The result of `aio.Producer.produce`. Awaiting it returns the `RecordMetadata` or raises the delivery error.
 
-    Cancelling the wait affects neither the record nor other waits, and you can await the future again. `result`,
-    `exception` and `metadata` never block. They raise `asyncio.InvalidStateError` if the future is not done.
+    The wait has the limit of `RecordFuture.result` without a timeout. Cancelling it affects neither the record nor
+    other waits, and you can await the future again. `result`, `exception` and `metadata` never block. They raise
+    `asyncio.InvalidStateError` if the future is not done.
     """
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
@@ -358,8 +376,9 @@ class AsyncBatchFuture(BatchFuture, frozen=True):
     """The result of `aio.Producer.produce_batch`. It can be awaited like an `AsyncRecordFuture`."""
 
     def __await__(self) -> Generator[Any, None, list[tuple[int, int, int]]]:
+        started = monotonic_s()
         for batch in self._batches:
-            yield from _wait_on_loop(batch, ALL_ROWS)
+            yield from _wait_on_loop(batch, ALL_ROWS, started)
         return self.result()
 
     def exception(self, timeout: Duration | None = None) -> RayQueueError | None:

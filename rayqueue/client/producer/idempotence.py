@@ -61,6 +61,7 @@ class ProducerBatch(msgspec.Struct, eq=False):
         request: The request in which the batch is in flight, or None. Responses to other requests are ignored.
         retries: The number of attempts that have failed with a retriable error.
         open_attempts: The number of attempts that the leader has not definitely rejected.
+        open_since: The time of the first of those attempts, in seconds on the scheduler's clock.
         is_split: Whether the batch is a part of one that the leader has rejected.
         has_wrong_version: Whether a leader has rejected the schema version of the batch.
     """
@@ -79,8 +80,14 @@ class ProducerBatch(msgspec.Struct, eq=False):
     request: object = None
     retries: int = 0
     open_attempts: int = 0
+    open_since: float = 0.0
     is_split: bool = False
     has_wrong_version: bool = False
+
+    def has_unknown_outcome_since(self, time: float) -> bool:
+        """Returns whether an attempt from that time or earlier may have written the batch, and gets no response."""
+        awaited_attempts = 0 if self.request is None else 1
+        return self.open_attempts > awaited_attempts and self.open_since <= time
 
     def final_error(self, error: RayQueueError) -> RayQueueError:
         """Returns the outcome for an error that ends the delivery. It is a timeout if the log may have the batch."""
@@ -131,6 +138,10 @@ class SequenceState:
         self.producer_id = producer_id
         self.epoch = epoch
         self._next_sequence = next_sequence
+
+    def assume_forgotten(self) -> None:
+        """Sends one batch at a time until the next acknowledgement, because the leader may not know the producer."""
+        self._acknowledged = not self.idempotent
 
     def next_batch(self, build: Callable[[], ProducerBatch | None]) -> ProducerBatch | None:
         """Returns the numbered batch to send next, or None if the partition must wait or has no records.

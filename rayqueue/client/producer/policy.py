@@ -126,7 +126,7 @@ class SendPolicy:
         self._accumulator = accumulator
         self._in_flight = in_flight
         self._linger = config.linger_ms / 1000
-        self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.delivery_timeout_ms / 1000 / 4)
+        self._max_round_wait_s = min(MAX_ROUND_WAIT_S, config.outage_timeout_s / 4)
         # The buffer must have room for one round in flight and for the next one.
         self._max_round_bytes = min(config.buffer_memory // 2, MAX_ROUND_BYTES)
         self._busy_batches = min(BUSY_BATCHES, config.buffer_memory // BUFFER_BYTES_PER_BATCH + BUSY_REQUESTS)

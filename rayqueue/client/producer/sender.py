@@ -41,8 +41,9 @@ from rayqueue.client.producer.accumulator import (
 )
 from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.client.producer.idempotence import NO_SEQUENCE, FixedIdentity, ProducerBatch, SequenceState
+from rayqueue.client.producer.outages import OutageMonitor, count_records, explain, failing_queue_of
 from rayqueue.client.producer.policy import MAX_GATHER_S, SendPolicy
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.config.clients import OUTAGE_TIMEOUT_MS, ProducerConfig
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -57,6 +58,7 @@ from rayqueue.errors import (
     RecordTooLarge,
     RequestTimeout,
     SchemaMismatch,
+    StorageError,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
@@ -80,8 +82,10 @@ log = logging.getLogger("rayqueue.producer")
 # The caller's thread sends a batch only up to this size, because signal handlers cannot flush the producer meanwhile.
 MAX_CALLER_BYTES = 64 * 1024
 # A leader may be frozen or unreachable while its connection is still open. Records that have waited this long make the
-# sender check whether another replica has become the leader.
+# sender check whether another replica has become the leader. It checks for an outage at the same interval.
 LEADER_CHECK_S = 0.5
+# A leader may have forgotten a producer that has written nothing for this long.
+IDLE_PRODUCER_S = OUTAGE_TIMEOUT_MS / 1000
 # With `acks=0`, the interval at which the sender checks whether the socket has accepted a request.
 WRITE_CHECK_S = 0.001
 
@@ -118,6 +122,9 @@ class InFlightRequest(msgspec.Struct, eq=False):
 class Sender:
     """Sends the batches of one producer, and retries them until they succeed, fail or expire.
 
+    With `delivery.timeout.ms`, a record expires at that age. Without it, a batch expires only two minutes after an
+    attempt whose outcome is unknown, because a leader that has forgotten the producer would write it a second time.
+
     Args:
         config: The producer's settings.
         metadata: The client's metadata cache.
@@ -130,6 +137,7 @@ class Sender:
     Attributes:
         topics: The topics that the producer has used, by name.
         policy: Decides when pending records are sent.
+        outages: Ends the waits that have stalled.
         error: The reason why the producer accepts no more records, or None.
         pause_error: The reason why the producer accepts no records at the moment, or None.
     """
@@ -159,6 +167,8 @@ class Sender:
         self._producer_id_task: ScheduledTask[None] | None = None
         self._in_flight: dict[InFlightRequest, None] = {}
         self.policy = SendPolicy(config, accumulator, self._in_flight)
+        self.outages = OutageMonitor(config, accumulator, self.topics)
+        self._outlasts_outages = config.delivery_timeout_ms is None
         self._windows: dict[NodeConnection, int] = {}  # The number of further requests that each connection accepts.
         self._timer: Timer | None = None
         self._run_requested = False
@@ -365,7 +375,7 @@ class Sender:
         self._run_by(deadline)
 
     def _expire(self, now: float) -> None:
-        timeout = self._config.delivery_timeout_ms / 1000
+        timeout = math.inf if self._outlasts_outages else self._config.outage_timeout_s
         for batch in list(self._accumulator.incomplete):
             if not batch.queued:
                 continue  # The batch is still lingering, and every record gets at least one attempt.
@@ -373,15 +383,40 @@ class Sender:
             if age < timeout:
                 if min(age, now - self._last_leader_check) >= LEADER_CHECK_S:
                     self._last_leader_check = now
-                    self._metadata.request_update()
+                    self._on_delay(batch, now)
                 return
             self._fail(
                 batch,
                 DeliveryTimeout(
                     f"Records for topic {batch.topic.name!r} were not acknowledged within delivery.timeout.ms="
-                    f"{self._config.delivery_timeout_ms}. They may or may not have been written.{explain_delay(batch)}"
+                    f"{self._config.delivery_timeout_ms}. They may or may not have been written."
+                    f"{explain(failing_queue_of(batch))}"
                 ),
             )
+
+    def _on_delay(self, oldest: TopicBatch, now: float) -> None:
+        self._metadata.request_update()
+        for queue in self.outages.queues():
+            for batch in list(queue.sequence.batches):
+                if self._is_unsafe_to_repeat(batch, now):
+                    self._give_up(queue, batch)
+        self.outages.wake_stalled_waiters(now)
+        self.outages.warn(oldest, now)
+
+    def _is_unsafe_to_repeat(self, batch: ProducerBatch, now: float) -> bool:
+        return self._outlasts_outages and batch.has_unknown_outcome_since(now - self._config.outage_timeout_s)
+
+    def _give_up(self, queue: PartitionQueue, batch: ProducerBatch) -> None:
+        """Fails a batch whose outcome is unknown. The later batches of the partition keep waiting."""
+        error = DeliveryTimeout(
+            f"The producer has given up {count_records(batch.record_count)} for topic {queue.topic.name!r}, which may "
+            f"or may not have been written. No acknowledgement arrived within {self._config.outage_timeout_s:g} s of "
+            f"the request, and a later attempt could write a duplicate.{explain(queue)}"
+        )
+        error.__cause__ = queue.last_error
+        log.warning("%s", error)
+        self._on_error(queue, batch, error, False)
+        self._accumulator.ready[queue] = None
 
     # Connections
 
@@ -396,6 +431,7 @@ class Sender:
                 queue.retry_at = now + self._network.backoff(0)
                 if self._producer_id_task is None or self._producer_id_task.done:
                     self._producer_id_task = self._scheduler.spawn(self._replace_producer_id())
+                queue.last_error = self._producer_id_task.last_error or queue.last_error
         if queue.leader is None:
             self._back_off(queue, NotLeaderOrFollower("The partition has no leader. Run `rayqueue status`."), now)
             self._metadata.request_update()
@@ -494,6 +530,8 @@ class Sender:
                 request = requests.get(connection)
                 if not windows.get(connection) or (request is not None and request.is_full):
                     continue
+                if now - queue.acknowledged_at > IDLE_PRODUCER_S:
+                    state.assume_forgotten()
                 try:
                     encoded = state.next_batch(queue.build_batch)
                 except Exception as error:
@@ -506,6 +544,12 @@ class Sender:
                         self.request_run()
                     else:
                         del ready[queue]  # The outcome of an earlier batch makes the partition ready again.
+                    continue
+                # The process may have been paused since `run` checked the batch.
+                if encoded.open_attempts and self._is_unsafe_to_repeat(encoded, now):
+                    if not in_caller:
+                        self._give_up(queue, encoded)
+                    self.request_run()
                     continue
                 topic = queue.topic
                 if encoded.schema_version < topic.schemas.latest and topic.is_outdated(encoded.schema_version):
@@ -575,6 +619,8 @@ class Sender:
                 topic.notifier = connection
             headers.append(header)
             self._expiry_warnings.check(topic.name, topic.age_limit_ms, batch.min_timestamp, batch.max_timestamp)
+            if not batch.open_attempts:
+                batch.open_since = request.sent_at
             batch.open_attempts += 1
             counters.batches += 1
             counters.records += batch.record_count
@@ -650,6 +696,7 @@ class Sender:
                     self._fail_overtaken(queue, batch)
                 queue.failures = 0
                 queue.last_error = None
+                queue.acknowledged_at = request.sent_at
                 if request.sent_at > queue.topic.last_seen:
                     queue.topic.last_seen = request.sent_at
             if queue.slices or queue.sequence.batches:
@@ -669,6 +716,9 @@ class Sender:
         batch.request = None
         batch.has_wrong_version |= isinstance(error, UnknownSchemaVersion)
         is_stale = isinstance(error, _STALE_METADATA_ERRORS)
+        # A full disk is an outage that ends when an operator frees space. The subclasses are permanent.
+        waits_for_disk = self._outlasts_outages and type(error) is StorageError
+        is_temporary = error.retriable or is_stale or disconnected or waits_for_disk
         # An outdated batch is too large because of its new nulls, for which the buffer has no memory.
         exceeds_lowered_limit = isinstance(error, RecordTooLarge) and not queue.topic.is_outdated(batch.schema_version)
         if is_stale or exceeds_lowered_limit or isinstance(error, InvalidRecord):
@@ -688,10 +738,12 @@ class Sender:
                 queue.last_error = error
                 queue.split_batch(batch)
                 return
-        elif (error.retriable or is_stale or disconnected) and batch.retries < self._config.retries:
+        elif is_temporary and batch.retries < self._config.retries:
             batch.retries += 1
             self._counters.retried_records += batch.record_count
-            self._back_off(queue, error, self._scheduler.now())
+            # A leader rejects the batches behind a failed one for their gap, which would hide the cause.
+            cause = error if batch is state.batches[0] else queue.last_error or error
+            self._back_off(queue, cause, self._scheduler.now())
             self.request_run()
             return
         self._accumulator.complete(batch.slices, -1, -1, batch.final_error(error))
@@ -796,15 +848,6 @@ def _may_have_valid_part(
 def _apply_identity(queue: PartitionQueue, identity: FixedIdentity) -> None:
     next_sequence = identity.next_sequences.get(queue.partition, 0)
     queue.sequence.set_producer_id(identity.producer_id, identity.producer_epoch, next_sequence)
-
-
-def explain_delay(batch: TopicBatch) -> str:
-    """Returns a sentence with the last error of a partition that the batch waits for, or an empty string."""
-    queues = batch.topic.queues
-    for piece in batch.slices or ():
-        if not piece.is_done and piece.partition < len(queues) and (error := queues[piece.partition].last_error):
-            return f" The last error for partition {piece.partition} was {type(error).__name__}: {error}"
-    return ""
 
 
 def _request_too_large(topic: ProducerTopic, size: int) -> RecordTooLarge:

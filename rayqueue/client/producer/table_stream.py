@@ -7,7 +7,8 @@ rows that have been acknowledged, it keeps only the runs of their offsets.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import TypeVar
 
@@ -18,6 +19,7 @@ from rayqueue.client.network.client import copy_error
 from rayqueue.client.producer.accumulator import ALL_ROWS, ProducerTopic, TableBatch, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, partition_without_keys
 from rayqueue.client.producer.futures import BatchFuture, Run, add_run
+from rayqueue.client.producer.outages import is_pending
 from rayqueue.errors import RayQueueError
 
 FutureT = TypeVar("FutureT", bound=BatchFuture)
@@ -100,6 +102,16 @@ class TableStream:
         """Returns the future for all rows that were passed to `add`."""
         acknowledged = chain.from_iterable(self._acknowledged.values())
         return future_type(self._topic.name, list(self._pending), tuple(acknowledged))
+
+    @contextmanager
+    def reporting_stall(self) -> Iterator[None]:
+        """Surrounds the wait for `future` after an error, and adds the number of accepted rows if that wait stalls."""
+        try:
+            yield
+        except RayQueueError as error:
+            if is_pending(error):
+                raise self._core.stalled_table_error(self.accepted_rows) from error
+            raise
 
     def fail(self, error: RayQueueError) -> RayQueueError:
         """Fails a transaction that has a part of the stream, and returns the error with the number of written rows.

@@ -55,7 +55,7 @@ class OutputProducer(InternalProducer):
     """The transactional producer of a stage's worker."""
 
     def __init__(self, spec: StageSpec, config: Mapping[str, Any]) -> None:
-        linger_ms = min(MAX_LINGER_MS, ProducerConfig.parse(config).delivery_timeout_ms / 4)
+        linger_ms = min(MAX_LINGER_MS, 1000 * ProducerConfig.parse(config).outage_timeout_s / 4)
         super().__init__({"linger_ms": linger_ms, **config})
         self._spec = spec
         self._checked_names: set[tuple[str, str]] = set()

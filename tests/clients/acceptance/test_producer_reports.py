@@ -11,6 +11,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+import rayqueue
 from rayqueue import errors
 from rayqueue.testing import wait_until
 from tests.support.env import TIMEOUT, Env
@@ -41,10 +42,10 @@ def test_block_raises_the_error_of_records_that_failed_unnoticed(env: Env, caplo
 
 def test_each_record_of_a_batch_is_noticed_separately(env: Env):
     topic = env.topic(2)
-    with pytest.raises(errors.InvalidTimestamp, match=" 1 record "), env.producer(linger_ms=10_000) as producer:
+    with pytest.raises(errors.InvalidTimestamp, match=" 1 record "), env.producer(linger_ms=100) as producer:
         futures = [producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS) for _ in range(3)]
         futures.append(producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS, on_delivery=lambda *_: None))
-        producer.flush(TIMEOUT)
+        wait_until(lambda: not len(producer), TIMEOUT)
         assert futures[0].done() and repr(futures[0])  # Neither gives the application the error.
         for future in futures[1:] * 2:
             assert isinstance(future.exception(TIMEOUT), errors.InvalidTimestamp)
@@ -56,16 +57,16 @@ def catch_result(future: Any) -> None:
 
 
 @pytest.mark.parametrize("inspect", [catch_result, lambda future: future.exception(TIMEOUT)], ids=["result", "error"])
-@pytest.mark.parametrize("flushes", [False, True])
-def test_block_ends_normally_if_the_futures_were_inspected(env: Env, inspect: Callable[[Any], object], flushes: bool):
+@pytest.mark.parametrize("is_done", [False, True])
+def test_block_ends_normally_if_the_futures_were_inspected(env: Env, inspect: Callable[[Any], object], is_done: bool):
     topic = env.topic()
     with env.producer(linger_ms=20) as producer:
         futures = [
             producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS),
             producer.produce_batch(topic, REJECTED_TABLE),
         ]
-        if flushes:
-            producer.flush(TIMEOUT)
+        if is_done:
+            wait_until(lambda: not len(producer), TIMEOUT)
         for future in futures:
             inspect(future)
     assert producer.metrics()["record-error-total"] == 3
@@ -98,12 +99,40 @@ def test_exception_of_the_block_is_kept_and_the_failure_is_logged(env: Env, capl
     assert "InvalidTimestamp" in message
 
 
-def test_close_logs_the_failure_once_and_returns_zero(env: Env, caplog):
+@pytest.mark.parametrize("timeout", [None, TIMEOUT])
+def test_flush_and_close_raise_each_failure_once(env: Env, caplog, timeout: float | None):
     topic, producer = env.topic(), env.producer()
+    first = producer.produce_batch(topic, REJECTED_TABLE)
+    with pytest.raises(errors.InvalidTimestamp, match=" 2 records "):
+        producer.flush(timeout)
+    assert producer.flush(timeout) == 0
+
     producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS)
-    assert (producer.close(), producer.close()) == (0, 0)
-    (message,) = logged(caplog, logging.ERROR)
-    assert topic in message
+    producer.produce(topic, b"1")
+    assert isinstance(first.exception(TIMEOUT), errors.InvalidTimestamp)  # This must not hide the second failure.
+    with pytest.raises(errors.InvalidTimestamp, match=" 1 record "):
+        producer.close(timeout)
+    assert (producer.close(), env.read_numbers(topic)) == (0, [1])
+    assert logged(caplog, logging.ERROR) == []
+
+
+@pytest.mark.blocking_only
+def test_flush_in_a_callback_leaves_the_failure_to_the_application(env: Env):
+    topic, producer, results = env.topic(), env.producer(), []
+    producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS)
+    producer.produce(topic, b"1", on_delivery=lambda *_: results.append(producer.flush()))
+    wait_until(lambda: results == [0], TIMEOUT)
+    with pytest.raises(errors.InvalidTimestamp):
+        producer.flush()
+
+
+@pytest.mark.blocking_only
+def test_abandoned_producer_logs_the_failure(env: Env, caplog):
+    topic, producer = env.topic(), rayqueue.Producer(bootstrap_servers=env.servers)
+    producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS)
+    producer.produce(topic, b"1").result(TIMEOUT)
+    del producer
+    wait_until(lambda: any(topic in message for message in logged(caplog, logging.ERROR)), TIMEOUT)
 
 
 @pytest.mark.slow
@@ -124,7 +153,7 @@ def test_block_raises_delivery_timeout_if_any_record_may_have_been_written(singl
         single.producer(delivery_timeout_ms=1500) as producer,
     ):
         producer.produce(topic, b"x", timestamp=FAR_FUTURE_MS)
-        producer.flush(TIMEOUT)
+        wait_until(lambda: not len(producer), TIMEOUT)
         single.cluster.stop_replica(0)
         producer.produce(topic, b"x")
 

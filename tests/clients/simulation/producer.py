@@ -46,7 +46,7 @@ from rayqueue.protocol.controller import (
     TopicInfo,
 )
 from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse, ProduceResult
-from rayqueue.server.replication.producer_state import ProducerStateManager
+from rayqueue.server.replication.producer_state import MIN_IDLE_MS, ProducerStateManager
 
 TOPIC = "t"
 BROKER = "broker"
@@ -67,7 +67,7 @@ class Partition:
     def elect(self, leader: str | None) -> None:
         self.leader, self.leader_epoch = leader, self.leader_epoch + 1
 
-    def append(self, header: ProduceBatch, values: list[bytes]) -> int:
+    def append(self, header: ProduceBatch, values: list[bytes], now_ms: int = 0) -> int:
         identity = header.producer_id, header.producer_epoch, header.base_sequence
         original = self.producers.check(*identity, len(values))
         if original is not None:
@@ -75,7 +75,7 @@ class Partition:
         start = len(self.values)
         self.values += values
         end = len(self.values)
-        self.producers.append(BatchHeader(start, end - 1, len(values), 0, *identity, 0, 0, 0, 0), 0, end)
+        self.producers.append(BatchHeader(start, end - 1, len(values), 0, *identity, 0, 0, 0, 0), now_ms, end)
         return start
 
 
@@ -113,6 +113,12 @@ class Cluster:
         self.topic_id = self._last_id.to_bytes(16, "big")
         self.partitions = [Partition(LEADERS[number % 2]) for number in range(partitions)]
 
+    def sent_values(self) -> list[bytes]:
+        """Returns the values in all `requests`."""
+        messages = (pa.ipc.read_message(message) for _, messages in self.requests for message in messages)
+        batches = (pa.ipc.read_record_batch(message, DEFAULT_SCHEMA) for message in messages)
+        return [value for batch in batches for value in batch["value"].to_pylist()]
+
     def respond(self, host: str, key: int, request: Any, messages: list[Any]) -> Any:
         if key == HANDSHAKE.key:
             return HandshakeResponse(Identity("replica", "cluster", 0, host), _API_VERSIONS, 64)
@@ -149,7 +155,9 @@ class Cluster:
             if partition.leader != host:
                 raise NotLeaderOrFollower("another host leads")
             self.before_append(values)
-            offset = partition.append(header, values)
+            now_ms = round(1000 * self.now)
+            partition.producers.expire(now_ms - MIN_IDLE_MS, sys.maxsize)  # No leader forgets a producer sooner.
+            offset = partition.append(header, values, now_ms)
             appended = True
             self.after_append(values)
         except RayQueueError as error:
