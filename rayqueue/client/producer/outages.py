@@ -75,13 +75,14 @@ class OutageMonitor:
             if now - batch.created < self._limit_s:
                 return
             for waiter, row in batch.waiters.copy().items():
-                has_stalled = isinstance(waiter, LimitedWaiter) and any(
-                    now - max(waiter.started, queue.acknowledged_at) >= self._limit_s
-                    for queue in _failing_queues(batch, row)
-                )
                 # A caller that stops waiting removes its entry without the lock. Only one side gets the entry.
-                if has_stalled and batch.waiters.pop(waiter, None) is not None:
+                if self._has_stalled(waiter, batch, row, now) and batch.waiters.pop(waiter, None) is not None:
                     waiter()
+
+    def _has_stalled(self, waiter: object, batch: TopicBatch, row: int, now: float) -> bool:
+        if not isinstance(waiter, LimitedWaiter) or now - waiter.started < self._limit_s:
+            return False
+        return any(now - queue.acknowledged_at >= self._limit_s for queue in _failing_queues(batch, row))
 
     def has_buffer_stalled(self, started: float, now: float) -> bool:
         """Returns whether a wait for memory has stalled. An acknowledgement from any partition frees memory."""

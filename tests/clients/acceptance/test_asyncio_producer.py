@@ -77,7 +77,8 @@ async def test_errors_are_raised_by_the_call_or_by_the_future(env: Env):
             await producer.produce_batch(topic, [{"other": 1}] * 1000)
         futures = [await producer.produce(topic, b"v"), await producer.produce_batch(topic, [{"value": b"v"}])]
         await asyncio.to_thread(env.admin.alter_topic_config, topic, {"cleanup.policy": "compact"})
-        await producer.flush()
+        with pytest.raises(errors.InvalidRecord):
+            await producer.flush()
         for future in futures:
             with pytest.raises(errors.InvalidRecord):
                 await future

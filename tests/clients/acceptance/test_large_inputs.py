@@ -227,7 +227,8 @@ def test_record_above_a_lowered_limit_fails_alone(env: Env, is_typed: bool, comp
     producer.flush(TIMEOUT)
     env.admin.alter_topic_config(topic, {"max.message.bytes": 2000})
     futures = [produce(size) for size in (1, 2, 5000, 3, 4)]
-    producer.flush(TIMEOUT)
+    with pytest.raises(errors.RecordTooLarge):
+        producer.flush(TIMEOUT)
 
     assert isinstance(futures.pop(2).exception(), errors.RecordTooLarge)
     assert [future.result().offset for future in futures] == [1, 2, 3, 4]

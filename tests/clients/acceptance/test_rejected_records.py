@@ -98,7 +98,8 @@ def test_leader_fails_only_the_records_that_break_a_new_rule(env: Env, rule: str
     produce(producer, topic, 0)
     futures = {n: produce(producer, topic, n, **(breaking(wall_ms()) if n in (3, 4, 9) else {})) for n in range(1, 12)}
     env.admin.alter_topic_config(topic, config)
-    assert producer.flush(TIMEOUT) == 0
+    with pytest.raises(error):
+        producer.flush(TIMEOUT)
 
     failures = {number: type(future.exception(0)) for number, future in futures.items() if future.exception(0)}
     assert failures == dict.fromkeys([3, 4, 9], error)
@@ -117,7 +118,8 @@ def test_table_fails_as_a_whole_between_other_calls_if_the_clocks_differ(env: En
         producer.produce_batch(topic, pa.table({"n": [-1, -1], "timestamp": [now_ms, late_ms]})),
         produce(producer, topic, 3),
     ]
-    assert producer.flush(TIMEOUT) == 0
+    with pytest.raises(errors.InvalidTimestamp):
+        producer.flush(TIMEOUT)
 
     assert [number for number, future in enumerate(futures) if future.exception(0)] == [1, 3]
     assert stored(env, topic) == [0, 1, 2, 3]

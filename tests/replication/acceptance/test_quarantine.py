@@ -67,7 +67,7 @@ def test_only_copy_that_cannot_be_opened_stays_offline_until_it_is_salvaged(sing
     for _ in range(2):
         env.cluster.start_replica(0)
         with pytest.raises(errors.StorageError):
-            env.producer().produce(topic, b"rejected").result(TIMEOUT)
+            env.producer(delivery_timeout_ms=120_000).produce(topic, b"rejected").result(TIMEOUT)
         advice = wait_until(lambda: [text for text in env.admin.describe_health().problems if "salvage" in text])
         env.cluster.stop_replica(0)
     assert env.stored_bytes(0, topic) == remaining
