@@ -271,7 +271,8 @@ def test_record_that_cannot_be_converted_again_fails_alone(env: Env, acks: Any) 
     producer = env.producer(acks=acks, linger_ms=20_000)
     futures = [producer.produce(topic, {"id": n, "x": 0.5 if n in (2, 3, 7) else None}) for n in range(10)]
     alter(env, topic, {"rename": {"x": "old"}, "add": {"x": str}})
-    assert producer.flush(TIMEOUT) == 0
+    with pytest.raises(errors.SchemaMismatch):
+        producer.flush(TIMEOUT)
 
     assert [n for n, future in enumerate(futures) if future.exception(TIMEOUT)] == [2, 3, 7]
     assert [row["id"] for row in values(env, topic, "id")] == [0, 1, 4, 5, 6, 8, 9]
