@@ -424,7 +424,9 @@ class Coordinator(Actor[CoordinatorOptions]):
                 break
             self._set_quorum_role("empty")
             await self._disk_work.wait()
-        context = ControllerContext(self.options.settings, ArrowSchemas(), lambda: uuid.uuid4().bytes)
+        context = ControllerContext(
+            self.options.settings, ArrowSchemas(), lambda: uuid.uuid4().bytes, start_level=self.options.start_level
+        )
         raft_node = RaftNode(self._directory.voter, storage.state, RAFT_CONFIG, Random(), boot_ms())
         self.node = CoordinatorNode(
             raft_node, context, self.addresses[raft_node.me.coordinator_id], self._publisher.idle_ms, self._on_progress

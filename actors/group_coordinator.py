@@ -43,7 +43,6 @@ from rayqueue.protocol.metrics import ProcessMetrics
 from rayqueue.protocol.stages import UPDATE_STAGE, UpdateStageRequest
 from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
 from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller
 from rayqueue.server.backlog.holds import HoldManager
 from rayqueue.server.backlog.room_service import RoomService
 from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
@@ -260,16 +259,9 @@ class GroupCoordinator(BrokerActor):
     def _update_stage(self, session: NativeSession, request: UpdateStageRequest) -> Awaitable[Any]:
         caller = session.connection.peer.caller
         if caller is not None and request.deployment is not None and request.deployment.name:
-            return self._deploy_named_stage(caller, request.deployment.name, request)
+            # Commands find a stage by its name or its group, so the ACLs of groups also decide who may take a name.
+            caller.require(Operation.READ, ResourceType.GROUP, request.deployment.name)
         return self._holds.update_stage(request)
-
-    async def _deploy_named_stage(self, caller: Caller, name: str, request: UpdateStageRequest) -> Any:
-        """Commands find a stage by its name or its group, so the ACLs of groups also decide who may take a name."""
-        entry = (await self._handle_group_request(UpdateStageRequest(request.group_id))).entry
-        # A stage keeps the name that it has, because release 0.4 required no permission for it.
-        if entry is None or entry.deployment.name != name:
-            caller.require(Operation.READ, ResourceType.GROUP, name)
-        return await self._holds.update_stage(request)
 
     async def _describe_group(self, request: rpc.DescribeGroupRequest) -> rpc.DescribeGroupResponse:
         return self._room.with_backlog(await self._handle_group_request(request))

@@ -23,7 +23,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors as errors, types  # noqa: F401
-from rayqueue._internal import forks, stable_names  # noqa: F401
+from rayqueue._internal import forks  # noqa: F401
 from rayqueue._internal.version import __version__ as __version__
 
 # Each name occurs in two places. A type checker reads these imports, in which `as` marks a name as public.
@@ -118,7 +118,6 @@ def _import(module: str) -> Any:
 
 
 _find_actors(__path__)
-stable_names.make_importable()
 
 # A type checker cannot follow this list, and accepts every misspelled name if it sees a module-level __getattr__.
 if not TYPE_CHECKING:

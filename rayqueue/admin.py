@@ -862,7 +862,6 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: `concurrency` is invalid, or the stage is not running.
-            UnsupportedVersion: The cluster has only the stage's offsets, from an earlier release.
         """
         self._run(stages.scale_stage, name, concurrency)
 
@@ -874,7 +873,6 @@ class AdminClient:
         Raises:
             StageNotFound: There is no such stage.
             ConfigError: The stage has been stopped, has failed or is not running.
-            UnsupportedVersion: The last deployment of the stage used release 0.4.
         """
         return self._run(stages.pause_stage, name)
 
@@ -916,7 +914,6 @@ class AdminClient:
             ConfigError: An argument is invalid, or the stage is a source.
             OffsetOutOfRange: Some of the records may have been deleted, and `force` is false.
             GroupNotEmpty: The workers have not ended within three minutes. The stage continues unchanged.
-            UnsupportedVersion: The stage is active, and its last deployment used release 0.4.
         """
         return self._operations.run(replay.replay_stage, self.describe_stage(name), since, deployment, force, dry_run)
 
@@ -934,7 +931,6 @@ class AdminClient:
             StageNotFound: There is no such stage.
             GroupNotEmpty: The stage was deployed again during the call.
             RequestTimeout: The stage was still stopping long after `timeout`. The request remains stored.
-            UnsupportedVersion: The cluster has only the stage's offsets, from an earlier release.
         """
         return self._run(stages.stop_stage, name, timeout)
 

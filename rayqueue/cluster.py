@@ -28,7 +28,14 @@ from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, default_data_dir
 from rayqueue.config.environment import BOOTSTRAP_VARIABLE
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import byte_size
-from rayqueue.errors import ClusterNotRunning, ConfigError, NotEnoughReplicas, RayQueueError, RequestTimeout
+from rayqueue.errors import (
+    ClusterNotRunning,
+    ConfigError,
+    NotEnoughReplicas,
+    RayQueueError,
+    RequestTimeout,
+    UnsupportedVersion,
+)
 from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.ray_api import lookup, named_actors, private, ray_session
@@ -483,6 +490,8 @@ def _find_in_other_program(name: str, data_dir: str | None = None) -> Cluster | 
     for address, pid in programs.items():
         try:
             overview: ClusterOverview = discovery.ask_in_subprocess(name, address, "main_for_overview")
+        except UnsupportedVersion:  # That program has the cluster, although this one cannot use it.
+            raise
         except RayQueueError as error:
             log.debug("Found no cluster %r in the Ray instance of process %d: %s", name, pid, error)
             continue
@@ -728,6 +737,7 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
             has stopped, and its disks have all records.
         StorageError: A process did not exit.
         ConfigError: The cluster belongs to another program, and this process is connected to a different Ray instance.
+        UnsupportedVersion: The cluster runs a release that is too old for this one. It keeps running.
     """
     named_actors.check_cluster_name(name)
     seconds = to_seconds(timeout_s, "timeout_s")
@@ -741,6 +751,7 @@ def shutdown(name: str = DEFAULT_CLUSTER, timeout_s: Duration = UPLOAD_TIMEOUT_S
                 f"Cluster {name!r} runs in the Ray instance of process {cluster.owner_pid}, and this program uses "
                 f"another instance. Shut it down in that process, or run {command}."
             )
+        lifecycle.check_releases(name)
         outcome = lifecycle.finish_uploads(name, seconds)
         discovery.forget(name)
         was_running = lifecycle.shut_down_cluster(name)

@@ -103,6 +103,14 @@ def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
     return reports, {report.node_id for report in reports if report.has_data or report in eligible} - in_use
 
 
+@on_cluster
+def check_releases(name: str) -> None:
+    """Raises `UnsupportedVersion` if a coordinator or a broker of the cluster runs a release that is too old."""
+    members = named_actors.find_all(name, "coordinator") | named_actors.find_all(name, "broker")
+    for report in ray_actors.reports(members).values():
+        named_actors.check_release(report)
+
+
 def running_options(name: str) -> CoordinatorOptions | None:
     """Returns the options of any coordinator that responds, whether or not it is active."""
     coordinators = named_actors.find_all(name, "coordinator")
@@ -234,10 +242,13 @@ def start_cluster(request: StartRequest) -> ClusterOverview:
     if _is_active(request.name):
         if request.restore_at_ms is not None:
             raise unused_instant_error()
-        level = overview(request.name, START_TIMEOUT_S).controller.feature_level
+        running = overview(request.name, START_TIMEOUT_S)
+        # A concurrent start may be about to raise the level.
+        level = max(running.controller.feature_level, running.options.start_level)
         if level < THIS_RELEASE.min_level:  # A program may join the cluster of the next release, whatever its level.
             THIS_RELEASE.check_level(level)
         return _wait_for_start(request, None, is_new=False)
+    check_releases(request.name)  # The remaining actors of a cluster without a quorum would meet the new ones.
     # The cluster has lost its nodes, and its monitor waits for them. This start must continue that same cluster.
     if last := call_node_monitor(request.name, "start_options"):
         _check_same_deployment(last, request)
@@ -471,6 +482,7 @@ def _plan_coordinators(
             settings=settings,
             loopback=loopback,
             has_private_ray=not on_network,
+            start_level=THIS_RELEASE.min_level,
             **nodes.node_options(node, config, loopback),
         )
         for coordinator_id, node in sorted(placement.items())
@@ -745,6 +757,7 @@ def recover_quorum(
     """
     if _is_active(name):
         raise ConfigError(f"Cluster {name!r} has an active coordinator, so its quorum needs no recovery.")
+    check_releases(name)
     running = running_options(name) or call_node_monitor(name, "start_options")
     data_dir = running.requested_data_dir if running else data_dir or default_data_dir(name, os.environ)
     recover = _find_survivor(data_dir)

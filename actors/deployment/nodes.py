@@ -289,7 +289,6 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for package in SERVER_PACKAGES:
                 importlib.import_module(package)
-            # The node may have the previous release, which must have each of these names.
             from rayqueue._internal.dependencies import find_problems_of_node
             from rayqueue.actors.runtime.cpus import usable_cpus
             from rayqueue.errors import UnsupportedVersion

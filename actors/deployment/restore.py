@@ -479,7 +479,7 @@ def _download_objects(
             # An object has pieces of many topics, and a flipped bit damages only one of them.
             return set[Extent]().union(*(download([extent]) for extent in missing))
         for extent, data, batch_count in checked:
-            # The pieces from before feature level 5 are plain, and can be larger than the disk that has their logs.
+            # Plain pieces can be larger than the disk that has their logs.
             frame = compress_batches(data, batch_count)
             with storage_errors(f"Failed to write to {broker.staging}"):
                 replace_file(OsFiles(), str(_piece_path(broker, extent)), frame or data, durable=False)

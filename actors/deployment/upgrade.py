@@ -27,7 +27,6 @@ from rayqueue.errors import (
     MissingDependency,
     RayQueueError,
     StorageError,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.ray_api import named_actors
@@ -78,6 +77,7 @@ class _Upgrade:
     def __init__(self, name: str, timeout_s: float) -> None:
         self._name = name
         self._timeout_s = timeout_s
+        lifecycle.check_releases(name)
         log.info("Checking that the nodes can run rayqueue %s...", THIS_RELEASE.version)
         running = lifecycle.running_options(name) or lifecycle.overview(name).options
         reports, self._python_path = nodes.probe_all(running.requested_data_dir)
@@ -104,7 +104,6 @@ class _Upgrade:
         except RayQueueError as error:
             raise type(error)(f"{error} Nothing was changed. See 'rayqueue status'.") from error
         THIS_RELEASE.check_level(cluster.controller.feature_level)
-        self._check_releases(cluster)
         self._check_extras(cluster)
         self._down_member = self._replaceable_down_member(cluster)
         members = self._plan(cluster)
@@ -125,17 +124,6 @@ class _Upgrade:
         return members
 
     # Planning
-
-    def _check_releases(self, cluster: ClusterOverview) -> None:
-        """Raises `UnsupportedVersion` if a recreated member could not exchange messages with the other members."""
-        releases = [one.release for one in cluster.coordinators] + [one.release for one in cluster.brokers]
-        for release in releases:
-            if release.is_outdated:
-                raise UnsupportedVersion(
-                    f"The cluster runs rayqueue {release.version}, which is too old for a rolling upgrade to "
-                    f"{THIS_RELEASE.version}. Nothing was changed. Upgrade to each release in between. You can also "
-                    "run 'rayqueue shutdown' with the old release, and then 'rayqueue start' with this one."
-                )
 
     def _check_extras(self, cluster: ClusterOverview) -> None:
         """Raises `MissingDependency` if the node of a broker lacks an extra that the cluster needs."""

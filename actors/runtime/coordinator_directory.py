@@ -166,7 +166,7 @@ def settings_for_start(data_dir: str, coordinator_id: int, request: StartSetting
     Raises:
         ConfigError: The cluster cannot start with these arguments.
         StorageError: The log is missing or corrupt, so the settings are unknown.
-        UnsupportedVersion: This release does not support the log's feature level.
+        UnsupportedVersion: The log's feature level is too high for this release.
     """
     path = Path(data_dir, f"coordinator-{coordinator_id}")
     identity = read_json(path / "identity.json", CoordinatorIdentity)

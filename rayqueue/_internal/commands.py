@@ -37,7 +37,7 @@ WITHOUT_CLUSTER = ("demo", "log")
 _SPECIAL_CHARACTER = re.compile(r"^=|[^A-Za-z0-9_@%+=:,./-]")
 _ANY_BUT_DASH = re.compile(r"[^-]")
 _WORD = re.compile(r"""(?:"\$\{IFS:2:1\}"|"\$\(printf [\\0-7]+\)"|""" + r"""\\.|""|[^\s'`"\\])+""")
-# Fixed commands in older messages stand between backticks. The lookahead keeps a client's text that opens a command
+# Fixed commands in some messages stand between backticks. The lookahead keeps a client's text that opens a command
 # from being closed by the quote of the next real one.
 ADVISED_COMMAND = re.compile(rf"(?P<mark>['`])rayqueue(?P<words>(?> {_WORD.pattern})++)(?P=mark)(?!rayqueue )")
 _WORD_OR_COMMAND = re.compile(rf"(?:{ADVISED_COMMAND.pattern}|\S)+")

@@ -24,7 +24,7 @@ from rayqueue.cli.options import (
     parsed_by,
     yes_option,
 )
-from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound, UnsupportedVersion
+from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
@@ -144,9 +144,7 @@ def describe(name: str, as_json: bool, connection: ConnectionOptions) -> None:
 
 
 def _print_fields(stage: StageStatus) -> None:
-    workers = f"{stage.workers} running"
-    if stage.concurrency is not None:  # The offsets of a stage without an entry do not contain these numbers.
-        workers += f", {stage.pending_workers} pending, {stage.restarts} replaced"
+    workers = f"{stage.workers} running, {stage.pending_workers} pending, {stage.restarts} replaced"
     lag = output.count_text(stage.lag, stage.lag_unit)
     letters = f"{stage.waiting_dead_letters:,} waiting, {stage.resent:,} processed again"
     if stage.is_resending:
@@ -501,22 +499,12 @@ def stop(names: tuple[str, ...], timeout: float, as_json: bool, connection: Conn
 def _stop_anywhere(connection: ConnectionOptions, name: str, timeout_s: float) -> StageStatus:
     try:
         with connection.admin() as admin:
-            return _stop(admin, name, timeout_s)
+            return admin.stop_stage(name, timeout_s)
     except (BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound):
         # The local Ray cluster can have a stage with this name that belongs to another rayqueue cluster.
         if _has_chosen_cluster() or (stopped := _stop_through_ray(name, timeout_s)) is None:
             raise
         return stopped
-
-
-def _stop(admin: AdminClient, name: str, timeout_s: float) -> StageStatus:
-    try:
-        return admin.stop_stage(name, timeout_s)
-    except UnsupportedVersion:  # The cluster has only the offsets of this stage, from an earlier release.
-        stage = admin.describe_stage(name)
-        if stage.state != "stopped":
-            raise
-        return stage
 
 
 def _stop_through_ray(name: str, timeout_s: float) -> StageStatus | None:

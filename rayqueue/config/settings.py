@@ -402,7 +402,7 @@ def path(value: Any) -> str:
 def check_no_secret(uri: str) -> None:
     """Raises `ConfigError` if a new URI may contain a secret, which errors, logs and the status would repeat.
 
-    The validators below are less strict, because they must accept every value that release 0.4 has stored.
+    The validators below are less strict, because they must accept a stored URI that contains a secret.
     """
     if uri.startswith("postgresql"):  # A database needs the name of a user, and options such as sslmode.
         has_secret = bool(re.search("://[^/]*:.*@|[?&][^=]*(password|secret|token)", uri, re.IGNORECASE))

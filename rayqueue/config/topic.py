@@ -30,8 +30,6 @@ PARTITIONERS = ("default", "round_robin", "hash", "sticky")
 BY_HASH = ("default", "hash")
 # The highest value of `max.message.bytes`.
 MAX_RECORD_BYTES = 512 << 20
-# The feature level from which replicas compress their segments, and the backup compresses its slices.
-SEGMENT_COMPRESSION_LEVEL = 5
 QUEUE_FORMAT = "queue.format"
 WAIT_FOR_STAGES = "retention.wait.for.stages"
 ITEM_FORMATS = ("pickle", "json", "bytes")
@@ -174,9 +172,7 @@ class TopicConfig(Config, kind="topic"):
         one_of("zstd", "none"),
         "Whether each replica compresses its closed segments of small batches in the background, and whether the "
         "backup compresses such batches. The values are zstd and none. With none, segments that are already "
-        "compressed stay compressed, but a new follower needs room for their plain size. Compression starts at "
-        "feature level 5.",
-        level=SEGMENT_COMPRESSION_LEVEL,
+        "compressed stay compressed, but a new follower needs room for their plain size.",
     )
     min_insync_replicas: int = setting(
         1,

@@ -22,7 +22,6 @@ from rayqueue.client.producer.expiry import ExpiryWarnings
 from rayqueue.config.clients import ProducerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import connect
-from rayqueue.data.datasets import write_topic as write_topic  # The pickles of release 0.7 have this name.
 from rayqueue.data.ray_options import check_retries, check_write, take_task_options
 from rayqueue.data.transaction import TransactionPlan, WriteTransaction
 from rayqueue.data.writer import (

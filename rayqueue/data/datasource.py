@@ -43,7 +43,6 @@ from rayqueue.client.producer.partitioner import Int64Array
 from rayqueue.config.clients import AdminConfig, ConsumerConfig
 from rayqueue.config.names import check_no_address
 from rayqueue.data.connection import ConnectionSettings, MetadataClient, connect
-from rayqueue.data.datasets import read_topic as read_topic  # The pickles of release 0.7 have this name.
 from rayqueue.data.ray_options import check_checkpoint_column, check_errors_are_not_skipped, take_task_options
 from rayqueue.data.reader import RangeReader, resolve_layout, warn_about_pickles
 from rayqueue.data.topic_range import (

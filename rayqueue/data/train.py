@@ -461,7 +461,7 @@ class TrainIterator:
             raise ConfigError(f"The state belongs to {whole!r}, not to {source.whole!r}.")
         if whole.to_dict() != source.whole.to_dict():
             source = source.look_up(source.connection, source.info, whole, source.on_missing, self._batching.shuffle)
-        # The saved size keeps the order of a shuffle, even if the topic has been tiered since. Release 0.7 saved none.
+        # The saved size keeps the order of a shuffle, even if the topic has been tiered since. A state can lack it.
         batch_records = state.get("stored_batch_records", source.stored_batch_records)
         self._source = replace(source, stored_batch_records=positive_int(batch_records, "stored_batch_records"))
         self._naming_pid = None  # All ranks now have the range of the state.

@@ -10,7 +10,7 @@
         requested/<sequence>                     an empty mark: a user has requested the backup with this number
 
 A piece of a log is a series of slices. Each slice has two 32-bit lengths, the index entries of some batches, and their
-messages as the segment had them. From feature level 5 on, a slice can be compressed. Its first length is then 0::
+messages as the segment had them. A slice can be compressed. Its first length is then 0::
 
     plain        | size of the entries | size of the messages | entries | messages |
     compressed   | 0 | size of the rest | size of the entries | size of the messages | zstd frame of both |
@@ -26,13 +26,11 @@ import re
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import Annotated
 
 import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal.since import Since
 from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, UnsupportedVersion
 from rayqueue.format.batch_header import ENTRY_SIZE, count_valid_entries, parse_entries
 from rayqueue.format.ipc import Bytes, LogBatch
@@ -65,14 +63,13 @@ class Piece(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     """The batches with the offsets from `start_offset` up to `end_offset`. A batch can reach beyond either offset.
 
     Attributes:
-        saved_bytes: The bytes that the compression of its slices has saved. If it is 0, the index omits it. Release 0.6
-            can therefore read an index unless it has a compressed slice.
+        saved_bytes: The bytes that the compression of its slices has saved. An index can omit it if it is 0.
     """
 
     start_offset: int
     end_offset: int
     extent: Extent
-    saved_bytes: Annotated[int, Since(6)] = 0
+    saved_bytes: int = 0
 
     @property
     def plain_size(self) -> int:
@@ -91,7 +88,7 @@ class SegmentTimes(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
 
 
 class StoredLog(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """One partition in a backup. A backup from below feature level 4 lacks the fields from `segments` on.
+    """One partition in a backup. An index can lack the fields from `segments` on.
 
     Attributes:
         leader_epoch: The leader epoch of the cut.
@@ -195,7 +192,7 @@ class BackupEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         owner: The id of the restore that created the owner, or the cluster id if it has never been restored.
         backups: The one or two backups from which an owner can continue, with the newest one first.
         has_shut_down: The clean mark. The newest backup then has every write that any owner has acknowledged.
-        stored_history: It is absent in an entry that was written below feature level 4.
+        stored_history: The older instants. An entry without this field has none.
     """
 
     sequence: int
@@ -289,11 +286,6 @@ def batches_of(entries: bytes, data: memoryview) -> Iterator[LogBatch]:
         message_at += entry.length
 
 
-def _encode_log(log: StoredLog) -> bytes:
-    pieces = [one if one.saved_bytes else (one.start_offset, one.end_offset, one.extent) for one in log.pieces]
-    return msgspec.msgpack.encode(msgspec.structs.replace(log, pieces=pieces))
-
-
 class BackupStore:
     """The backups at one location. The methods block, and raise `RemoteStorageError` if the store fails."""
 
@@ -370,7 +362,7 @@ class BackupStore:
     def write_index(self, name: str, index: BackupIndex) -> Extent:
         """Writes an index as an object."""
         # One call for all logs would hold the GIL for too long.
-        logs = [msgspec.Raw(_encode_log(log)) for log in index.logs]
+        logs = [msgspec.Raw(msgspec.msgpack.encode(log)) for log in index.logs]
         data = zlib.compress(msgspec.msgpack.encode({"records": index.records, "logs": logs}), level=1)
         self.create(name, data)
         return Extent(name, len(data), 0, len(data), google_crc32c.value(data))

@@ -179,7 +179,7 @@ class StageStatus:
         return {**asdict(self), **derived, "deployments": list(self.deployments)}
 
 
-# Release 0.4 has documented the results of the admin client under this name.
+# The reference has the results of the admin client under this name too.
 StageDescription = StageStatus
 
 

@@ -511,7 +511,7 @@ class ClusterStatus:
 
     @property
     def disk_free_bytes(self) -> dict[int, int | None]:
-        """The free disk space of each broker by id. It is `None` for a broker that is gone or runs release 0.7."""
+        """The free disk space of each broker by id. It is `None` for a broker that is gone."""
         # The replica actors of a broker share its directory.
         measured = {one.broker_id: one.disk_free_bytes for one in self.processes if one.disk_free_bytes is not None}
         return {broker.broker_id: measured.get(broker.broker_id) for broker in self.brokers}

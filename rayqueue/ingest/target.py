@@ -3,7 +3,7 @@
 # Decision: The serialized columns of a new topic or field have a mark in their Arrow metadata. Without it, a type
 #   counts as declared.
 # Reason: The mark is stored atomically with the field, so it holds for every worker, deployment and source. An entry in
-#   the ledger would not. The topics that release 0.4 has created lack the mark.
+#   the ledger would not.
 
 from __future__ import annotations
 

@@ -484,12 +484,10 @@ class ConsoleRecord(BaseRecord, frozen=True, tag=20):
     release: Release = THIS_RELEASE
 
 
-# Decision: The log stores a setting that is newer than release 0.7 as a setting of the group with the empty id.
-# Reason: Release 0.7 rejects a `SettingsRecord` with an unknown name, but it keeps the settings of a group without
-#   reading them. An operator can therefore set such a setting during an upgrade, and can still go back afterwards.
-# Cost: This suits only a setting that a process of 0.7 may ignore. Any other one needs a new feature level.
-IGNORABLE_SETTINGS = frozenset({"log.scrubber.interval.ms"})
-IGNORABLE_SETTINGS_GROUP = ""  # No client can use this id.
+# A log can have this setting in a `GroupConfigRecord` with the empty id, followed by `SettingsRecord`s that lack it. So
+# a `SettingsRecord` without the setting keeps its value, and only such a `GroupConfigRecord` removes it.
+SCRUBBER_INTERVAL = "log.scrubber.interval.ms"
+SCRUBBER_GROUP = ""  # No client can use this id.
 
 
 class SettingsRecord(BaseRecord, frozen=True, tag=21):
@@ -509,22 +507,17 @@ class SettingsRecord(BaseRecord, frozen=True, tag=21):
     node_selector: dict[str, str] = {}
     has_broker_count: bool = False
 
-    @property
-    def ignorable_values(self) -> dict[str, str]:
-        """The values of the `IGNORABLE_SETTINGS`."""
-        return {name: value for name, value in self.values.items() if name in IGNORABLE_SETTINGS}
-
-    def with_ignorable_values(self, values: dict[str, str]) -> SettingsRecord:
-        """Returns a copy in which `values` replace the `ignorable_values`."""
-        others = {name: value for name, value in self.values.items() if name not in IGNORABLE_SETTINGS}
-        return msgspec.structs.replace(self, values=dict(sorted((others | values).items())))
+    def with_scrubber_interval(self, source: dict[str, str]) -> SettingsRecord:
+        """Returns a copy that has the `SCRUBBER_INTERVAL` of `source`, or none if `source` has none."""
+        values = {name: value for name, value in self.values.items() if name != SCRUBBER_INTERVAL}
+        if SCRUBBER_INTERVAL in source:
+            values[SCRUBBER_INTERVAL] = source[SCRUBBER_INTERVAL]
+        return msgspec.structs.replace(self, values=dict(sorted(values.items())))
 
     def stored_form(self, previous: SettingsRecord) -> list[Record]:
-        """Returns the records that replace the `previous` settings by these, in a form that release 0.7 accepts."""
-        record = self.with_ignorable_values({})
-        if self.ignorable_values == previous.ignorable_values:
-            return [record]
-        return [GroupConfigRecord(IGNORABLE_SETTINGS_GROUP, self.ignorable_values), record]
+        """Returns the records that replace the `previous` settings by these."""
+        removes_interval = SCRUBBER_INTERVAL in previous.values and SCRUBBER_INTERVAL not in self.values
+        return [GroupConfigRecord(SCRUBBER_GROUP, {}), self] if removes_interval else [self]
 
     def config(self) -> BrokerConfig:
         """Parses the values and adds the defaults.

@@ -89,19 +89,21 @@ def describe_topic(state: ClusterState, topic: Topic) -> TopicInfo:
         if topic.overrides.get(ICEBERG_ENABLE) == "true":
             catalog = catalog_location(state.config, remote.store_uri)
     configs = state.configs(topic)
-    del configs[QUEUE_FORMAT]
+    overrides = set(topic.overrides)
+    if queue_format := state.queue_format(topic.name):  # Dead letters have the format of their queue.
+        configs[QUEUE_FORMAT] = queue_format
+        overrides.add(QUEUE_FORMAT)
     return TopicInfo(
         topic.name,
         topic.topic_id,
         topic.schema,
         configs,
         partitions,
-        sorted(topic.overrides.keys() - {QUEUE_FORMAT}),
+        sorted(overrides),
         "" if remote is None else remote.uri,
         "" if catalog is None else catalog.uri,
         "" if catalog is None else ".".join(catalog.identifier(topic.name)),
         state.is_read_only(topic.topic_id),
-        state.queue_format(topic.name),
         remote is not None and _has_lost_groups(state, remote),
         state.config.socket_request_max_bytes,
     )

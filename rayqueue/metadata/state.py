@@ -26,7 +26,7 @@ from rayqueue.metadata.records import (
     COORDINATOR,
     FIRST_GENERATION,
     GROUPS,
-    IGNORABLE_SETTINGS_GROUP,
+    SCRUBBER_GROUP,
     AclRecord,
     ActorFencingRecord,
     ActorKey,
@@ -282,10 +282,9 @@ class ClusterState:
                 self.created_ms = record.created_ms
                 self.feature_level = record.feature_level
             case SettingsRecord():
-                values = self.settings.ignorable_values | record.values
-                self._replay_settings(msgspec.structs.replace(record, values=values))
-            case GroupConfigRecord() if record.group_id == IGNORABLE_SETTINGS_GROUP:
-                self._replay_settings(self.settings.with_ignorable_values(record.overrides))
+                self._replay_settings(record.with_scrubber_interval(self.settings.values | record.values))
+            case GroupConfigRecord() if record.group_id == SCRUBBER_GROUP:
+                self._replay_settings(self.settings.with_scrubber_interval(record.overrides))
             case BackupRecord():
                 self.backup = record
             case OlderInstantsRecord():
@@ -506,7 +505,7 @@ class ClusterState:
         """Returns a minimal list of records whose replay gives this state."""
         records: list[Record] = []
         records += [ClusterRecord(self.cluster_id, self.created_ms, self.feature_level)] if self.cluster_id else []
-        records += self.settings.stored_form(SettingsRecord()) if self.settings.version else []
+        records += [self.settings] if self.settings.version else []
         records += [self.older_instants] if self.older_instants.manifests else []
         records += [self.salvage] if self.salvage.group_shards else []
         records += [self.backup] if self.backup != BackupRecord() else []

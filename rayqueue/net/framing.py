@@ -26,8 +26,9 @@ from typing import Any, TypeAlias
 
 from rayqueue._internal.files import PipedBytes
 from rayqueue._internal.version import __version__
-from rayqueue.errors import ProtocolError, UnsupportedVersion
-from rayqueue.protocol.api import HANDSHAKE, Api, HandshakeResponse
+from rayqueue.errors import ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.protocol.api import HANDSHAKE, RELEASES_WITHOUT_HANDSHAKE, Api, HandshakeResponse
+from rayqueue.protocol.features import outdated_cluster_error
 
 # `bytes`, a `memoryview` of bytes, or a `pyarrow.Buffer`. A server can also send large `PipedBytes`.
 Buffer: TypeAlias = Any
@@ -119,6 +120,11 @@ def split_body(frame: memoryview, start: int, copy: bool) -> tuple[memoryview, l
     return frame[start:end], buffers
 
 
+def handshake_error(error: RayQueueError) -> RayQueueError:
+    """Returns the error to report for a handshake that has failed."""
+    return outdated_cluster_error(RELEASES_WITHOUT_HANDSHAKE) if isinstance(error, UnsupportedVersion) else error
+
+
 def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
     """Returns the highest version of an RPC that both this process and the server support.
 
@@ -134,10 +140,11 @@ def negotiate_version(api: Api[Any, Any], handshake: HandshakeResponse) -> int:
                 f"The {role} does not support the {api.name} request. Check the address. If the cluster runs an older "
                 "release of rayqueue, upgrade it."
             )
-        age = "old" if highest < api.min_version else "new"
+        if highest < api.min_version:
+            raise outdated_cluster_error(handshake.release)
         raise UnsupportedVersion(
-            f"The {role} runs a release that is too {age} for rayqueue {__version__}. They have no common version of "
-            f"the {api.name} request. Use the same or a neighbouring release, as docs/upgrades.md describes."
+            f"The cluster runs rayqueue {handshake.release}, which does not work with the rayqueue {__version__} of "
+            "this process. Install the cluster's release here, and restart the program. See docs/upgrades.md."
         )
     return version
 

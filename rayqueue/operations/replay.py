@@ -131,7 +131,7 @@ async def _drain_and_seek(
 ) -> list[OffsetReset]:
     deadline = core.scheduler.now() + DRAIN_TIMEOUT_S
     while core.scheduler.now() < deadline:
-        # An inactive stage has no workers to drain. The coordinator would reject that for an entry of release 0.4.
+        # An inactive stage has no workers to drain.
         await stages.change_control(core, stage, drains=stage.state not in INACTIVE_STATES)
         if await _is_quiet(core, stage.group_id):
             # The workers have committed their last batches since the first plan, and retention has continued.
@@ -172,7 +172,7 @@ def recount_letters(session: Session, group_id: str, is_supervisor: bool = False
     group = run(describe_group(session.admin, group_id))
     stage = stages.stage_from_group(group)
     stored = group.stored_stage
-    if stage is None or stored is None or stored.control is None or not stored.control.account.is_stale:
+    if stage is None or stored is None or not stored.control.account.is_stale:
         return
     account = replace(stored.control.account, is_stale=False)
     if not stage.ledger:  # The position of a source is in its ledger, so a seek repeats nothing.

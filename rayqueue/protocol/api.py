@@ -11,6 +11,7 @@ from typing import Annotated, Any, Generic, TypeVar
 
 import msgspec
 
+from rayqueue._internal.version import __version__
 from rayqueue.errors import ProtocolError
 from rayqueue.protocol.versions import NEWEST_VERSION, OLDEST_VERSION, ApiMessage, in_version
 
@@ -168,11 +169,13 @@ class HandshakeResponse(ApiMessage):
         identity: The process that accepted it.
         api_versions: The lowest and the highest supported version for each API key (KIP-35).
         max_in_flight: The number of unanswered requests at which the server stops reading from the connection.
+        release: The server's version of rayqueue. The caller names it if they have no version of an RPC in common.
     """
 
     identity: Identity
     api_versions: dict[int, tuple[int, int]]
     max_in_flight: int
+    release: str = __version__
 
 
 class AuthenticateMessage(ApiMessage):
@@ -182,8 +185,10 @@ class AuthenticateMessage(ApiMessage):
     message: bytes
 
 
-# The caller does not know the server's versions yet, so these APIs are the same in all releases.
+# The caller does not know the server's versions yet, so these APIs must not change.
 AUTHENTICATE = Api(
     FIRST_NATIVE_KEY + 1, "Authenticate", AuthenticateMessage, AuthenticateMessage, min_version=0, max_version=0
 )
-HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse, min_version=0, max_version=0)
+HANDSHAKE = Api(FIRST_NATIVE_KEY, "Handshake", HandshakeRequest, HandshakeResponse, min_version=1, max_version=1)
+# A peer that lacks this version of the handshake cannot name its release.
+RELEASES_WITHOUT_HANDSHAKE = "0.8 or older"

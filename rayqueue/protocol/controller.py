@@ -6,7 +6,7 @@ An `error` field has the numeric code of a class in `rayqueue.errors`, or 0 for 
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 
@@ -14,7 +14,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.format.schema.schema_changes import FieldChanges, SchemaDefinition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST, Api, Empty, LongList, Name, ShortList, TopicId
 from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 _AT_MOST_100 = msgspec.Meta(max_length=100)  # The settings of a topic, or the replicas of a partition.
 
@@ -127,8 +127,6 @@ class TopicInfo(ApiMessage):
         iceberg_catalog: The URI of the catalog with the topic's Iceberg table, or "" if it has no table.
         iceberg_table: The namespace and the name of that table, joined by a dot.
         is_read_only: Whether the topic shows the files of another cluster.
-        queue_format: The value of `queue.format`, or "" if it has not been set. `configs` and `overrides` omit that
-            setting.
         is_restored: Whether the topic has come from the files of another cluster, without its groups.
         max_request_bytes: The cluster's `socket.request.max.bytes`.
     """
@@ -143,7 +141,6 @@ class TopicInfo(ApiMessage):
     iceberg_catalog: str = ""
     iceberg_table: str = ""
     is_read_only: bool = False
-    queue_format: str = ""
     is_restored: bool = False
     max_request_bytes: int = BrokerConfig.defaults()["socket_request_max_bytes"]
 
@@ -151,6 +148,11 @@ class TopicInfo(ApiMessage):
     def is_queue(self) -> bool:
         """Whether the topic is a queue."""
         return self.configs.get("queue.enable") == "true"
+
+    @property
+    def queue_format(self) -> str:
+        """The value of `queue.format`, or "" if it has not been set."""
+        return self.configs["queue.format"] if "queue.format" in self.overrides else ""
 
     @property
     def typed(self) -> bool:
@@ -178,13 +180,13 @@ class MetadataRequest(ApiMessage):
         min_index: The server waits briefly until it has replayed this many metadata records.
         auto_create: Whether to create missing topics, if `auto.create.topics.enable` is set.
         only: Narrows a request for all topics. Unlike with `topics`, a missing or a forbidden topic does not count as a
-            rejected request. A server of release 0.7 returns all topics.
+            rejected request.
     """
 
     topics: LongList[Name] | None
     min_index: int = -1
     auto_create: bool = False
-    only: Annotated[TopicFilter | None, Since(7, ignorable=True)] = None
+    only: TopicFilter | None = None
 
 
 class MetadataResponse(ApiMessage):
@@ -341,10 +343,11 @@ MAX_QUEUE_ITEM_BYTES = 64 << 20
 class OpenQueueRequest(ApiMessage):
     """Creates a queue unless it exists, and applies the given settings to its topic and its share group.
 
+    A queue's item can contain this struct by position, in the pickle of a handle. A new field must be the last one.
+
     Attributes:
         user: See `AlterGroupConfigRequest`.
-        initial_format: The `queue.format` for a new queue, or "". It has no effect on an existing queue, and in a
-            cluster that cannot store it.
+        initial_format: The `queue.format` for a new queue, or "". It has no effect on an existing queue.
     """
 
     name: Name
@@ -353,10 +356,6 @@ class OpenQueueRequest(ApiMessage):
     timeout_ms: int = 30_000
     user: Name = ""
     initial_format: Name = ""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles a fixed set of fields, which every release can load. `QueueHandle` adds the format when it opens."""
-        return type(self), (self.name, self.topic_configs, self.group_configs, self.timeout_ms, self.user)
 
 
 class AlterSchemaRequest(ApiMessage):
@@ -610,7 +609,7 @@ class RegisterReplicaActor(ApiMessage):
     logs: list[tuple[bytes, int]] | None = None
     release: Release = THIS_RELEASE
     external: tuple[str, int] | None = None
-    unmarked_logs: Annotated[list[tuple[bytes, int]], Since(7, ignorable=True)] = []
+    unmarked_logs: list[tuple[bytes, int]] = []
 
 
 class RegisterGroupActor(ApiMessage):

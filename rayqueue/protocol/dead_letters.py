@@ -4,7 +4,7 @@ A dead letter has the key, the value and the headers of its record. Further head
 
 An error travels as a *report*, which is one text that fits into an acknowledgement and into the stored state. It
 contains the message, and for an exception also a separator and the last frames of the traceback. `build_dead_letter`
-puts the two parts into separate headers. A letter that release 0.2 wrote has the whole report in the header of the
+puts the two parts into separate headers. A stored letter can have the whole report in the header of the
 message, so `read_error` splits that header too.
 """
 

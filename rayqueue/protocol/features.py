@@ -4,18 +4,15 @@ A release supports a range of levels. The cluster's level is in its metadata log
 higher level, so every release that supports the cluster's level can read everything. A new cluster starts at the
 highest level of its release, and an operator raises the level after an upgrade. The level never falls.
 
-This release needs level 4, which release 0.5 has added. A metadata log can still begin at a lower level, and everything
-that was written at that level stays readable. This release adds level 5, at which replicas compress their closed
-segments and the backup compresses its slices.
+A start of a stopped cluster raises a level below the release's lowest one to that level. No level has changed the
+meaning of what was stored before it, so that start converts nothing.
 """
 
-# Decision: A start and a recovery of the quorum check the level in the most advanced metadata log before they change
-#   anything. A coordinator checks it again when it is elected, and every other process when it registers.
-#   `feature-level.json` only keeps an older release out.
-# Reason: The directory of one member can be behind the cluster. A member that was down while the level rose must be
-#   able to catch up.
-# Cost: `rayqueue doctor` and `rayqueue log` do not report a level that is too low. This release reads the logs of
-#   every lower level.
+# Decision: Only a start of a stopped cluster raises the level without an operator. It passes the level to the
+#   coordinators in their options, and the first controller commits it before any other change.
+# Reason: No process of another release runs then, whatever releases are registered. An election cannot know that,
+#   because Ray may have restarted just one coordinator with a newer installation.
+# Cost: The release that wrote the data may be unable to open it afterwards.
 
 from __future__ import annotations
 
@@ -24,10 +21,8 @@ from rayqueue.errors import UnsupportedVersion
 from rayqueue.protocol.versions import FrozenApiMessage
 
 FIRST_LEVEL = 1
-# The release that raises a cluster from each level that is too low to the next level.
-_RAISED_BY = {1: "release 0.3", 2: "release 0.4", 3: "release 0.5"}
-# The oldest release whose processes can exchange messages with those of this release.
-_OLDEST_PEER = (0, 7)
+# The oldest release whose processes and native clients can exchange messages with those of this release.
+_OLDEST_PEER = (0, 9)
 
 
 class Release(FrozenApiMessage, frozen=True):
@@ -39,7 +34,7 @@ class Release(FrozenApiMessage, frozen=True):
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the release is older than the previous one. It can still have a level in common with this one."""
+        """Whether the release is too old to run together with this one. It can still have a level in common with it."""
         major, minor = self.version.split(".")[:2]
         return (int(major), int(minor)) < _OLDEST_PEER
 
@@ -56,16 +51,21 @@ class Release(FrozenApiMessage, frozen=True):
                 "release."
             )
         if level < self.min_level:
-            releases = [_RAISED_BY.get(lower, "the previous release") for lower in range(level, self.min_level)]
             raise UnsupportedVersion(
-                f"The cluster has feature level {level}, but rayqueue {self.version} needs at least level "
-                f"{self.min_level}. Its data was not changed. Follow these steps with "
-                f"{', and then again with '.join(releases)}. Install that release on all nodes. Run 'rayqueue start' "
-                "with the same --name and --data-dir if the cluster is stopped, or 'rayqueue upgrade' if it is "
-                "running. Run 'rayqueue upgrade --finalize', and deploy your applications and stages again. Finally, "
-                f"run 'rayqueue shutdown', install rayqueue {self.version}, and run 'rayqueue start'. See "
-                "docs/upgrades.md."
+                f"The running cluster has feature level {level}, but rayqueue {self.version} needs at least level "
+                f"{self.min_level}. Run 'rayqueue upgrade --finalize' with the cluster's release. You can instead shut "
+                "the cluster down and start it with this release, which raises the level."
             )
 
 
-THIS_RELEASE = Release(__version__, min_level=4, max_level=5)
+def outdated_cluster_error(version: str) -> UnsupportedVersion:
+    """Returns the error for a running cluster whose release is too old for this process."""
+    return UnsupportedVersion(
+        f"The cluster runs rayqueue {version}, which does not work with the rayqueue {__version__} of this process. "
+        "Nothing was changed. To upgrade the cluster, end it with 'rayqueue shutdown' of its own release, or stop Ray. "
+        "Then run 'rayqueue start' with this release on the same data directory. To keep using the cluster as it is, "
+        "install its release here. See docs/upgrades.md."
+    )
+
+
+THIS_RELEASE = Release(__version__, min_level=5, max_level=5)

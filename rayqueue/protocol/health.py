@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.transactions import OpenTransaction, OverdueTransaction
-from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
 
 class Process(FrozenApiMessage, frozen=True):
@@ -169,7 +167,7 @@ class ProcessReport(ApiMessage):
     restarts: tuple[Restart, ...] = ()
     cluster_name: str = ""
     compression_failures: dict[str, str] = {}
-    disk_free_bytes: Annotated[int | None, Since(7, ignorable=True)] = None
+    disk_free_bytes: int | None = None
 
 
 class BackupReport(ApiMessage):

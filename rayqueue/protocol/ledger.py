@@ -59,7 +59,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     Attributes:
         state: See `SourceFile`. A file is also `"done"` if some of its rows have failed.
         version: The version in the last listing, or "" if the file is missing.
-        read_version: In the state `"changed"`, the version that was read. Only release 0.4 has written it.
+        read_version: A stored entry has it if its file counts as changed although no rows were compared.
         size: The size of the file, in bytes.
         rows: The number of rows that have been read, including the failed ones.
         checksum: The `RowChecksum` of those rows, without the failed ones.
@@ -70,7 +70,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
         is_settling: Whether the file is unread, and its writer may not have finished it.
         digest: With `track_changes`, a hash of the content of the file's record, or "" if the target has no record.
         mount: With `track_changes`, the result of `FileStore.mount_of` when the file was last seen.
-        has_new_division: Whether release 0.5 or later has numbered all of its rows.
+        has_new_division: Whether none of its rows was numbered as after `use_former_division` of its reader.
     """
 
     state: FileState
@@ -88,6 +88,11 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     mount: str = ""
     has_new_division: bool = False
 
+    def __post_init__(self) -> None:
+        if self.read_version:  # The next read compares the rows.
+            for name, value in (("state", "waiting"), ("read_version", ""), ("error", "")):
+                msgspec.structs.force_setattr(self, name, value)
+
     @property
     def is_absent(self) -> bool:
         """Whether its version stands for a deletion."""
@@ -95,7 +100,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def has_mount_from_table(self) -> bool:
-        """Whether `mount` comes from the system's table. Otherwise it is only a path, as in release 0.5."""
+        """Whether `mount` comes from the system's table. Otherwise it is only a path."""
         return bool(self.mount) and not self.mount.startswith("/")
 
     @property
@@ -138,7 +143,7 @@ class FileEntry(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
             return replace(self, state="waiting", version=DELETED_VERSION, error="", retries=request.number)
         if request.rows == "all":
             return replace(self.rewound(), retries=request.number)
-        retried = replace(self, read_version="", error="", retries=request.number)
+        retried = replace(self, error="", retries=request.number)
         if request.rows == "none":
             return replace(retried, state="done", omits_failed_rows=True)
         return replace(retried, state="waiting", omits_failed_rows=False)

@@ -14,7 +14,7 @@ import msgspec
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.versions import ApiMessage, Since
+from rayqueue.protocol.versions import ApiMessage
 
 # Group coordinators use the producer ids from here on. The leader treats them like any others.
 GROUP_PRODUCER_BASE = 1 << 62
@@ -62,8 +62,6 @@ class ProduceBatch(ApiMessage, gc=False):
         attributes: The bits of the batch header for the compression and the optional columns.
         crc: The CRC32C of the message's body, continued over its metadata.
         schema_version: The version of the topic's schema with which the producer encoded the batch.
-        position: Unused. It keeps the layout of release 0.7.
-        size: Unused, like `position`.
         is_pipelined: Whether the producer is idempotent and sends further batches before its first one is acknowledged.
             Kafka clients do so, and rayqueue's producer does not.
         transactional_id: The id of the transaction that the batch belongs to, or "".
@@ -86,8 +84,6 @@ class ProduceBatch(ApiMessage, gc=False):
     attributes: UInt16
     crc: UInt32
     schema_version: UInt16 = 0
-    position: Int64 = 0
-    size: Int64 = 0
     is_pipelined: bool = False
     transactional_id: Name = ""
     adds_partition: bool = False
@@ -115,7 +111,6 @@ class ProduceResult(ApiMessage, gc=False):
         base_offset: The offset of the first record, or -1 after an error.
         timestamp: The append time if the topic uses `LogAppendTime`, or -1.
         appended: Whether the error occurred after the leader had appended the batch, which may still be committed.
-        schema_version: The current version of the topic's schema, or 0 after an error. Only release 0.7 reads it.
     """
 
     base_offset: int
@@ -123,7 +118,6 @@ class ProduceResult(ApiMessage, gc=False):
     error: int = 0
     message: str = ""
     appended: bool = False
-    schema_version: int = 0
 
 
 class SchemaNotice(ApiMessage):
@@ -662,10 +656,10 @@ class DescribeLogsRequest(ApiMessage):
     """Requests the logs of a process.
 
     Attributes:
-        topic_ids: The topics to describe, or `None` for all. A process of release 0.7 describes all of them.
+        topic_ids: The topics to describe, or `None` for all.
     """
 
-    topic_ids: Annotated[ShortList[TopicId] | None, Since(7, ignorable=True)] = None
+    topic_ids: ShortList[TopicId] | None = None
 
 
 class DescribeLogsResponse(ApiMessage):

@@ -20,7 +20,6 @@ import msgspec
 
 from rayqueue.config.group import MAX_DELAY_MS
 from rayqueue.protocol.api import Api, Empty, LongList, Name, ShortList, TopicId
-from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.groups import AssignedTopic, GroupPartition, RayProcess
 from rayqueue.protocol.versions import ApiMessage, FrozenApiMessage
 
@@ -142,7 +141,6 @@ class ShareFetchResponse(ApiMessage, gc=False):
         throttle_ms: The time after which the member's quota allows a fetch, or 0. If it is positive, the leader has
             ignored the request.
         time_limit_ms: The time after which these deliveries fail even if their locks are renewed, or -1.
-        feature_level: Unused. It keeps its position, because release 0.7 sends it.
     """
 
     parts: list[SharePart]
@@ -151,7 +149,6 @@ class ShareFetchResponse(ApiMessage, gc=False):
     lock_duration_ms: int
     throttle_ms: int = 0
     time_limit_ms: int = -1
-    feature_level: int = FIRST_LEVEL
 
 
 class CancelShareFetchRequest(ApiMessage):

@@ -168,7 +168,7 @@ class StageControl(FrozenApiMessage, frozen=True):
     """The state of a stage that outlasts its deployments.
 
     Attributes:
-        is_followed: Whether the current supervisor reads this state. It is false in an entry that release 0.4 stored.
+        is_followed: Unused. Stored entries have a value at this position.
         deployments: The last deployments, the oldest first.
         working_version: The digest of the last version of the code that has had a successful call. It is "" after the
             stage has failed.
@@ -183,7 +183,7 @@ class StageControl(FrozenApiMessage, frozen=True):
     @property
     def excludes_workers(self) -> bool:
         """Whether the supervisor must end its workers. The coordinator then lets no member join."""
-        return self.is_followed and (self.is_paused or self.account.is_stale)
+        return self.is_paused or self.account.is_stale
 
 
 class ControlChange(FrozenApiMessage, frozen=True):
@@ -211,7 +211,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
         holds_source: Whether retention keeps the records that the stage has not committed.
         wait: Why its workers have paused within the last seconds, or None.
         excess: What its hold kept beyond the retention a few seconds ago, or None if that is unknown.
-        control: The state that outlasts its deployments. The published type allows None, which no coordinator sends.
+        control: The state that outlasts its deployments.
     """
 
     entry: StageEntry
@@ -220,7 +220,7 @@ class DescribedStage(FrozenApiMessage, frozen=True):
     holds_source: bool = False
     wait: RoomWait | None = None
     excess: HeldExcess | None = None
-    control: StageControl | None = None
+    control: StageControl = StageControl()
 
 
 class UpdateStageRequest(ApiMessage):
@@ -228,7 +228,6 @@ class UpdateStageRequest(ApiMessage):
 
     Attributes:
         deployment: Creates the stage, or replaces its deployment. The error is `ConfigError` for another source.
-        only_if_missing: Unused. It keeps its position, because release 0.7 sends it with the value False.
         deployment_id: The deployment that `report`, `busy_actors` and `stop_timeout_ms` are meant for. They are ignored
             if another deployment has replaced it.
         report: The supervisor's periodic report.
@@ -243,7 +242,6 @@ class UpdateStageRequest(ApiMessage):
             already has an offset keeps it.
         has_failed_to_start: Whether `deployment_id` has failed before a worker could join the group. Its first offsets
             are then deleted.
-        follows_control: Whether the supervisor of `deployment` reads the `StageControl`.
         function: The name of the function of `deployment_id`. It records the deployment with the group's offsets.
         change: A change of the `StageControl`.
         working_version: The digest of the code of `deployment_id`, if one of its calls has succeeded.
@@ -251,7 +249,6 @@ class UpdateStageRequest(ApiMessage):
 
     group_id: Name
     deployment: Deployment | None = None
-    only_if_missing: bool = False
     deployment_id: Name = ""
     report: StageReport | None = None
     busy_actors: ShortList[Name] = []
@@ -262,7 +259,6 @@ class UpdateStageRequest(ApiMessage):
     holds_source: bool = False
     first_offsets: LongList[tuple[TopicId, int, int]] = []
     has_failed_to_start: bool = False
-    follows_control: bool = False
     function: Name = ""
     change: ControlChange | None = None
     working_version: Name = ""

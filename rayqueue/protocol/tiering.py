@@ -90,12 +90,10 @@ class PrepareShutdownRequest(ApiMessage):
     """Makes a process prepare a shutdown for the next `duration_ms`. See `server.tiering.shutdown`.
 
     Attributes:
-        rejects_commits: Unused. It keeps its position, because release 0.7 sends it.
         cleans_up: Whether the process first finishes the periodic work that is due, such as retention.
     """
 
     duration_ms: int
-    rejects_commits: bool = False
     cleans_up: bool = False
 
 
@@ -298,18 +296,14 @@ class RestoreTopicResponse(ChangeResponse):
     Attributes:
         uri: The topic's directory.
         pointers: The state of each partition.
-        groups: By group, the reason why its offsets were not restored. The key "*" stands for all groups.
         subjects: The subjects of the schema registry that were stored with it.
         is_exact: Whether the owner had shut down cleanly, so that no record is missing.
-        expired_offsets: Unused. It keeps its position, because release 0.7 sends it.
     """
 
     uri: str
     pointers: list[RemotePointer]
-    groups: dict[str, str]
     subjects: list[str] = []
     is_exact: bool = False
-    expired_offsets: dict[str, int] = {}
 
 
 class ListStoredTopicsRequest(ApiMessage):

@@ -3,7 +3,7 @@
 All RPCs share one sequence of versions, so a struct can be a part of several RPCs. Each connection uses the highest
 version that both ends support. A released struct changes in only one way, by a new last field with a default:
 
-    priority: Annotated[int, Since(7)] = 0
+    priority: Annotated[int, Since(9)] = 0
 
 The release that adds the field raises `NEWEST_VERSION` to that number. A message in an older version lacks the field,
 and its receiver sees the default. The sender fails instead of dropping any other value, unless the field is
@@ -13,16 +13,29 @@ and its receiver sees the default. The sender fails instead of dropping any othe
 from __future__ import annotations
 
 import functools
+from dataclasses import dataclass
 from typing import Any, get_args
 
 import msgspec
 
-from rayqueue._internal.since import Since as Since
 from rayqueue.errors import UnsupportedVersion
 
-# The range that this release supports. It includes the newest version of the previous release.
-OLDEST_VERSION = 6
-NEWEST_VERSION = 7
+# The range that this release supports. For a rolling upgrade, it must include the newest version of the previous one.
+OLDEST_VERSION = 8
+NEWEST_VERSION = 8
+
+
+@dataclass(frozen=True)
+class Since:
+    """Marks a field that older versions of its message do not have.
+
+    Attributes:
+        version: The first version with the field.
+        ignorable: Whether a peer works correctly without the field's value, as it does without a hint or a metric.
+    """
+
+    version: int
+    ignorable: bool = False
 
 
 class ApiMessage(msgspec.Struct, array_like=True, forbid_unknown_fields=True):

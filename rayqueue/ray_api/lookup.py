@@ -66,10 +66,7 @@ def select_instance(name: str) -> None:
 
 
 def main(name: str, descriptor: int, function: Callable[[str], object] = locate) -> None:
-    """Writes the pickled result of a function, or its pickled `RayQueueError`, to a file descriptor.
-
-    A running client of the previous release calls this function after an upgrade has replaced its installation.
-    """
+    """Writes the pickled result of a function, or its pickled `RayQueueError`, to a file descriptor."""
     with open(descriptor, "wb") as output:
         try:
             pickle.dump(function(name), output)

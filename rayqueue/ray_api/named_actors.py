@@ -25,6 +25,7 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
 )
+from rayqueue.protocol.features import outdated_cluster_error
 from rayqueue.ray_api import private
 from rayqueue.ray_api.ray_client import on_cluster
 
@@ -215,13 +216,22 @@ def _translating_errors(method: str) -> Iterator[None]:
         raise BrokerNotAvailable(f"Cannot reach an actor: {first_line(error)}") from error
 
 
+def check_release(report: Any) -> None:
+    """Raises `UnsupportedVersion` if the `ProcessReport` of an actor has a release that is too old for this process."""
+    if report.release is not None and report.release.is_outdated:
+        raise outdated_cluster_error(report.release.version)
+
+
 def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
     """Calls all coordinators concurrently, and returns the `ClusterOverview` of the first active one that responds.
 
     Raises:
         BrokerNotAvailable: No active coordinator responded in time.
+        UnsupportedVersion: A coordinator runs a release that is too old.
     """
-    pending = [invoke(handle, "overview") for handle in coordinators]
+    # The overview of a release that is too old may lack anything, so each coordinator first reports its release.
+    reporters = {invoke(handle, "report"): handle for handle in coordinators}
+    pending = list(reporters)
     deadline = time.monotonic() + timeout_s
     reason = f"No coordinator responded within {timeout_s:g} s."
     while pending:
@@ -234,9 +244,13 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
                 response = done[0].future().result()
         except RayQueueError as error:
             response = str(error)
-        if not isinstance(response, str):
+        if isinstance(response, str):
+            reason = response
+        elif done[0] in reporters:
+            check_release(response)
+            pending.append(invoke(reporters[done[0]], "overview"))
+        else:
             return response
-        reason = response
     raise BrokerNotAvailable(reason)
 
 
@@ -247,6 +261,7 @@ def overview(name: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
     Raises:
         ClusterNotRunning: The cluster has no coordinator.
         BrokerNotAvailable: No active coordinator responded in time.
+        UnsupportedVersion: The cluster runs a release that is too old.
     """
     deadline = time.monotonic() + timeout_s
     while coordinators := find_all(name, "coordinator"):

@@ -94,7 +94,7 @@ def _exported_type(column: ColumnType) -> pa.DataType:
     kind = column.base
     if column.children:
         # Parquet's writer rejects a null in a required field. In pyarrow 21, that includes one inside another null.
-        # A leader of release 0.6 could also store a null there.
+        # A stored batch can also have a null there.
         children = [_exported_field(child).with_nullable(True) for child in column.children]
         if types.is_map(kind):
             key, item = children[0].type

@@ -410,9 +410,7 @@ class Registry:
         """Returns a hash of everything in the registry on which the check of a new version depends."""
         versions = [*self.versions_to_check(subject), *map(self.referenced, references)]
         fingerprints = [self.schemas[version.schema_id].fingerprint for version in versions]
-        inputs: list[object] = [self.compatibility(subject), fingerprints]
-        if self.policy(subject) is not CompatibilityPolicy.STRICT:  # A process of release 0.7 must get the same hash.
-            inputs.append(self.policy(subject))
+        inputs = [self.compatibility(subject), fingerprints, self.policy(subject)]
         return hashlib.sha256(msgspec.msgpack.encode(inputs)).digest()
 
     def extract(self, topic: str, with_shared: bool) -> RegistryExtract:

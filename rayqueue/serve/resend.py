@@ -67,7 +67,7 @@ class FailedTaskSender:
     def _own_task(self, delivery: Task) -> TaskMessage | None:
         """Returns the task in an item, or None if the item is not a task or has come from another task queue."""
         name = self._queues.tasks.name.encode()
-        if dict(delivery.headers).get(TASK_QUEUE_HEADER, name) != name:  # Release 0.2 wrote no header.
+        if dict(delivery.headers).get(TASK_QUEUE_HEADER, name) != name:  # A task can lack the header.
             return None
         try:
             return decode_message(delivery.value)

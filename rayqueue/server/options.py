@@ -18,6 +18,7 @@ from rayqueue.metadata.records import BrokerRecord, CoordinatorRecord, ReplicaAc
 from rayqueue.metadata.voter import Voter
 from rayqueue.net.addresses import format_address, format_addresses, format_urls
 from rayqueue.protocol.controller import MetadataResponse
+from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.health import ControllerReport
 from rayqueue.server.controller.placement import (
     CONSOLE_PORT_OFFSET,
@@ -109,6 +110,7 @@ class CoordinatorOptions(ActorOptions):
         loopback: Whether the cluster is only reachable from its own machine.
         peers: The addresses of the other coordinators, by id.
         has_private_ray: Whether the Ray instance belongs to one machine, which no other one is expected to join.
+        start_level: The feature level to which the start of the stopped cluster raises a lower one.
     """
 
     coordinator_id: int = 0
@@ -117,6 +119,7 @@ class CoordinatorOptions(ActorOptions):
     loopback: bool = True
     peers: dict[int, Address] = field(default_factory=dict)
     has_private_ray: bool = False
+    start_level: int = FIRST_LEVEL
 
     @property
     def directory(self) -> Path:

@@ -313,7 +313,6 @@ def _create_supervisor(
         spec=stored_spec.as_argument(spec, size),
         predecessor_id=predecessor_id,
         old_letters=[msgspec.structs.astuple(letters) for letters in old_letters],
-        legacy_names=[],  # A node with release 0.7 requires this argument.
     )
     try:
         supervisor = SupervisorHandle(name, ray.remote(StageSupervisor).options(**options).remote(start))

@@ -39,6 +39,7 @@ from rayqueue.format.tiered.retries import retrying
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller.settings import BACKUP_URI, COPY_MODES, RestoreMode, StartSettings, unused_instant_error
 from rayqueue.server.data_files import (
     CLIENT_TOKEN_FILE,
@@ -535,6 +536,7 @@ class InProcessCluster:
             settings=self._settings,
             coordinator_id=coordinator_id,
             peers=self._coordinator_addresses(),
+            start_level=THIS_RELEASE.min_level,
         )
         connector = partial(FaultyConnector, self._network, Node("coordinator", coordinator_id))
         self._coordinators[coordinator_id] = Coordinator(options, connector_factory=connector)

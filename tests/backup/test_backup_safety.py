@@ -127,9 +127,8 @@ def test_backup_is_audited_and_its_restore_protects_the_names_of_stages(
     config = {"backup.uri": tmp_path / "backup", "token": TOKEN, "offsets.topic.num.partitions": 1}
     with InProcessCluster(tmp_path / "old", config=config) as cluster, closing(SecureEnv(cluster)) as env:
         source = env.topic()
-        owner = env.user(f"read topic {source}", "read group first")
+        owner = env.user(f"read topic {source}", "read group first", "read group embed")
         other = env.user(f"read topic {source}", "read group second", "read group allowed")
-        # As with a stage of release 0.4, the owner has no permission on the name.
         StoredStage(env.superuser, "first", source, "", "embed").report("stopped")
         env.admin.create_backup()
     assert any("CreateBackup" in record.message for record in caplog.records if record.name == "rayqueue.audit")

@@ -1,35 +1,29 @@
-"""A running cluster's backup of single events, before and after feature level 5."""
+"""A running cluster's backup of single events, before and after compression is turned on."""
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
 from rayqueue.format.backup import BackupStore
-from rayqueue.metadata.records import ClusterRecord
 from rayqueue.server.backup import participant
-from rayqueue.server.controller import controller
-from rayqueue.server.controller.features import RaiseFeatureLevel
 from tests.backup.acceptance.sites import Site, admin_of, back_up, read, write
 
 EVENTS = [b"event %d" % number for number in range(100)]
 
 
-def test_backup_continues_with_compressed_pieces_after_the_finalize(tmp_path: Path) -> None:
+def test_backup_continues_with_compressed_pieces_after_plain_ones(tmp_path: Path) -> None:
     site = Site(tmp_path)
     store = BackupStore.open(str(site.store))
     with (
-        patch.object(controller, "ClusterRecord", partial(ClusterRecord, feature_level=4)),
         patch.object(participant, "OBJECT_BYTES", 16 << 10),
         site.cluster() as old,
         admin_of(old) as admin,
     ):
-        admin.create_topic("events", 1, config={"segment.bytes": 8192})
+        admin.create_topic("events", 1, config={"segment.bytes": 8192, "segment.compression": "none"})
         write(old, *EVENTS[:20])
         back_up(old)
-        coordinator = old._active_coordinator()
-        coordinator.call_coroutine(partial(coordinator.submit, RaiseFeatureLevel(5)))
+        admin.alter_topic_config("events", {"segment.compression": None})
         write(old, *EVENTS[20:])
 
     (log,) = store.read_index(store.newest().backups[0]).logs

@@ -25,8 +25,8 @@ from tests.registry.support import Rest, record as avro_record
 from tests.security.support import PASSWORD, TOKEN
 from tests.support.env import TIMEOUT, Env, take, unique_name
 from tests.support.queue_support import reject
-from tests.support.stored_stage import StoredStage
-from tests.support.transaction_support import commit_stage_progress, open_transaction
+from tests.support.stored_stage import StoredStage, store_ended_stage
+from tests.support.transaction_support import open_transaction
 
 # The headless shell is Chromium without its user interface, which takes less CPU time.
 BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
@@ -471,7 +471,7 @@ def test_user_is_offered_only_the_permitted_actions(open_page, secure, may_chang
     topic, queue = secure.topic(schema=RIDES.schema), rayqueue.Queue(name=unique_name("jobs"), **secure.superuser)
     queue.put("a")
     reject(queue, 1)
-    commit_stage_progress(secure.superuser, topic, topic, 0, target=topic)
+    store_ended_stage(secure.superuser, topic, topic, 0, target=topic)
     producer = secure.open(rayqueue.Producer(transactional_id=topic, **secure.superuser))
     producer.init_transactions()
     producer.begin_transaction()
@@ -548,7 +548,7 @@ def test_console_works_under_a_sub_path(open_page, secure):
 @pytest.mark.parametrize("width", [375, 1280])
 def test_long_names_leave_all_columns_in_view(open_page, env, width):
     name = env.topic(prefix="long_name." * 9)
-    commit_stage_progress({"bootstrap_servers": env.servers}, name, name, 0, target="vectors")
+    store_ended_stage({"bootstrap_servers": env.servers}, name, name, 0, target="vectors")
     page = open_page(env.cluster, viewport={"width": width, "height": 800})
     for path in (f"/topics?search={name}", f"/groups?id={name}", f"/groups?search={name}", f"/stages?search={name}"):
         page.goto(path)
@@ -642,7 +642,7 @@ def test_open_transaction_is_found_from_its_topic_and_aborted(env, page):
 def test_failed_stage_shows_its_error(env, page):
     source, group = env.topic(), unique_name("stage")
     env.fill(source, 5)
-    commit_stage_progress({"bootstrap_servers": env.servers}, group, source, 2, target="vectors", error=HOSTILE)
+    store_ended_stage({"bootstrap_servers": env.servers}, group, source, 2, target="vectors", error=HOSTILE)
     page.goto("/stages")
     cells = [group, "failed", source, "vectors", "0", "3", "2", "0", "0", UNKNOWN, UNKNOWN]
     expect(page.get_by_role("row").filter(has_text=group).get_by_role("cell")).to_have_text(cells)
@@ -819,7 +819,7 @@ def test_four_stages_fit_a_laptop_and_waiting_letters_are_marked(open_page, tmp_
         page.get_by_role("link", name="Overview").click()
         reminders = page.locator(".reminder")
         expect(reminders).to_have_text(["Waiting dead letters: 3 in stage embed"])
-        split.follow_control(report=StageReport("paused"))
+        split.update(report=StageReport("paused"))
         split.update(change=ControlChange("pages", is_paused=True))
         queue = rayqueue.Queue(name="jobs", **settings)
         queue.put("a")

@@ -21,8 +21,7 @@ from tests.registry.support import Rest, basic
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import unique_name
 from tests.support.queue_support import reject
-from tests.support.stored_stage import StoredStage
-from tests.support.transaction_support import commit_stage_progress
+from tests.support.stored_stage import StoredStage, store_ended_stage
 
 
 def create_idle_app() -> web.Application:
@@ -59,7 +58,7 @@ def typed_topic(env: SecureEnv, name: str) -> None:
 
 def group(env: SecureEnv, name: str) -> None:
     topic(env, name)
-    commit_stage_progress(env.superuser, name, name, 1, target=name)
+    store_ended_stage(env.superuser, name, name, 1, target=name)
 
 
 def queue(env: SecureEnv, name: str) -> None:

@@ -25,7 +25,7 @@ from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api
 from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import take, unique_name
-from tests.support.transaction_support import commit_stage_progress
+from tests.support.stored_stage import store_ended_stage
 
 BROWSER = "127.0.0.9"
 needs_second_address = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has all of 127.0.0.0/8.")
@@ -294,8 +294,8 @@ def test_no_response_names_a_hidden_resource(secure: SecureEnv, api: Api) -> Non
     for name in names:
         secure.fill(name, 2)
         secure.admin.create_queue(f"{name}-queue")
-        commit_stage_progress(secure.superuser, f"{name}-stage", "shown", 1, target="shown")
-        commit_stage_progress(secure.superuser, f"shown-to-{name[:2]}", "shown", 1, target=name)
+        store_ended_stage(secure.superuser, f"{name}-stage", "shown", 1, target="shown")
+        store_ended_stage(secure.superuser, f"shown-to-{name[:2]}", "shown", 1, target=name)
         consumer = secure.open(rayqueue.Consumer(group_id=name, auto_offset_reset="earliest", **secure.superuser))
         consumer.subscribe(list(names))
         take(consumer, 1)

@@ -18,7 +18,8 @@ from tests.console.support import Api, Scrape
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, take, unique_name
 from tests.support.queue_support import malicious_pickle, reject, share_group
-from tests.support.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
+from tests.support.stored_stage import store_ended_stage
+from tests.support.transaction_support import open_transaction, write_mixed_transactions
 
 
 @pytest.fixture(scope="module")
@@ -199,7 +200,7 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     open_transaction(env, topic, name)
     env.default_producer.produce(topic, b"d").result()
     progress = {"target": "out", "records_out": 5, "error": "broken"}
-    commit_stage_progress({"bootstrap_servers": env.servers}, group, topic, 1, **progress)
+    store_ended_stage({"bootstrap_servers": env.servers}, group, topic, 1, **progress)
     tail = api.events(f"/api/topics/{topic}/tail")
     assert next(tail)[0] == "start"
 

@@ -3,36 +3,25 @@
 from __future__ import annotations
 
 import compileall
-import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import rayqueue.actors
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import NEWEST_VERSION
-from tests.deployment.previous_client import RESULT_PREFIX
 
 ROOT = Path(__file__).parents[2]
 
-PREVIOUS_RELEASE = "0.7.0"
-PREVIOUS_COMMIT = "b50f28f916d0d8db8e312400cc80a0885e994471"
-PREVIOUS_LEVEL = 5
-PREVIOUS_RPC_VERSION = 6
-# The checkout can still have the version of the previous release. A build with this version can be told from that one.
-CHECKOUT_RELEASE = "998.0.0"
-# The last release that supports a lower level. Its processes cannot run in one cluster with those of the checkout.
-OUTDATED_RELEASE = "0.5.0"
-OUTDATED_COMMIT = "8cba0a8b9630454c0c56e06f01e4d0dc1207ae40"
+# Its processes cannot run together with those of the checkout.
+PREVIOUS_RELEASE = "0.8.0"
+PREVIOUS_COMMIT = "d77ccc7cf08fb3da48b5db85ac78eb9434c144c7"
 
 NEXT_RELEASE = "999.0.0"
 NEXT_LEVEL = THIS_RELEASE.max_level + 1
@@ -75,24 +64,6 @@ os.environ["RAYQUEUE_CODEC"] = "plain"
 """
 
 
-class RunningProgram:
-    """A process that runs `application.py` or `previous_client.py`."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process = process
-        self.pid = process.pid
-
-    def call(self, method: str, *arguments: object) -> Any:
-        """Calls a method of the program, and returns its result. The other output goes to the test's report."""
-        print(json.dumps([method, *arguments]), file=self._process.stdin, flush=True)
-        for line in self._process.stdout:
-            if line.startswith(RESULT_PREFIX):
-                return json.loads(line.removeprefix(RESULT_PREFIX))
-            if line.strip():
-                print(line, end="")
-        raise AssertionError(f"The program exited in {method}. Its output contains the error.")
-
-
 class Build:
     """A directory that contains the package of one version."""
 
@@ -127,15 +98,6 @@ class Build:
             stderr=subprocess.STDOUT,
             text=True,
         )
-
-    @contextmanager
-    def run(self, *arguments: object) -> Iterator[RunningProgram]:
-        """Runs a program with this build until the block ends."""
-        with self.launch(*arguments) as process:
-            try:
-                yield RunningProgram(process)
-            finally:
-                process.kill()
 
     def python(self, *arguments: object, status: int = 0) -> str:
         """Runs Python with this build, checks its exit status and returns its output."""
@@ -174,19 +136,9 @@ def copy_of_checkout(directory: Path, version: str = THIS_RELEASE.version) -> Bu
     return build
 
 
-def previous_release(directory: Path, level: int = PREVIOUS_LEVEL) -> Build:
-    """Returns the previous release. With a lower `level`, it creates clusters like those that were not finalized."""
-    build = _from_history(directory, PREVIOUS_RELEASE, PREVIOUS_COMMIT)
-    build.replace("protocol/features.py", rf"max_level={PREVIOUS_LEVEL}", f"max_level={level}")
-    return build
-
-
-def outdated_release(directory: Path) -> Build:
-    return _from_history(directory, OUTDATED_RELEASE, OUTDATED_COMMIT)
-
-
-def _from_history(directory: Path, version: str, commit: str) -> Build:
-    """Returns a release from the repository's history, or skips the test if that is not available."""
+def previous_release(directory: Path) -> Build:
+    """Returns that release from the repository's history, or skips the test if the history is not available."""
+    version, commit = PREVIOUS_RELEASE, PREVIOUS_COMMIT
     if shutil.which("git") is None:
         pytest.skip(f"The test builds release {version} from the repository's history, which requires git.")
     git = ["git", "-C", str(ROOT)]

@@ -32,7 +32,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.formats", description=__doc__)
     parser.add_argument("--publish", action="store_true", help="Freeze all layouts as those of the present version.")
     publish = parser.parse_args().publish
-    code = rules.PublishedRelease(THIS_RELEASE.version, THIS_RELEASE.max_level, NEWEST_VERSION, current_layouts())
+    layouts = current_layouts(rules.has_peers(THIS_RELEASE.version, rules.read_releases()))
+    code = rules.PublishedRelease(THIS_RELEASE.version, THIS_RELEASE.max_level, NEWEST_VERSION, layouts)
     refresh(rules.DIRECTORY, rules.DIGESTS, code, publish)
 
 

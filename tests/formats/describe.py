@@ -18,9 +18,8 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal import stable_names
 from rayqueue.config.settings import Config
-from rayqueue.metadata.records import IGNORABLE_SETTINGS, ClusterRecord
+from rayqueue.metadata.records import ClusterRecord
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.protocol.versions import versioned_fields
 
@@ -131,14 +130,7 @@ def lenient_json(name: str, kind: type[msgspec.Struct]) -> Layouts:
 # Pickles
 
 
-def stable_path(kind: type) -> str:
-    """Returns the path that a class had before any move, in the form that `pkgutil.resolve_name` accepts."""
-    modules = {present: former for former, present in stable_names._MOVED_MODULES.items()}
-    modules |= {present: former for former, present, names in stable_names._MOVED if kind.__qualname__ in names}
-    return f"{modules.get(kind.__module__, kind.__module__)}:{kind.__qualname__}"
-
-
-def present_path(value: Any) -> str:
+def path_of(value: Any) -> str:
     """Returns the name that a plain pickle has for a class or a function."""
     return f"{value.__module__}:{value.__qualname__}"
 
@@ -147,11 +139,11 @@ def _is_own(kind: type) -> bool:
     return kind.__module__.partition(".")[0] in ("rayqueue", "tests")
 
 
-def _pickled_type(annotation: Any, path: Callable[[type], str]) -> str:
+def _pickled_type(annotation: Any) -> str:
     """Returns a type with the names of its classes. A literal has only its type, because no pickle checks the value."""
     if get_origin(annotation) is Literal:
         annotation = type(get_args(annotation)[0])
-    return _describe_type(annotation, lambda kind: path(kind) if _is_own(kind) else kind.__name__)
+    return _describe_type(annotation, lambda kind: path_of(kind) if _is_own(kind) else kind.__name__)
 
 
 def signature(function: Callable[..., Any]) -> str:
@@ -159,8 +151,8 @@ def signature(function: Callable[..., Any]) -> str:
     hints, parameters = get_type_hints(function), []
     for name in inspect.signature(function).parameters:
         if name != "self":
-            parameters.append(f"{name}: {_pickled_type(hints[name], stable_path)}")
-    return f"({', '.join(parameters)}) -> {_pickled_type(hints['return'], stable_path)}"
+            parameters.append(f"{name}: {_pickled_type(hints[name])}")
+    return f"({', '.join(parameters)}) -> {_pickled_type(hints['return'])}"
 
 
 def _classes_in(annotation: Any) -> Iterator[type]:
@@ -174,16 +166,12 @@ def _portable_fields(kind: type) -> dict[str, bool]:
     """Returns whether each field of a struct or a dataclass has a default."""
     if issubclass(kind, msgspec.Struct):
         return {field.name: not field.required for field in msgspec.structs.fields(kind)}
-    fields = {
+    if issubclass(kind, Config):  # `portable.rebuild` gives every setting its default.
+        return {field.name: True for field in dataclasses.fields(kind)}
+    return {
         field.name: field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
         for field in dataclasses.fields(kind)
     }
-    if issubclass(kind, Config):
-        # `portable.rebuild` gives every setting its default. Release 0.6 has published most settings as required.
-        for name, setting in kind.settings().items():
-            if setting.level > 4 or name.startswith("backup.") or name in IGNORABLE_SETTINGS:
-                fields[setting.attribute] = True
-    return fields
 
 
 def portable_classes(annotations: Iterable[Any]) -> Layouts:
@@ -195,25 +183,25 @@ def portable_classes(annotations: Iterable[Any]) -> Layouts:
         if kind in described:
             continue
         described.add(kind)
-        name = f"portable {stable_path(kind)}"
+        name = f"portable {path_of(kind)}"
         if issubclass(kind, enum.Enum):
             yield name, _describe_enum(kind)
         elif issubclass(kind, BaseException):
             yield name, "exception"
         elif issubclass(kind, tuple):
-            yield name, _describe_named_tuple(kind, stable_path)
+            yield name, _describe_named_tuple(kind)
             for hint in get_type_hints(kind).values():
                 pending += _classes_in(hint)
         else:
             yield name, "fields by name"
             hints = get_type_hints(kind)
             for field, has_default in _portable_fields(kind).items():
-                yield _field_layout(name, field, has_default, _pickled_type(hints[field], stable_path))
+                yield _field_layout(name, field, has_default, _pickled_type(hints[field]))
                 pending += _classes_in(hints[field])
 
 
-def _describe_named_tuple(kind: type, path: Callable[[type], str]) -> str:
-    return _enclose([f"{name}: {_pickled_type(hint, path)}" for name, hint in get_type_hints(kind).items()], True)
+def _describe_named_tuple(kind: type) -> str:
+    return _enclose([f"{name}: {_pickled_type(hint)}" for name, hint in get_type_hints(kind).items()], True)
 
 
 def plain_pickle(kind: type) -> Layouts:
@@ -222,14 +210,14 @@ def plain_pickle(kind: type) -> Layouts:
     A named tuple cannot get a field. Loading a dataclass calls no constructor, so only a class attribute can replace a
     missing field. A `default_factory` cannot.
     """
-    name = f"pickle {stable_path(kind)}"
+    name = f"pickle {path_of(kind)}"
     if issubclass(kind, tuple):
-        yield name, _describe_named_tuple(kind, present_path)
+        yield name, _describe_named_tuple(kind)
         return
     yield name, "slots" if hasattr(kind, "__slots__") else "attributes by name"
     hints = get_type_hints(kind)
     for field in dataclasses.fields(kind):
-        yield _field_layout(name, field.name, hasattr(kind, field.name), _pickled_type(hints[field.name], present_path))
+        yield _field_layout(name, field.name, hasattr(kind, field.name), _pickled_type(hints[field.name]))
 
 
 def dict_of_fields(name: str, kind: type) -> Layouts:
@@ -237,20 +225,23 @@ def dict_of_fields(name: str, kind: type) -> Layouts:
     yield name, "fields by name"
     hints = get_type_hints(kind)
     for field, has_default in _portable_fields(kind).items():
-        yield _field_layout(name, field, has_default, _pickled_type(hints[field], stable_path))
+        yield _field_layout(name, field, has_default, _pickled_type(hints[field]))
 
 
 def pickled_attributes(instance: object) -> Layouts:
     """Yields the layouts of an object whose pickle has its class and a dict of attributes."""
-    name = f"pickle {stable_path(type(instance))}"
+    name = f"pickle {path_of(type(instance))}"
     yield name, "attributes by name"
     for attribute, value in instance.__reduce_ex__(4)[2].items():
-        if isinstance(value, msgspec.Struct):  # A struct is pickled with all its fields as positional arguments.
-            constructor, arguments = value.__reduce__()[:2]
-            text = f"{present_path(constructor)} with {len(arguments)} arguments"
-        else:
-            text = _pickled_type(type(value), stable_path)
-        yield _field_layout(name, attribute, hasattr(type(instance), attribute), text)
+        yield _field_layout(name, attribute, hasattr(type(instance), attribute), _pickled_type(type(value)))
+
+
+def pickled_struct(kind: type[msgspec.Struct]) -> Layouts:
+    """Yields the layouts of a struct, whose pickle has all its fields as positional arguments."""
+    name = f"pickle {path_of(kind)}"
+    yield name, "fields by position"
+    for position, field in enumerate(msgspec.structs.fields(kind)):
+        yield _field_layout(name, field.name, not field.required, f"at position {position}")
 
 
 # Arrow

@@ -27,7 +27,7 @@ import rayqueue.aio
 import rayqueue.protocol
 import rayqueue.serve
 from rayqueue import errors
-from rayqueue._internal import dependencies, stable_names
+from rayqueue._internal import dependencies
 from rayqueue.actors.deployment import local_ray, nodes, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.actors.runtime import coordinator_directory, cpus
@@ -57,7 +57,6 @@ from rayqueue.format.tiered.parquet_columns import file_layout
 from rayqueue.health.stages import StageStatus
 from rayqueue.ingest import files, kafka_api
 from rayqueue.metadata import records as metadata_records, state as metadata_state
-from rayqueue.metadata.records import IGNORABLE_SETTINGS
 from rayqueue.net import framing
 from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
 from rayqueue.protocol.api import Api
@@ -139,19 +138,23 @@ def _rpcs() -> Layouts:
         for version in range(api.min_version, api.max_version + 1):
             yield f"request {api.key} {api.name}, version {version}", encoding(api.request, version)
             yield f"response {api.key} {api.name}, version {version}", encoding(api.response, version)
-    for error in vars(errors).values():
-        if isinstance(error, type) and issubclass(error, errors.RayQueueError):
-            yield f"error {describe.present_path(error)}", f"code {error.code}"
     for raft_message in get_args(raft_messages.AnyMessage):
         yield f"Raft message {_tag(raft_message)}", encoding(raft_message)
     yield from _constants("frame", framing, "SIZE|(REQUEST|RESPONSE|_BODY)_HEADER|NO_CLIENT_ID")
+    yield from _constants("value in RPCs", metrics, "BUCKETS_S")
+    yield "password of a console's user", Delegation("ana", "192.0.2.1", 1).password("token")
+
+
+def _codes() -> Layouts:
+    """Yields the values that occur both in RPCs and in stored records or items."""
+    for error in vars(errors).values():
+        if isinstance(error, type) and issubclass(error, errors.RayQueueError):
+            yield f"error {describe.path_of(error)}", f"code {error.code}"
     yield from _constants("value in RPCs", controller, "NOT_ACTIVE|NO_FETCH")
     yield from _constants("value in RPCs", groups, "(JOIN|LEAVE.*)_EPOCH|NO_OFFSET|(CONSUMER|CLASSIC|SHARE)_GROUP")
-    yield from _constants("value in RPCs", metrics, "BUCKETS_S")
     yield from _constants("value in RPCs", replica, ".*_PRODUCER_BASE|(EARLIEST.*|LATEST)_TIMESTAMP|PING")
     yield from _constants("value in RPCs", share, "NO_SEQUENCE")
     yield from _constants("value in RPCs", transactions, "WRITER_EPOCH|NO_TRANSACTION|TRANSACTION_NUMBER_MODULUS")
-    yield "password of a console's user", Delegation("ana", "192.0.2.1", 1).password("token")
 
 
 def _metadata() -> Layouts:
@@ -167,8 +170,7 @@ def _metadata() -> Layouts:
     for label, config in (("broker", BrokerConfig), ("topic", TopicConfig), ("group", GroupConfig)):
         for name, setting in config.settings().items():
             default = f", default {setting.default!r}" if SETTINGS_WITH_FROZEN_DEFAULTS.fullmatch(name) else ""
-            level = "ignorable" if name in IGNORABLE_SETTINGS else f"level {setting.level}"
-            yield f"{label} setting {name}", f"{level}: text{default}"
+            yield f"{label} setting {name}", f"level {setting.level}: text{default}"
 
 
 def _internal_topics() -> Layouts:
@@ -267,8 +269,6 @@ def _progress() -> Layouts:
         yield from describe.lenient_json(f"ledger: {kind.__name__}", kind)
     yield from _constants("ledger", ledger, ".*_(PREFIX|SUFFIX|KEY|SCHEME)")
     yield "ledger: shard of a file", str(shard_of("day=1/rides.csv", 1000))
-    for kind_of_source, module in (("files", files), ("Kafka", kafka_api)):
-        yield f"function that opens a source of {kind_of_source}", f"{module.open_source.__module__}:open_source"
     yield "offset metadata of a stream", str(StartedDataset("0123456789abcdef", 2, 300))
     yield from describe.lenient_json("failure of a stream", StreamFailure)
     yield "offset metadata of a stream between two datasets", STREAM_MARK
@@ -336,29 +336,29 @@ def _cluster_on_ray() -> Layouts:
     for actor in (*ray_actors._RayActor.__subclasses__(), ray_actors.NodeMonitor):
         for name, method in _methods(actor).items():
             if name == "__init__" or not name.startswith("_"):
-                yield f"method {describe.present_path(actor)}.{name}", describe.signature(method)
+                yield f"method {describe.path_of(actor)}.{name}", describe.signature(method)
                 annotations += get_type_hints(method).values()
     for function in _CALLED_ON_NODES:
-        yield f"function {describe.stable_path(function)}", describe.signature(function)
+        yield f"function {describe.path_of(function)}", describe.signature(function)
     annotations += [options.MetadataReplica, QuorumRecovery]
     yield from describe.portable_classes(annotations)
-    yield f"class {describe.present_path(portable.Portable)}", "importable"
-    yield f"function {describe.present_path(portable.rebuild)}", describe.signature(portable.rebuild)
+    yield f"class {describe.path_of(portable.Portable)}", "importable"
+    yield f"function {describe.path_of(portable.rebuild)}", describe.signature(portable.rebuild)
     # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
     for request in (RemoveBroker, StartSettings):
         fields = [field.name for field in dataclasses.fields(request)]
-        yield f"all fields of {describe.stable_path(request)}", ", ".join(fields)
+        yield f"all fields of {describe.path_of(request)}", ", ".join(fields)
 
 
 def _stages_on_ray() -> Layouts:
     yield from _constants("names of stages", supervisor_handle, "NAMESPACE")
     yield "name of a stage's supervisor", supervisor_handle.SupervisorName("name", "group", "cluster", "id").actor_name
-    yield from describe.plain_pickle(StageStatus)  # A pickled `Stage` contains both classes.
-    yield from describe.plain_pickle(supervisor_handle.SupervisorName)
+    for kind_of_source, module in (("files", files), ("Kafka", kafka_api)):
+        yield f"function that opens a source of {kind_of_source}", f"{module.open_source.__module__}:open_source"
     # Ray pickles a subclass of an actor's class, which refers to every method by name, even to the private ones. It
     # loads that pickle to restart the actor, and in each process that looks the actor up.
     for actor in (StageSupervisor, StageWorkerActor):
-        yield f"class {describe.present_path(actor)}", ", ".join(_methods(actor))
+        yield f"class {describe.path_of(actor)}", ", ".join(_methods(actor))
     version = f"stage messages, version {stage_messages.VERSION}"
     yield f"{version}: envelope", repr(stage_messages.message("kind", argument=1))
     for receiver, service in (("supervisor", Supervisor), ("worker", WorkerService)):
@@ -369,8 +369,7 @@ def _stages_on_ray() -> Layouts:
         yield from describe.dict_of_fields(f"{version}: {kind.__name__}", kind)
     yield f"{version}: Verdict", encoding(Verdict)
     yield f"{version}: Phase", encoding(stage_messages.Phase)
-    # Only the values are sent. Release 0.6 has published them under the former name of the class.
-    yield f"{version}: LoanResponse", encoding(stage_messages.PreemptionResponse)
+    yield f"{version}: PreemptionResponse", encoding(stage_messages.PreemptionResponse)
 
 
 def _pickled_clients() -> Layouts:
@@ -380,41 +379,34 @@ def _pickled_clients() -> Layouts:
     blocking._handle = unopened._handle
     for instance in (unopened, blocking.dead_letters, unopened._handle):
         yield from describe.pickled_attributes(instance)
+    yield from describe.pickled_struct(controller.OpenQueueRequest)
+    yield from describe.plain_pickle(StageStatus)  # A pickled `Stage` contains both classes.
+    yield from describe.plain_pickle(supervisor_handle.SupervisorName)
     for kind in (rayqueue.Queue, rayqueue.Producer, rayqueue.AdminClient, stage_api.Stage):
-        yield f"class {describe.present_path(kind)}", "importable"
+        yield f"class {describe.path_of(kind)}", "importable"
     for kind in (rayqueue.aio.AdminClient, rayqueue.aio.Producer):
         yield f"class rayqueue.aio:{kind.__name__}", "importable"
-        yield f"class {describe.present_path(kind)}", "importable"
-    yield f"function {describe.present_path(message._restore)}", describe.signature(message._restore)
-    yield f"function {describe.present_path(new_object_ref)}", describe.signature(new_object_ref)
+        yield f"class {describe.path_of(kind)}", "importable"
+    yield f"function {describe.path_of(message._restore)}", describe.signature(message._restore)
+    yield f"function {describe.path_of(new_object_ref)}", describe.signature(new_object_ref)
     constructor, arguments = TopicRange("topic", {0: [(1, 2)]}, "ab", 2).__reduce__()
-    yield f"pickle {describe.present_path(constructor)}", repr(arguments)
+    yield f"pickle {describe.path_of(constructor)}", repr(arguments)
     # Serve stores the configuration of a deployment, and the code of its autoscaling policy.
     for kind in (rayqueue.serve.QueueAdapter, rayqueue.serve.QueueAdapterConfig):
-        yield f"class {describe.present_path(kind)}", "importable"
-    yield f"class {describe.stable_path(BacklogMonitor)}", "importable"
-    yield f"class {describe.stable_path(QuorumRecovery)}", "importable"
-    # The pickles have the present names of the classes that have moved, so a further move must keep those too.
-    for _, module, classes in stable_names._MOVED:
-        yield from ((f"class {module}:{name}", "importable") for name in classes)
+        yield f"class {describe.path_of(kind)}", "importable"
+    yield f"class {describe.path_of(BacklogMonitor)}", "importable"
 
 
-def current_layouts() -> dict[str, str]:
-    """Returns the layouts of the code, by name."""
-    sources = (
-        _rpcs,
-        _metadata,
-        _internal_topics,
-        _data_directory,
-        _object_store,
-        _progress,
-        _queues_and_tasks,
-        _cluster_on_ray,
-        _stages_on_ray,
-        _pickled_clients,
-    )
+def current_layouts(with_peers: bool = True) -> dict[str, str]:
+    """Returns the layouts of the code, by name.
+
+    Without `with_peers`, it returns only those of stored data, and omits what running processes exchange.
+    """
+    stored = [_codes, _metadata, _internal_topics, _data_directory, _object_store, _progress]
+    stored += [_queues_and_tasks, _pickled_clients]
+    between_peers = [_rpcs, _cluster_on_ray, _stages_on_ray] if with_peers else []
     layouts: dict[str, str] = {}
-    for source in sources:
+    for source in stored + between_peers:
         for name, layout in source():
             assert name not in layouts, f"Two layouts have the name {name!r}."
             layouts[name] = layout

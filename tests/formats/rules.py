@@ -2,6 +2,8 @@
 
 `published/<version>.json` has all layouts of one release, and never changes. `unpublished.json` has the layouts that
 the code has added since, so that a review shows each of them.
+
+The file of a release whose processes cannot run together with those of the code has only the layouts of stored data.
 """
 
 from __future__ import annotations
@@ -18,24 +20,19 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue.protocol.api import HANDSHAKE, Api
-from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
+from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, Api
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from tests.formats.describe import FIELD, OPTIONAL
 
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
-    "0.6.0": "100a3248b0fbebe6605432498af2b7119f8db354e9638d7dde328d3c4bf6ccae",
-    "0.7.0": "470b37e53f040b99a9104e953e16ae393ed091091cdb0f5813f42a559dfbc3e4",
-    "0.8.0": "0d58e6cfda2d456358666da94728762ecda9d54940cd0e79306ce4aa5a07e135",
+    "0.8.0": "a0d03018693088dcffe7f890115d08ac315bf94091022d73dfc0b98ae329afc1",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
-# No supported release depends on these layouts. A layout of stored data never belongs here.
-# Each entry is the start of their names.
-RETIRED: tuple[str, ...] = ()
 
-_RPC_MESSAGE = re.compile(r"(?:request|response) \d+ \w+, version (\d+)")
+_RPC_MESSAGE = re.compile(r"(?:request|response) (\d+) \w+, version (\d+)")
 _LEVEL = re.compile(r"level (\d+):")
 # A default is compact JSON, so it ends before the next field or at the end of its struct.
 _DEFAULT = re.compile(r" = .+?(?=, |\))")
@@ -51,12 +48,17 @@ class PublishedRelease(msgspec.Struct):
     rpc_version: int
     layouts: dict[str, str]
 
+    @property
+    def is_peer(self) -> bool:
+        """Whether its processes can run together with those of the code."""
+        return not Release(self.version, FIRST_LEVEL, self.feature_level).is_outdated
+
 
 class Rule(enum.Enum):
     """The ways to break compatibility. Each value is the advice for the developer."""
 
     CHANGED = "is published and has changed. Restore it, and give the change a new version"
-    REMOVED = "is published and was removed, renamed or moved. Restore it, or add a moved class to stable_names.py"
+    REMOVED = "is published and was removed, renamed or moved. Restore it"
     OLD_LEVEL = "is new, so it needs a feature level that is not published"
     OLD_RPC_VERSION = "is new, so its min_version must be one that is not published"
     NO_DEFAULT = "is new, so it needs a default. In a plain pickle, that default must be a class attribute"
@@ -118,7 +120,7 @@ def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str])
 
 
 def _rule_broken_by_change(name: str, published: str, current: str | None, previous_rpc_version: int) -> Rule | None:
-    if current == published or name.startswith(RETIRED):
+    if current == published:
         return None
     # Every cluster has reached the lowest level of this release, so the code no longer has to declare such a level.
     level = _LEVEL.match(published)
@@ -126,8 +128,9 @@ def _rule_broken_by_change(name: str, published: str, current: str | None, previ
         return None
     # Only neighbouring releases exchange messages, so the versions before that of the previous release can go.
     if message := _RPC_MESSAGE.fullmatch(name):
-        version = int(message[1])
-        if current is None and HANDSHAKE.max_version < version < previous_rpc_version:
+        version = int(message[2])
+        is_setup = int(message[1]) in (HANDSHAKE.key, AUTHENTICATE.key)
+        if current is None and not is_setup and version < previous_rpc_version:
             return None
         # Without those versions, every message has all fields, and their defaults are no longer a part of it.
         if current == _DEFAULT.sub("", published):
@@ -137,7 +140,8 @@ def _rule_broken_by_change(name: str, published: str, current: str | None, previ
 
 def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) -> Rule | None:
     level = _LEVEL.match(text)
-    if level and int(level[1]) <= release.feature_level:
+    # A release that needs a shutdown never reads what the code writes, because there is no way back to it.
+    if level and release.is_peer and int(level[1]) <= release.feature_level:
         return Rule.OLD_LEVEL
     version = re.fullmatch(r"request \d+ \w+, version (\d+)", name)
     if version and int(version[1]) <= release.rpc_version:
@@ -146,9 +150,15 @@ def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) ->
     if is_field and owner in release.layouts:
         if not text.startswith(OPTIONAL):
             return Rule.NO_DEFAULT
-        if owner.startswith("pickle ") and not set(_PATH.findall(text)) <= published_paths([release]):
+        is_read_by_peer = release.is_peer and owner.startswith("pickle ")
+        if is_read_by_peer and not set(_PATH.findall(text)) <= published_paths([release]):
             return Rule.UNKNOWN_CLASS
     return None
+
+
+def has_peers(version: str, releases: Sequence[PublishedRelease]) -> bool:
+    """Returns whether the layouts between running processes matter for the code with this version."""
+    return is_final(version) or any(release.is_peer for release in releases)
 
 
 def layouts_to_publish(version: str, releases: Sequence[PublishedRelease], layouts: Mapping[str, str]) -> list[str]:
@@ -163,7 +173,7 @@ def is_final(version: str) -> bool:
 
 def published_paths(releases: Sequence[PublishedRelease]) -> set[str]:
     """Returns the paths of the classes and functions that the pickles or the reference of any release can name."""
-    names = {name for release in releases for name in release.layouts if not name.startswith(RETIRED)}
+    names = {name for release in releases for name in release.layouts}
     return {path for name in names for path in _PATH.findall(name)}
 
 

@@ -9,14 +9,13 @@ import msgspec
 import pytest
 
 import rayqueue
-from rayqueue._internal import stable_names
 from tests.formats import rules
 from tests.formats.layouts import current_layouts, native_apis
 
 
 @pytest.fixture(scope="module")
-def layouts() -> dict[str, str]:
-    return current_layouts()
+def layouts(releases) -> dict[str, str]:
+    return current_layouts(rules.has_peers(rayqueue.__version__, releases))
 
 
 @pytest.fixture(scope="module")
@@ -41,12 +40,6 @@ def test_released_version_has_published_all_layouts(releases, layouts):
 
 def test_published_names_can_be_imported(releases):
     assert rules.broken_paths(rules.published_paths(releases)) == []
-
-
-def test_every_former_name_is_published(releases):
-    """Otherwise no test would notice the removal of its entry."""
-    moved = {f"{module}:{name}" for module, _, names in stable_names._MOVED for name in names}
-    assert moved <= rules.published_paths(releases)
 
 
 def test_no_further_api_key_is_shared():

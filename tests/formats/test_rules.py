@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from rayqueue import errors
-from rayqueue._internal import stable_names
 from rayqueue.client.queue.handle import QueueHandle
 from rayqueue.format.tiered import parquet_columns
 from rayqueue.health.stages import StageStatus
@@ -115,6 +114,13 @@ def test_new_record_needs_a_level_that_is_not_published():
     assert broken_rules([], [("record", "level 2: ()")]) == set()
 
 
+def test_release_that_needs_a_shutdown_keeps_only_its_stored_layouts_frozen():
+    outdated = [PublishedRelease("0.2.0", 1, 1, {"record": "level 1: ()"})]
+    assert rules.violations(outdated, {"record": "level 1: ()", "new record": "level 1: ()"}) == []
+    assert rules.violations(outdated, {"record": "level 1: (int)"}) == [("record", Rule.CHANGED)]
+    assert (rules.has_peers("1.0.0.dev0", outdated), rules.has_peers("1.0.0", outdated)) == (False, True)
+
+
 def test_only_a_level_that_every_cluster_has_reached_can_be_omitted():
     lowest = THIS_RELEASE.min_level
     assert broken_rules([("record", f"level {lowest}: ()")], [("record", "level 1: ()")]) == set()
@@ -175,17 +181,15 @@ def test_plain_pickle_cannot_contain_a_class_that_the_previous_release_lacks():
     assert broken_rules(layouts(NAME), layouts(NAME, ("policy", Policy | None, None))) == {Rule.UNKNOWN_CLASS}
 
 
-def test_class_can_move_only_if_its_former_name_is_kept(monkeypatch):
+def test_published_class_cannot_move():
     before, after = (dataclass(NAME, module=module) for module in ("tests.before", "tests.after"))
     assert broken_rules(describe.portable_classes([before]), describe.portable_classes([after])) == {Rule.REMOVED}
-    monkeypatch.setattr(stable_names, "_MOVED", [("tests.before", "tests.after", ["Example"])])
-    assert broken_rules(describe.portable_classes([before]), describe.portable_classes([after])) == set()
-    assert broken_rules(describe.plain_pickle(before), describe.plain_pickle(after)) == set()
+    assert broken_rules(describe.plain_pickle(before), describe.plain_pickle(after)) == {Rule.REMOVED}
 
 
 def test_path_that_is_missing_is_found():
     broken = ["rayqueue.errors:Missing", "rayqueue.missing:Voter"]
-    assert rules.broken_paths([*broken, "rayqueue.server.raft.messages:Voter"]) == broken
+    assert rules.broken_paths([*broken, "rayqueue.metadata.voter:Voter"]) == broken
 
 
 # Changes of the real code
@@ -197,7 +201,6 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
     monkeypatch.setattr(parquet_columns, "_FIRST_RAW_FIELD_ID", 5)
     monkeypatch.setattr(StageSpec, "transactional_id", lambda spec, slot: spec.group_id)
     monkeypatch.delattr(StageStatus, "is_blocked")
-    monkeypatch.setattr(stable_names, "_MOVED", [entry for entry in stable_names._MOVED if "Voter" not in entry[2]])
     get_state = QueueHandle.__getstate__
     monkeypatch.setattr(QueueHandle, "__getstate__", lambda self: get_state(self) | {"added": 0})
     assert set(rules.violations(rules.read_releases(), current_layouts())) >= {
@@ -205,9 +208,8 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),
         ("object store, version 1: typed Parquet columns", Rule.CHANGED),
         ("transactional id of a stage's worker", Rule.CHANGED),
-        ("pickle rayqueue.stage.status:StageStatus, field is_blocked", Rule.CHANGED),
-        ("portable rayqueue.server.raft.messages:Voter", Rule.REMOVED),
-        ("pickle rayqueue.client.share.queue_handle:QueueHandle, field added", Rule.NO_DEFAULT),
+        ("pickle rayqueue.health.stages:StageStatus, field is_blocked", Rule.CHANGED),
+        ("pickle rayqueue.client.queue.handle:QueueHandle, field added", Rule.NO_DEFAULT),
     }
 
 

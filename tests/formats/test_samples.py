@@ -13,9 +13,12 @@ import pickle
 import shutil
 import urllib.request
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import datetime
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import obstore.store
@@ -25,19 +28,19 @@ import pytest
 import rayqueue
 import rayqueue.aio
 from rayqueue._internal.files import OsFiles
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.actors import partition_replica
+from rayqueue.client.admin.stages import StageProgress
+from rayqueue.client.queue.pickling import unpickle
 from rayqueue.data.stream import RangeConsumer, Trigger
-from rayqueue.errors import StorageError, TopicAuthorizationFailed
+from rayqueue.errors import TopicAuthorizationFailed
 from rayqueue.format.tiered.store import open_store
-from rayqueue.metadata.records import ClusterRecord, encode_batch
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.serve.messages import ArgumentFormat, TaskId, decode_message
 from rayqueue.serve.result_store import ResultStore, TaskStatus
-from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.recovery import replay_log
-from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.raft.log import RaftLog
-from rayqueue.server.raft.messages import Append, Entry
 from rayqueue.server.raft.storage import RaftStorage, read_state
+from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.backlog.support import expect_start
@@ -54,6 +57,7 @@ SAMPLE_0_6 = Sample("0.6")
 SAMPLE_0_7 = Sample("0.7")
 SAMPLE_0_8 = Sample("0.8")
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
+METADATA_LOG = Path("cluster", "coordinator-0", "metadata")
 TIMESTAMP = 4_102_444_800_000
 HEADERS = [("h", b"1")]
 SINGLE_EVENTS = [{"n": number} for number in range(60)]
@@ -87,24 +91,15 @@ class LocalBucket(obstore.store.LocalStore):
         return super().put(*args, **options)
 
 
-def finalize_level_4(data_dir: Path) -> None:
-    """Appends the record that `rayqueue upgrade --finalize` of release 0.5 writes. All other data stays as it is."""
-    path = data_dir / "coordinator-0" / "metadata"
-    log = RaftLog(read_state(OsFiles(), path))
-    state = replay_log(log).state
-    payload = encode_batch([ClusterRecord(state.cluster_id, state.created_ms, feature_level=4)])
-    with closing(RaftStorage(OsFiles(), path)) as storage:
-        storage.write([Append(0, (Entry(log.end + 1, log.last_epoch, payload=payload),))])
-
-
+@contextmanager
 def open_sample(sample: Sample, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample.directory, directory, ignore=shutil.ignore_patterns(*omitted))
-    if sample in (SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4) and "cluster" not in omitted:
-        finalize_level_4(directory / "cluster")
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
+            # The holder of the stored lock of a queue's item would have ten seconds to reach the new leader.
+            patch.setattr(partition_replica, "ShareServices", partial(ShareServices, recovery_grace_ms=100))
             with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
                 yield env
     finally:  # After a failed start, the next test would otherwise get the buckets of this one.
@@ -124,7 +119,7 @@ def committed_offsets(env: Env, group: str) -> list[tuple[str, int]]:
 
 
 def load(sample: Sample, name: str) -> Any:
-    return pickle.loads((sample.directory / "pickles" / f"{name}.pickle").read_bytes())
+    return unpickle((sample.directory / "pickles" / f"{name}.pickle").read_bytes())
 
 
 class ContentOfEverySample:
@@ -135,7 +130,8 @@ class ContentOfEverySample:
     @pytest.fixture(scope="class")
     @classmethod
     def env(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Env]:
-        yield from open_sample(cls.sample, tmp_path_factory.mktemp("formats") / "sample")
+        with open_sample(cls.sample, tmp_path_factory.mktemp("formats") / "sample") as env:
+            yield env
 
     @pytest.mark.slow
     @pytest.mark.parametrize("topic", RECORDS)
@@ -147,6 +143,9 @@ class ContentOfEverySample:
         assert not env.partition(topic).suspect
         value = {"plain": b"new", "rides": {"km": 5}, "users": {"id": 3}, "history": {"id": 4}}[topic]
         assert env.default_producer.produce(topic, value).result(TIMEOUT).offset == messages[-1].offset + 1
+
+    def test_start_has_raised_the_feature_level(self, env):
+        assert env.admin.describe_health().feature_level == THIS_RELEASE.min_level
 
     def test_typed_topic_has_its_first_schema_and_its_rescued_value(self, env):
         assert env.admin.describe_schema_history("rides")[0].schema.names == ["km", "note", "start"]
@@ -177,7 +176,7 @@ class ContentOfEverySample:
         assert values(env, "payments", isolation_level="read_committed") == [b"committed", b"later"]
         assert env.read("plain", group_id="payers")[0].offset == 0
 
-    @pytest.mark.slow  # The holder of the stored lock has ten seconds to reach the new leader.
+    @pytest.mark.slow
     def test_queue_delivers_only_its_unfinished_items(self, env):
         queue = rayqueue.Queue(name="jobs", bootstrap_servers=env.servers)
         received = {}
@@ -203,8 +202,7 @@ class ContentOfEverySample:
         assert (pickle.loads(letter.value), letter.error) == ("rejected", "It is invalid.")
 
     def test_stage_that_is_deployed_again_continues_without_repeating_a_record(self, env):
-        stage = env.admin.describe_stage("copier")
-        assert (stage.source, stage.target, stage.records_in, stage.records_out) == ("numbers", "copies", 4, 4)
+        assert committed_offsets(env, "copier") == [("numbers", 4)]
         connection = {"bootstrap_servers": env.servers}
         spec = StageSpec(copy.copy, "numbers", ("copies",), "copier", columns=("n",), connection=connection)
         with running(spec) as run:
@@ -212,7 +210,8 @@ class ContentOfEverySample:
         run.result()
         wait_until(lambda: len(values(env, "copies")) >= 6, TIMEOUT, "the marker")
         assert values(env, "copies") == [{"n": number} for number in range(6)]
-        assert env.admin.describe_stage("copier").records_in == 6
+        (offset,) = env.admin.describe_group("copier").offsets
+        assert StageProgress.decode(offset.metadata).records_in == 6
 
     def test_stream_repeats_the_dataset_that_it_had_started(self, env):
         started = rayqueue.TopicRange.load(self.sample.directory / "started-range.json")
@@ -326,8 +325,11 @@ class TestRelease07(TestRelease06):
 class TestRelease08(TestRelease07):
     sample = SAMPLE_0_8
 
-    def test_cluster_has_the_setting_that_release_0_7_ignores(self, env):
+    def test_setting_that_is_stored_as_that_of_a_group_can_be_changed_and_removed(self, env):
+        env.admin.alter_cluster_config({"max.partitions": 5000})
         assert env.admin.describe_cluster_config()["log.scrubber.interval.ms"].value == str(3 * 86_400_000)
+        env.admin.alter_cluster_config({"log.scrubber.interval.ms": None})
+        assert env.admin.describe_cluster_config()["log.scrubber.interval.ms"].is_default
 
     def test_shuffled_epoch_resumes_with_the_remaining_events(self, env):
         checkpoint = json.loads((self.sample.directory / "training-checkpoint.json").read_text())
@@ -341,7 +343,8 @@ class TestRelease08(TestRelease07):
 def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     instant = datetime.fromisoformat((request.param.directory / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
-    yield from open_sample(request.param, tmp_path / "sample", "cluster", **options)
+    with open_sample(request.param, tmp_path / "sample", "cluster", **options) as env:
+        yield env
 
 
 @pytest.mark.slow
@@ -351,7 +354,8 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
 
 @pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
-    yield from open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"})
+    with open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"}) as env:
+        yield env
 
 
 @pytest.mark.slow
@@ -399,13 +403,50 @@ def test_new_cluster_restores_the_tiered_topic_from_the_store(sample, tmp_path):
 
 @pytest.fixture
 def env_without_indexes(sample: Sample, tmp_path: Path) -> Iterator[Env]:
-    yield from open_sample(sample, tmp_path / "sample", "*.index")
+    with open_sample(sample, tmp_path / "sample", "*.index") as env:
+        yield env
 
 
 @pytest.mark.slow
 def test_indexes_are_rebuilt_from_the_segments(env_without_indexes):
     for topic, expected in RECORDS.items():
         assert contents(env_without_indexes.read(topic)) == expected
+
+
+def metadata_during_start(sample: Sample, directory: Path) -> list[dict[str, bytes]]:
+    """Returns the files of the metadata log before a start, and after each write until it has the new level."""
+
+    def write(storage: RaftStorage, *arguments: Any) -> Any:
+        result = original(storage, *arguments)
+        if replay_log(RaftLog(read_state(OsFiles(), path))).state.feature_level < THIS_RELEASE.min_level:
+            states.append(files_in(path))
+        else:
+            raised.append(files_in(path))
+        return result
+
+    def files_in(path: Path) -> dict[str, bytes]:
+        return {file.name: file.read_bytes() for file in path.iterdir()}
+
+    path, original = directory / METADATA_LOG, RaftStorage.write
+    states, raised = [files_in(sample.directory / METADATA_LOG)], []
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RaftStorage, "write", write)
+        with open_sample(sample, directory):
+            return [*states, raised[0]]
+
+
+@pytest.mark.slow
+def test_start_that_is_killed_while_it_raises_the_level_leaves_a_directory_that_opens(tmp_path):
+    """No broker can register before the level is raised, so only the metadata log has changed until then."""
+    for number, (before, after) in enumerate(pairwise(metadata_during_start(SAMPLE_0_2, tmp_path / "first"))):
+        torn = {name: data[: (len(before.get(name, b"")) + len(data)) // 2] for name, data in after.items()}
+        for title, files in (("torn", torn), ("complete", after)):
+            killed = shutil.copytree(SAMPLE_0_2.directory, tmp_path / f"{number}-{title}")
+            for name, data in files.items():
+                (killed / METADATA_LOG / name).write_bytes(data)
+            with open_sample(SimpleNamespace(directory=killed), killed.with_suffix(".copy")) as env:
+                assert env.admin.describe_health().feature_level == THIS_RELEASE.min_level
+                assert contents(env.read("plain")) == RECORDS["plain"]
 
 
 def test_every_segment_is_a_plain_arrow_stream(sample):
@@ -416,36 +457,10 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize(("sample", "feature_level"), [(SAMPLE_0_6, 4), (SAMPLE_0_7, 5), (SAMPLE_0_8, 5)], ids=str)
-def test_descriptions_from_ray_can_be_loaded(sample, feature_level):
-    """`Portable` turns a class that it cannot find into None, so the test looks into every nested class."""
-    overview = load(sample, "overview")
-    assert overview.options.config.remote_storage_uri == "s3://sample"
-    assert overview.options.settings.config().offsets_topic_num_partitions == 1
-    members = overview.brokers[0], overview.replica_actors[0], overview.coordinators[0]
-    assert [type(member).__name__ for member in members] == ["BrokerRecord", "ReplicaActorRecord", "CoordinatorRecord"]
-    assert overview.quorum.membership.voters[0].coordinator_id == 0
-    assert (overview.controller.feature_level, overview.placement.problems) == (feature_level, [])
-    (rides,) = [topic for topic in overview.metadata.topics if topic.name == "rides"]
-    changes = {type(change).__name__ for change in rides.schema.updates[0].changes}
-    assert changes >= {"AddField", "DropField", "RenameField", "WidenField"}
-    assert rides.partitions[0].leader == 0
-
-    report, release = load(sample, "report"), sample.release
-    assert (report.role, report.state, report.release.version) == ("broker", "running", f"{release}.0")
-    status = load(sample, "stage-status").to_dict()
-    assert (status["name"], status["state"], status["records_in"]) == ("copier", "running", 4)
-
-
 @pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
-def test_arguments_from_ray_can_be_loaded(sample):
-    options = load(sample, "broker-options")
-    assert (options.broker_id, options.member_token, options.directory) == (0, "secret", Path("cluster", "0"))
-    assert isinstance(options.config, BrokerConfig)
-    assert options.config.log_retention_check_interval_ms == 100
-    (node,) = load(sample, "nodes")
-    assert (node.address, node.labels, type(node.error)) == ("192.0.2.1", {"zone": "a"}, StorageError)
-    assert load(sample, "requests") == [StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]
+def test_status_of_a_stage_in_an_item_of_a_queue_can_be_loaded(sample):
+    status = load(sample, "stage-status")
+    assert (status.name, status.state, status.records_in) == ("copier", "running", 4)
 
 
 def test_message_in_an_item_of_a_queue_can_be_loaded(sample):

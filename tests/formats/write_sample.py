@@ -53,16 +53,11 @@ socket.gethostname = lambda: "sample"  # The members of a group store their host
 import rayqueue
 import rayqueue.actors.coordinator
 import rayqueue.aio
-from rayqueue.actors.deployment.nodes import NodeReport
-from rayqueue.actors.deployment.portable import Portable
 from rayqueue.data.stream import RangeConsumer, Trigger
-from rayqueue.errors import StorageError
 from rayqueue.health.stages import StageStatus
 from rayqueue.protocol.stages import ControlChange, Deployment
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage
 from rayqueue.serve.result_store import ResultStore, TaskStatus
-from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.settings import StartSettings
 from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.formats.samples import Sample
@@ -258,7 +253,7 @@ class SampleWriter:
         self.admin.create_topic("backlog", config={"segment.bytes": 1024, "retention.records": 1})
         stage = StoredStage(self.connection, "sleeper", "backlog", "", "sleeper")
         deployment = Deployment(stage.deployment_id, "sleeper", "backlog", "", "", 1, 1)
-        stage.update(deployment=deployment, holds_source=True, follows_control=True)
+        stage.update(deployment=deployment, holds_source=True)
         for _ in range(4):
             self.send("backlog", bytes(1100))  # Each record fills a segment.
         stage.commit(1)
@@ -314,15 +309,7 @@ class SampleWriter:
         self.admin.create_backup()
 
     def write_pickles(self) -> None:
-        coordinator, broker = self.cluster._coordinators[0], self.cluster._brokers[0]
-        overview = coordinator.overview()
-        node = NodeReport(node_id="node", address="192.0.2.1", labels={"zone": "a"}, error=StorageError("It is full."))
         values = {
-            "overview": Portable(overview),
-            "report": Portable(broker.report()),
-            "broker-options": Portable(dataclasses.replace(broker.options, member_token="secret")),
-            "nodes": Portable([node]),
-            "requests": Portable([StartSettings.parse({"retention.ms": 5})[0], RemoveBroker(3)]),
             "stage-status": StageStatus("copier", "copier", "numbers", "copies", "running", workers=1, records_in=4),
             "message": self.read("plain")[0],
         }

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import rayqueue
+from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.deployment import builds
 from tests.multihost.hosts import TIMEOUT_S, Host, HostError, Network
@@ -122,7 +123,7 @@ def test_nodes_are_replaced_by_those_of_other_releases_under_load(network: Netwo
 
 
 @pytest.mark.parametrize("head_is_old", [True, False], ids=["old head", "new head"])
-def test_cluster_works_while_some_nodes_have_the_previous_release(
+def test_cluster_works_while_some_nodes_have_the_next_release(
     network: Network, tmp_path: Path, head_is_old: bool
 ) -> None:
     """The head runs every command, so it sends its functions and its actors to nodes of both releases."""
@@ -134,19 +135,19 @@ def test_cluster_works_while_some_nodes_have_the_previous_release(
         status = cluster.wait_until_healthy(brokers, voters=3)
         releases = {broker.broker_id: broker.release for broker in status.brokers}
         assert tuple(releases[broker_id(status, host)] for host in brokers) == expected
-        assert status.feature_level == builds.PREVIOUS_LEVEL
+        assert status.feature_level == THIS_RELEASE.max_level
 
-    previous = builds.previous_release(tmp_path / "previous")
-    checkout = builds.copy_of_checkout(tmp_path / "checkout", builds.CHECKOUT_RELEASE)
-    previous.compile()
-    checkout.compile()
-    old, new = previous.version, checkout.version
-    head_path = str(previous.directory if head_is_old else checkout.directory)
+    older = builds.copy_of_checkout(tmp_path / "older")
+    newer = builds.next_release(tmp_path / "newer")
+    older.compile()
+    newer.compile()
+    old, new = older.version, newer.version
+    head_path = str(older.directory if head_is_old else newer.directory)
     network.environment["PYTHONPATH"] = head_path
     cluster = RayCluster(network)
-    network.environment["PYTHONPATH"] = str(previous.directory)
+    network.environment["PYTHONPATH"] = str(older.directory)
     brokers = cluster.add_nodes(3, labels=BROKER_LABEL)
-    network.environment["PYTHONPATH"] = str(checkout.directory)
+    network.environment["PYTHONPATH"] = str(newer.directory)
     run_on_head(*start_command(DATA_DIR, 3))
     cluster.create_topic("events", partitions=3, replication_factor=3)
     wait_for_releases(old, old, old)

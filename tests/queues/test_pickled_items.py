@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 import enum
 import pickle
-import pickletools
 import re
 import sys
 import types
@@ -17,8 +16,11 @@ import pyarrow as pa
 import pytest
 from ray import cloudpickle
 
+import rayqueue.aio
 from rayqueue import Queue, errors
 from rayqueue.client.queue.item_formats import item_format
+from rayqueue.format.schema.schema_changes import AddField
+from rayqueue.stage.control.supervisor_handle import SupervisorName
 from tests.support.env import unique_name
 
 PICKLE = item_format("pickle")
@@ -128,12 +130,18 @@ def test_local_class_is_not_changed_in_the_process_of_its_writer():
     assert PICKLE.decode(data) == Local(1) and vars(Local) == before
 
 
-def test_item_without_references_needs_only_the_functions_of_the_previous_release(run_script):
-    table = pa.table({"n": range(10)}).slice(2, 3)
-    data = from_another_process(PICKLE.encode((run_script(SCRIPT, "writer").job, table)))
-    assert not any("rayqueue" in str(argument) for _, argument, _ in pickletools.genops(data))
-    job, received = pickle.loads(data)
-    assert job.author() == "writer" and received == table
+@pytest.mark.parametrize(
+    ("module", "present"),
+    [
+        ("client.share.async_queue", rayqueue.aio.Queue),
+        ("stage.status", rayqueue.StageStatus),
+        ("stage.supervisor_handle", SupervisorName),
+        ("format.schema_changes", AddField),
+    ],
+)
+def test_item_can_name_a_class_by_its_former_module(module, present):
+    assert PICKLE.decode(f"crayqueue.{module}\n{present.__name__}\n.".encode()) is present
+    assert PICKLE.decode(f"cpkgutil\nresolve_name\n(Vrayqueue.{module}:{present.__name__}\ntR.".encode()) is present
 
 
 def use_module(monkeypatch, **classes):

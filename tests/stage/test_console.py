@@ -21,7 +21,7 @@ from rayqueue.client.admin import stages
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.health.status import Finding
-from rayqueue.protocol.groups import STAGE_MARK, STREAM_MARK
+from rayqueue.protocol.groups import STREAM_MARK
 from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
@@ -193,20 +193,10 @@ def test_stream_that_cannot_continue_is_deleted_as_advised(env: Env, cli: Cli, d
 
 def test_paused_stage_without_its_code_is_not_advised_to_resume(env: Env, cli: Cli, monkeypatch: pytest.MonkeyPatch):
     stage = deploy(env)
-    stage.follow_control(report=StageReport("paused"), change=ControlChange(stage.source, True))
+    stage.update(report=StageReport("paused"), change=ControlChange(stage.source, True))
     assert "resume" in advised(cli("stage", "describe", "embed").stdout)
     lose_supervisors(monkeypatch)
     assert not advised(cli("stage", "describe", "embed").stdout + cli("status").stdout)
-
-
-def test_failed_stage_without_an_entry_is_advised_only_what_works(env: Env, cli: Cli):
-    source = env.topic()
-    commit_stage_progress({"bootstrap_servers": env.servers}, "old", source, 0, target="out", error=REASON)
-    (finding,) = findings(env)
-    assert REASON in finding.description and advised(finding).keys() == {"describe", "delete"}
-    refusal = cli("stage", "stop", "old", status=1).stderr
-    cli(*advised(refusal)["delete"], "--yes")
-    assert findings(env) == []
 
 
 @pytest.mark.slow
@@ -303,8 +293,6 @@ def test_stop_uses_ray_only_where_the_cluster_cannot_help(env: Env, cli: Cli, ra
     cli("stage", "stop", "embed", "-b", "127.0.0.1:1", status=1)
     assert ray_stops == []
 
-    commit_stage_progress({"bootstrap_servers": env.servers}, "old", env.topic(), 0, target="out", name="restored")
-    cli("stage", "stop", "old", "--timeout", 5, "-b", env.servers)
     cli("stage", "stop", "before-its-first-commit", status=1)
     Cli("127.0.0.1:1")("stage", "stop", "unreachable", status=1)
     assert ray_stops == [("before-its-first-commit", 60), ("unreachable", 60)]
@@ -344,18 +332,16 @@ def test_resending_for_a_stopped_stage_stores_a_request(env: Env, cli: Cli):
 
 
 @pytest.mark.slow
-def test_sink_differs_from_a_stage_with_several_targets_and_from_a_restored_one(env: Env, cli: Cli):
+def test_sink_differs_from_a_stage_with_several_targets(env: Env, cli: Cli):
     targets = [env.topic(), env.topic()]
     deploy(env, "route", "a", targets=targets)
     sink = deploy(env, "index", "b", targets=[])
-    commit_stage_progress(sink.settings, "c", sink.source, 1, target="")  # A sink without an entry.
-    restored = env.consumer(group_id="d", enable_auto_commit=False)
-    restored.commit(offsets=[rayqueue.TopicPartition(sink.source, 0, 1, metadata=STAGE_MARK)])
+    commit_stage_progress(sink.settings, "c", sink.source, 1, target="")  # Offsets without an entry are no stage.
 
-    expected = [(targets, False), ([], True), ([], True), ([], False)]
+    expected = [(targets, False), ([], True)]
     assert [(list(stage.targets), stage.is_sink) for stage in env.admin.list_stages()] == expected
     assert [(stage["targets"], stage["is_sink"]) for stage in cli.json("stage", "list")] == expected
-    assert [line.split()[4] for line in cli.lines("stage", "list")[1:]] == [",".join(targets), "(sink)", "(sink)", "-"]
+    assert [line.split()[4] for line in cli.lines("stage", "list")[1:]] == [",".join(targets), "(sink)"]
     api = sampled(env.cluster.console_url, sink.source)
     assert [(stage["targets"], stage["is_sink"]) for stage in api.get("/api/stages").json()["rows"]] == expected
     assert Scrape(api).value("rayqueue_stage_workers", consumergroup="a", target=",".join(targets)) == 0
@@ -365,7 +351,6 @@ def test_sink_differs_from_a_stage_with_several_targets_and_from_a_restored_one(
 def test_any_compacted_target_rejects_resending_and_gets_other_advice(env: Env, cli: Cli, remedy: str):
     stage = deploy(env, targets=[env.topic(), env.topic(config={"cleanup.policy": "compact"})])
     stage.give_up(1)
-    stage.follow_control()
     with pytest.raises(errors.ConfigError) as refusal:
         env.admin.resend_dead_letters("embed", force=True)
     assert stage.update().letters == []
@@ -391,7 +376,6 @@ def test_kafka_source_with_a_compacted_target_is_advised_neither_a_resend_nor_a_
 def test_advised_replay_ends_the_dead_letters_of_a_sink(env: Env, cli: Cli):
     stage = deploy(env, group_id="my sink", targets=[])
     stage.give_up(1)
-    stage.follow_control()
     cli.follow(cli("status").stdout, "replay")
     assert env.admin.describe_stage("embed").lag == 3 and not advised(cli("status").stdout)
 
@@ -645,7 +629,6 @@ def test_user_who_cannot_see_the_target_cannot_resend_into_a_compacted_one(secur
 
 def test_pause_and_replay_need_the_permissions_of_a_seek(secure: SecureEnv):
     stage = deploy_securely(secure)
-    stage.follow_control()
     own_topic = secure.topic()
     user = secure.user(f"read group {stage.group_id}", f"describe topic {stage.source}", f"read topic {own_topic}")
     with rayqueue.AdminClient(**secure.login(user)) as admin:

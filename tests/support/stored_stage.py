@@ -45,10 +45,6 @@ class StoredStage:
         )
         self.update(deployment=self.deployment)
 
-    def follow_control(self, **fields: Any) -> None:
-        """Registers the deployment again, as a supervisor that reads the `StageControl`."""
-        self.update(deployment=self.deployment, follows_control=True, **fields)
-
     def update(self, **fields: Any) -> StageEntry:
         entry = update_stage(
             self.settings, UpdateStageRequest(self.group_id, deployment_id=self.deployment_id, **fields)
@@ -75,3 +71,13 @@ class StoredStage:
                 letter = build_dead_letter(failure, omitted or RecordContent(key, b"%d" % offset, []))
                 producer.produce(self.dead_letter_topic, letter.value, key=key, headers=letter.headers).result(TIMEOUT)
         self.commit(count, dead_letters=count)
+
+
+def store_ended_stage(
+    settings: Mapping[str, Any], group: str, source: str, offset: int, target: str, name: str = "", **progress: Any
+) -> None:
+    """Leaves a stage that has committed an offset of partition 0. It has failed if `progress` has an error."""
+    stage = StoredStage(settings, group, source, target, name)
+    stage.commit(offset, name=name, **progress)
+    error = progress.get("error", "")
+    stage.report("failed" if error else "stopped", error, error)

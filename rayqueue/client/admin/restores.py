@@ -148,11 +148,7 @@ async def restore_topic(
     )
     response = await core.network.call(await _first_broker(core), RESTORE_TOPIC, request, RESTORE_TIMEOUT_S, "broker")
     await core.await_brokers(response.index)
-    for group, reason in response.groups.items():
-        if group == "*":
-            log.warning("Restored topic %s. %s", name, reason)
-        else:
-            log.warning("The offsets of group %s in topic %s were not restored. %s", group, name, reason)
+    log.warning("Restored topic %s without any group. To recover groups and stages, use a backup (backup.uri).", name)
     return TopicRestore(
         name=name,
         uri=response.uri,

@@ -17,7 +17,7 @@ from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.config.protections import deleting_changes
 from rayqueue.config.settings import Scope, to_text
-from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
+from rayqueue.config.topic import WAIT_FOR_STAGES, TopicConfig
 from rayqueue.errors import ConfigError
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.protocol.controller import (
@@ -124,10 +124,9 @@ def group_config_entries(overrides: Mapping[str, str], defaults: Mapping[str, st
 def topic_config_entries(topic: TopicInfo) -> dict[str, ConfigEntry]:
     """Returns the effective settings of a topic, sorted by dotted name."""
     entries = {}
-    configs = {**topic.configs, QUEUE_FORMAT: topic.queue_format or DEFAULT_ITEM_FORMAT}
-    for name, value in sorted(configs.items()):
+    for name, value in sorted(topic.configs.items()):
         setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
-        if name in topic.overrides or (name == QUEUE_FORMAT and topic.queue_format):
+        if name in topic.overrides:
             source = "topic"
         elif setting is None or value == to_text(setting.default) or name == _MIN_INSYNC_REPLICAS:
             source = "default"

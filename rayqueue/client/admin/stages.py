@@ -2,8 +2,7 @@
 
 The description of a stage comes from its entry at the group coordinator and from its group's offsets. The workers store
 their figures in the metadata of the offsets. They commit them in the same transaction as the results, so the figures
-are exact. A stage has no entry if it last ran before the cluster stored entries, or if release 0.4 has restored its
-offsets with a topic. Its description then uses only the offsets.
+are exact.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from rayqueue._internal.commands import advised
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.groups import delete_group, describe_group, list_groups
@@ -31,20 +29,19 @@ from rayqueue.errors import (
     RequestTimeout,
     StageNotFound,
     UnknownTopicOrPartition,
-    UnsupportedVersion,
 )
 from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
 from rayqueue.protocol.backlog import RoomWait
 from rayqueue.protocol.client_json import Count, decode_client_json
-from rayqueue.protocol.groups import SHARE_GROUP, STAGE_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, pipeline_mark
 from rayqueue.protocol.ledger import LEDGER_SUFFIX
 from rayqueue.protocol.stages import (
     FINAL_STATES,
     SUPERVISOR_TIMEOUT_MS,
     UPDATE_STAGE,
     ControlChange,
+    Deployment,
     DescribedStage,
-    StageControl,
     UpdateStageRequest,
     UpdateStageResponse,
 )
@@ -121,51 +118,34 @@ def metadata_after_reset(metadata: str) -> str:
 
 def has_stage(group: DescribeGroupResponse) -> bool:
     """Returns whether a group stores the progress of a stage."""
-    return group.stage is not None or any(pipeline_mark(offset.metadata) == STAGE_MARK for offset in group.offsets)
+    return group.stage is not None
 
 
 def stage_from_group(group: GroupDescription) -> StageStatus | None:
     """Returns the stage whose progress a group stores, or None if there is none."""
-    if group.stored_stage is not None:
-        return _with_backlog(_from_entry(group, group.stored_stage), group.stored_stage)
-    marked = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STAGE_MARK]
-    if not marked:
+    if group.stored_stage is None:
         return None
-    # An earlier stage with the same group may have had another name or other topics.
-    last_offset = max(marked, key=lambda offset: offset.committed_ms)
-    last_progress = StageProgress.decode(last_offset.metadata)
-    if last_progress is None:
-        return _from_offsets(group, "", last_offset.topic, None)
-    return _from_offsets(group, last_progress.name, last_offset.topic, last_progress.target)
+    return _with_backlog(_from_entry(group, group.stored_stage), group.stored_stage)
 
 
-def _from_offsets(group: GroupDescription, name: str, source: str, target: str | None) -> StageStatus:
-    """Describes a stage by its offsets. `target` is None if it is unknown, because the offsets have only the mark."""
-    offsets = [offset for offset in group.offsets if offset.topic == source]
+def _from_offsets(group: GroupDescription, deployment: Deployment, state: StageState) -> StageStatus:
+    """Returns the status of a stage with the figures that its offsets contain."""
+    offsets = [offset for offset in group.offsets if offset.topic == deployment.source]
     lags = [offset.lag for offset in offsets]
     ages = [offset.lag_s for offset in offsets]
     commits = [progress for offset in offsets if (progress := StageProgress.decode(offset.metadata))]
-    errors = list(dict.fromkeys(progress.error for progress in commits if progress.error))
-    state: StageState
-    if group.members:
-        state = "running"
-        errors = []
-    else:
-        state = "failed" if errors else "stopped"
     stage = StageStatus(
         group_id=group.group,
-        name=name,
-        source=source,
-        target=target or "",
-        is_sink=target == "",
+        name=deployment.name,
+        source=deployment.source,
+        target=deployment.target,
+        is_sink=not deployment.target,
         state=state,
         workers=len(group.members),
         lag=None if not lags or None in lags else sum(filter(None, lags)),
         records_in=sum(progress.records_in for progress in commits),
         records_out=sum(progress.records_out for progress in commits),
         dead_letters=sum(progress.dead_letters for progress in commits),
-        error="\n".join(errors),
-        reason=errors[0].partition("\n")[0] if errors else "",
         resent=sum(progress.resent for progress in commits),
         lag_seconds=None if not ages or None in ages else max(filter(None, ages), default=0.0),
         missed_records=sum(map(count_missed, offsets)) + sum(progress.missed for progress in commits),
@@ -202,14 +182,13 @@ def _from_entry(group: GroupDescription, stage: DescribedStage) -> StageStatus:
     state, reason = _judge_state(group, stage)
     is_active = state not in INACTIVE_STATES
     busy_fraction, mean_batch_size = _recent_activity(stage) if is_active else (None, None)
-    control = stage.control or StageControl()
-    status = _from_offsets(group, deployment.name, deployment.source, deployment.target)
+    control = stage.control
+    status = _from_offsets(group, deployment, state)
     return replace(
         status,
         dead_letters=status.dead_letters + max(0, -control.account.count),
         retired_dead_letters=max(0, control.account.count),
         deployments=tuple(map(msgspec.structs.asdict, control.deployments)),
-        state=state,
         reason=reason,
         error=report.error,
         pending_workers=report.pending_workers if is_active else 0,
@@ -274,8 +253,7 @@ def _judge_state(group: GroupDescription, stage: DescribedStage) -> tuple[Any, s
         return "running", ""  # The workers still send heartbeats, although the supervisor sends no reports.
     if stage.entry.stop_timeout_ms is not None:
         return "stopped" if is_silent or report.state in FINAL_STATES else "stopping", ""
-    is_paused = stage.control is not None and stage.control.is_followed and stage.control.is_paused
-    if is_paused and report.state not in FINAL_STATES:
+    if stage.control.is_paused and report.state not in FINAL_STATES:
         if is_silent:
             return "paused", CODE_IS_LOST
         return "paused" if report.state == "paused" and not group.members else "pausing", ""
@@ -328,7 +306,6 @@ async def scale_described_stage(core: AdminCore, stage: StageStatus, concurrency
             f"The stage {stage.label!r} is {stage.state}. Deploy it with {stage.deploying_function} and the new "
             "concurrency."
         )
-    await entry_of(core, stage)
     await update_stage(core, UpdateStageRequest(stage.group_id, concurrency=limits))
 
 
@@ -339,7 +316,6 @@ async def pause_stage(core: AdminCore, name: str) -> StageStatus:
 async def pause_described_stage(core: AdminCore, stage: StageStatus) -> StageStatus:
     if stage.state in (*INACTIVE_STATES, "stopping"):
         raise ConfigError(f"The stage {stage.label!r} is {stage.state}, so it cannot be paused.")
-    await entry_of(core, stage)
     await change_control(core, stage, is_paused=True)
     return await _wait_for_workers(core, stage, "pausing", round(1000 * STOP_TIMEOUT_S))
 
@@ -432,20 +408,17 @@ async def _wait_for_workers(core: AdminCore, stage: StageStatus, state: StageSta
 
 
 async def entry_of(core: AdminCore, stage: StageStatus) -> DescribedStage:
-    """Returns the entry of a stage, for the operations that need one."""
+    """Returns the current entry of a stage."""
     group = await core.group(stage.group_id)
     if group.stage is None:
-        raise UnsupportedVersion(
-            f"The cluster stores only the offsets of the stage {stage.label!r}. Deploy it again with "
-            f"{stage.deploying_function}, or run {advised('stage delete', stage.label)}."
-        )
+        raise StageNotFound(f"The stage {stage.label!r} was deleted.")
     return group.stage
 
 
 async def has_stale_letters(core: AdminCore, group_id: str) -> bool:
     """Returns whether a group has a stage whose dead letters must be counted again."""
     stage = (await core.group(group_id)).stage
-    return stage is not None and stage.control is not None and stage.control.account.is_stale
+    return stage is not None and stage.control.account.is_stale
 
 
 async def stage_of(core: AdminCore, group: str) -> StageStatus | None:

@@ -769,7 +769,7 @@ class Fetcher:
         if failure is None:
             state.verified_offset = request.offset
         elif isinstance(failure, CorruptRecord):
-            # The damage can extend over many batches. A leader of release 0.7 does not report where it ends.
+            # The damage can extend over many batches.
             self._fail_at_damage(state, problem, parse_next_intact_offset(failure) or next_offset)
         else:
             message = (

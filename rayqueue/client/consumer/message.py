@@ -197,7 +197,7 @@ def topic_id_of(message: Message) -> bytes:
 
 
 def is_written_by_broker(message: Message) -> bool:
-    """Returns whether a message that a consumer has returned is a dead letter of a broker with release 0.3 or later."""
+    """Returns whether a message that a consumer has returned has the mark of a dead letter that a broker wrote."""
     return bool(message._batches.has_dead_letters)
 
 
@@ -212,7 +212,7 @@ def offsets_by_batch(messages: Iterable[Message]) -> Iterator[tuple[Message, lis
 def _restore(topic_id: bytes, delivery_count: int | None, *content: Any) -> Message:
     topic, partition, offset, timestamp, timestamp_type, key, value, headers, leader_epoch, *rest = content
     rescued_value, rescued_error, *types = rest
-    value_type, schema_id = types or (None, None)  # A pickle that release 0.2 put into a queue has neither.
+    value_type, schema_id = types or (None, None)  # The pickle in a queue's item can lack both.
     single_record = SimpleNamespace(
         layout=SimpleNamespace(topic=topic, topic_id=topic_id),
         partition=partition,

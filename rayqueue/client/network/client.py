@@ -353,7 +353,7 @@ class NodeConnection:
 
     def _on_handshake(self, response: HandshakeResponse | RayQueueError, _: Sequence[Buffer]) -> None:
         if isinstance(response, RayQueueError):
-            self.close(response)
+            self.close(framing.handshake_error(response))
             return
         self.handshake = response
         self.check_cluster()

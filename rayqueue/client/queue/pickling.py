@@ -4,8 +4,6 @@
 * An `ObjectRef` is stored as the value of its object.
 * A slice of an Arrow array or of a tensor is stored without the rest of its buffer.
 
-Only an `ObjectRef` makes a pickle name a function of rayqueue, so release 0.7 can read every other item.
-
 Ray contains a copy of cloudpickle. An item that was pickled by value names the copy that has pickled it, so `unpickle`
 translates these names to the copy that this process uses.
 """
@@ -22,6 +20,7 @@ import io
 import operator
 import pickle
 import pickletools
+import pkgutil
 import sys
 import weakref
 from collections import deque
@@ -134,13 +133,35 @@ def unpickle(data: bytes | None) -> Any:
         raise IncompatibleItem(error_text(error)) from error
 
 
+# Stored items name these public objects by modules that no longer have them. Each value is the present module.
+_MOVED = {
+    ("rayqueue.client.share.async_queue", "Queue"): "rayqueue.aio.queue",
+    ("rayqueue.client.share.queue_handle", "QueueHandle"): "rayqueue.client.queue.handle",
+    ("rayqueue.stage.status", "StageStatus"): "rayqueue.health.stages",
+    ("rayqueue.stage.supervisor_handle", "SupervisorName"): "rayqueue.stage.control.supervisor_handle",
+    ("rayqueue.data.datasink", "write_topic"): "rayqueue.data.datasets",
+    ("rayqueue.data.datasource", "read_topic"): "rayqueue.data.datasets",
+} | {
+    ("rayqueue.format.schema_changes", name): "rayqueue.format.schema.schema_changes"
+    for name in ("AddField", "DropField", "MakeOptional", "RenameField", "ReorderFields", "WidenField")
+}
+
+
+def _resolve_name(path: str) -> Any:
+    """Replaces `pkgutil.resolve_name`, which an item can call as with "rayqueue.stage.status:StageStatus"."""
+    module, colon, name = path.partition(":")
+    return pkgutil.resolve_name(_MOVED.get((module, name), module) + colon + name)
+
+
 class _Unpickler(pickle.Unpickler):
     """Replaces the two steps in which cloudpickle creates an empty class and then sets its attributes."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("pkgutil", "resolve_name"):
+            return _resolve_name
         copy = next((copy for copy in _CLOUDPICKLE_COPIES if f"{module}.".startswith(f"{copy}.")), None)
         if copy is None:
-            return super().find_class(module, name)
+            return super().find_class(_MOVED.get((module, name), module), name)
         if cloudpickle is None:
             raise ModuleNotFoundError("No module named 'cloudpickle'", name="cloudpickle")
         if name in _CLASS_STEPS:
@@ -150,7 +171,7 @@ class _Unpickler(pickle.Unpickler):
 
 def _make_class(metaclass: type, name: str, bases: Any, namespace: dict[str, Any], class_id: str, extra: Any) -> type:
     create = partial(cloudpickle._make_skeleton_class, metaclass, name, bases, namespace, None, extra)
-    # Release 0.7 stores no qualified name.
+    # An item that plain cloudpickle has written has no qualified name.
     return _resolve_class(namespace.get("__module__"), namespace.get("__qualname__", name), class_id, create)
 
 

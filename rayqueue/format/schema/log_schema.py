@@ -495,7 +495,7 @@ def evolve(
     tree = field_tree(definition)
     columns = {column.name: column for column in tree.root.children}
     id_count = len(tree.fields)
-    # Release 0.6 accepted such columns. They must not prevent other changes.
+    # A stored schema can have such columns. They must not prevent other changes.
     tolerated = {column for column in columns.values() if find_storage_problem(ColumnType(column.to_field()))}
     try:
         with rejecting_invalid_schemas():

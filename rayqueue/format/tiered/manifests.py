@@ -151,7 +151,7 @@ class Manifest(_Stored, frozen=True):
 
 
 class GroupOffsets(_Stored, frozen=True):
-    """The progress of a group by partition, as release 0.4 has stored it. A restore only reports it."""
+    """The progress of a group by partition. A descriptor can contain it, and a restore ignores it."""
 
     group_id: str
     is_share_group: bool
@@ -166,7 +166,7 @@ class TopicDescriptor(_Stored, frozen=True):
         generation: The sequence number of the descriptor with which the owner began to take the topic.
         overrides: The settings that were set on the topic, as text by dotted name.
         retention: The effective settings that decide when its files are deleted. A new cluster can have other defaults.
-        groups: Only release 0.4 has set this field and `has_pending_groups`.
+        groups: Unused, like `has_pending_groups`. Stored descriptors can have both.
         is_deleted: Whether the owner has started to delete the files.
     """
 

@@ -4,8 +4,7 @@ The metadata of a file has an index with the offsets of each row group. A reader
 record: one for the footer, which it keeps, and one for the row group. The manifest has a CRC of the footer, and each
 page has its own.
 
-The metadata also has the number of NaNs in each float column, which Parquet's statistics lack. It is optional, because
-the files of release 0.2 lack it.
+The metadata also has the number of NaNs in each float column, which Parquet's statistics lack. A file can lack it.
 
 pyarrow's modules for Parquet and for computations are imported on first use, because most processes never open a file.
 The servers use files only on worker threads, so the import does not block an event loop.

@@ -278,9 +278,8 @@ class FileSourceState:
             elif not (entry.committed_rows or entry.digest) and not self._matches(path):
                 # The user has excluded the file. Without a version, it is read if a later pattern includes it.
                 self._set_entry(files, path, entry.forgotten())
-            elif entry.read_version or (entry.state == "changed" and self._allows_overwrites):
-                # Release 0.4 has reported a change without comparing the rows, or the option is new.
-                self._set_entry(files, path, replace(entry, state="waiting", read_version="", error=""))
+            elif entry.state == "changed" and self._allows_overwrites:  # An earlier deployment lacked the option.
+                self._set_entry(files, path, replace(entry, state="waiting", error=""))
 
     def release(self, shard: Shard) -> None:
         for file in self._shards.pop(shard).waiting.values():
@@ -442,7 +441,7 @@ class FileSourceState:
         """Stores the mounts of the listed files. A file can move to another mount and keep its version."""
         for path in (listed.path for listed in found if not listed.error):
             entry, mount = files.entries[path], self.witnesses.mount_of(path)
-            # An entry of release 0.5 stays as it is until its file is read again.
+            # An entry whose mount is only a path stays as it is until its file is read again.
             if entry.mount != mount and (entry.has_mount_from_table or entry.state == "waiting"):
                 self._set_entry(files, path, replace(entry, mount=mount))
 

@@ -56,7 +56,10 @@ class FileReader(ABC):
         """
 
     def use_former_division(self) -> bool:
-        """Lets the next call of `chunks` find the rows as release 0.4 did. Returns whether they can differ."""
+        """Lets the next call of `chunks` divide the rows as for an entry without `has_new_division`.
+
+        Returns whether they can differ.
+        """
         return False
 
     def parse(self, raw: pa.Table, schema: LogSchema) -> pa.Table:

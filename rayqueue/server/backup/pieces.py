@@ -16,7 +16,6 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
 from rayqueue.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
@@ -202,7 +201,7 @@ def wanted_logs(logs: StoredLogs, keys: Collection[PartitionKey], state: Cluster
 def may_compress(state: ClusterState, topic_id: bytes) -> bool:
     """Returns whether a backup may compress the slices of a topic, and a restore its segments."""
     config = state.topic_config(state.topics_by_id[topic_id])
-    return state.feature_level >= SEGMENT_COMPRESSION_LEVEL and config.segment_compression == "zstd"
+    return config.segment_compression == "zstd"
 
 
 def add_uploads(logs: StoredLogs, uploads: UploadResponse) -> None:

@@ -90,7 +90,7 @@ class ChosenBackup:
         state = ClusterState()
         state.replay_all(map(decode_record, self.index.records))
         self._check_names(state)
-        # A backup of an older release stays usable. Its restore creates a cluster without processes of that release.
+        # A restore raises a lower level, as the start of a stopped cluster does.
         state.feature_level = max(state.feature_level, THIS_RELEASE.min_level)
         return state
 

@@ -323,6 +323,7 @@ class Controller:
         """Handles one event and returns the effects, which the caller must perform in order."""
         effects: list[Effect] = []
         if self.state.cluster_id:
+            self._append(features.start_level_records(self.state, self._context.start_level), effects)
             self._append(settings.settings_records(self.state, self._context.settings), effects)
         match event:
             case Call():

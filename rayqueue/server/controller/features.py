@@ -5,6 +5,7 @@ Three rules together ensure that every process can read every record:
 * The controller appends no record that needs a level above the cluster's.
 * It registers only processes that support the cluster's level.
 * It raises the level only if every registered process supports the new one, whether or not the process is running.
+  The exception is the start of a stopped cluster. Every process must register again after it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
 from rayqueue.errors import UnsupportedVersion
 from rayqueue.metadata.records import (
-    IGNORABLE_SETTINGS_GROUP,
     ClusterRecord,
     ConfigRecord,
     GroupConfigRecord,
@@ -25,7 +25,7 @@ from rayqueue.metadata.records import (
 )
 from rayqueue.metadata.state import ClusterState
 from rayqueue.protocol.api import Empty
-from rayqueue.protocol.features import Release
+from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.server.controller.result import ControllerResult
 
 # An error names at most this many processes.
@@ -51,6 +51,13 @@ def raise_feature_level(state: ClusterState, request: RaiseFeatureLevel) -> Cont
         raise UnsupportedVersion(f"The cluster has feature level {state.feature_level}, and a level never falls.")
     check_support(_registered_releases(state), request.level)
     return ControllerResult([ClusterRecord(state.cluster_id, state.created_ms, request.level)], Empty())
+
+
+def start_level_records(state: ClusterState, start_level: int) -> list[Record]:
+    """Returns the record that raises a cluster to the level of its start, or an empty list if it has reached that."""
+    if state.feature_level >= start_level:
+        return []
+    return [ClusterRecord(state.cluster_id, state.created_ms, start_level)]
 
 
 def check_support(releases: Iterable[tuple[str, Release]], level: int) -> None:
@@ -81,15 +88,19 @@ def _registered_releases(state: ClusterState) -> Iterator[tuple[str, Release]]:
         yield f"broker {state.console.broker_id} console", state.console.release
 
 
-def check_records(state: ClusterState, records: Iterable[Record]) -> None:
-    """Raises `UnsupportedVersion` if the type of a record, or a setting in it, needs a level above the cluster's."""
+def check_records(state: ClusterState, records: Iterable[Record], start_level: int = FIRST_LEVEL) -> None:
+    """Raises `UnsupportedVersion` if the type of a record, or a setting in it, needs a level above the cluster's.
+
+    A start that has yet to raise the level passes it as `start_level`.
+    """
     if not state.cluster_id:  # A new cluster gets the highest level of this release.
         return
+    cluster_level = max(state.feature_level, start_level)
     for record in records:
         for description, level in _required_levels(record):
-            if level > state.feature_level:
+            if level > cluster_level:
                 raise UnsupportedVersion(
-                    f"{description} needs feature level {level}, but the cluster has level {state.feature_level}. "
+                    f"{description} needs feature level {level}, but the cluster has level {cluster_level}. "
                     "Run 'rayqueue upgrade --finalize' first."
                 )
 
@@ -100,6 +111,6 @@ def _required_levels(record: Record) -> Iterator[tuple[str, int]]:
         for name in record.values if isinstance(record, SettingsRecord) else [record.name]:
             if declared := BrokerConfig.find_any(name):
                 yield f"The setting {name}", declared.level
-    elif isinstance(record, GroupConfigRecord) and record.group_id != IGNORABLE_SETTINGS_GROUP:
+    elif isinstance(record, GroupConfigRecord):
         for name in record.overrides:
             yield f"The setting {name}", GroupConfig.lookup(name).level

@@ -303,7 +303,7 @@ class CoordinatorNode:
     def _activate(self, epoch: int) -> None:
         # Only a leader knows that its log is complete. A follower may not have received a higher level yet.
         if self.image.state.cluster_id:
-            THIS_RELEASE.check_level(self.image.state.feature_level)
+            THIS_RELEASE.check_level(max(self.image.state.feature_level, self._context.start_level))
         image = MetadataImage.load(self.image.dump(), self._on_progress)
         self.controller = Controller(self._context, image, epoch, self._address, self._now_ms, self._idle_ms())
         self._controller_changed = True

@@ -7,7 +7,7 @@ letters are a second queue. One entry of the metadata log creates all of them.
 # Decision: Only the creation of a queue, or an explicit change of a queue without a format, stores `queue.format`.
 # Reason: A change to `pickle` would let writers run code in the readers. Taking the format from any later handle would
 #   let a tool that reads bytes change it for all workers.
-# Cost: A queue that release 0.2 created needs one command to get a format. Another format needs another queue.
+# Cost: A queue without a stored format needs one command to get one. Another format needs another queue.
 
 from __future__ import annotations
 

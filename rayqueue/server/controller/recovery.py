@@ -42,7 +42,6 @@ from rayqueue.metadata.records import (
 from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage, effective_configs
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import DrainReason
-from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller.partitions import clear_elrs, partition_name
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import RECORDS, Membership, PersistentState, RaftSnapshot
@@ -90,12 +89,11 @@ def recover(stored: PersistentState, me: Voter, brokers: Collection[int]) -> tup
 
     Raises:
         CorruptRecord: The log cannot be replayed.
-        UnsupportedVersion: This release does not support the log's feature level.
+        UnsupportedVersion: The log's feature level is too high for this release.
     """
     log = RaftLog(stored)
     image = replay_log(log)
     state = image.state
-    THIS_RELEASE.check_level(state.feature_level)
     lost_brokers = [broker.broker_id for broker in state.brokers_in_use() if broker.broker_id not in brokers]
     offline = [partition_name(state, one) for _, one in state.partitions() if not _survivors(one, brokers)]
     lost_coordinators = sorted(voter.coordinator_id for voter in log.membership.voters if voter != me)

@@ -107,11 +107,9 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
     Raises:
         ConfigError: The result is invalid, it would delete records or remove a protection, or the caller must pass the
             token.
-        UnsupportedVersion: This release does not support the cluster's feature level, or a setting needs a higher one.
+        UnsupportedVersion: A setting needs a higher feature level.
     """
     stored = state.settings
-    if state.cluster_id:
-        THIS_RELEASE.check_level(state.feature_level)
     if stored.token is TokenSource.SUPPLIED and request.has_token is None:
         raise ConfigError(
             "The cluster requires a token that you supplied, and such a token is not stored. Pass it with "
@@ -128,7 +126,7 @@ def plan_start(state: ClusterState, request: StartSettings) -> SettingsRecord:
         node_selector=stored.node_selector if request.node_selector is None else request.node_selector,
         has_broker_count=stored.has_broker_count or request.has_broker_count,
     )
-    check_records(state, [planned])
+    check_records(state, [planned], start_level=THIS_RELEASE.min_level)
     return _next_version(stored, planned)
 
 

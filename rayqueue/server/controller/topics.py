@@ -80,6 +80,7 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
+from rayqueue.protocol.features import FIRST_LEVEL
 from rayqueue.protocol.tiering import read_only_error
 from rayqueue.server.controller.brokers import SessionTimeouts
 from rayqueue.server.controller.partitions import check_min_insync, clear_elrs
@@ -129,7 +130,7 @@ class Schemas(Protocol):
     def first_columns(self, user_schema: bytes, is_restored: bool = False) -> bytes:
         """Checks a user's IPC schema, and returns it in the form that the metadata stores. Raises `SchemaMismatch`.
 
-        A restored topic may have the types that only earlier releases accepted.
+        A restored topic may have types that a new topic may not have.
         """
         ...
 
@@ -159,12 +160,14 @@ class ControllerContext:
         schemas: The Arrow operations.
         new_topic_id: Returns 16 random bytes.
         session_timeouts: Returns the session timeouts for the cluster's current settings.
+        start_level: See `CoordinatorOptions`.
     """
 
     settings: SettingsRecord
     schemas: Schemas
     new_topic_id: Callable[[], bytes]
     session_timeouts: Callable[[BrokerConfig], SessionTimeouts] = SessionTimeouts.of
+    start_level: int = FIRST_LEVEL
 
 
 # --- Handlers ---

@@ -284,7 +284,7 @@ class ClassicAssignment(StoredStruct, tag=VERSION, frozen=True):
 
 
 class StoredStage(StoredStruct, tag=VERSION, frozen=True):
-    """A stage that was stored below feature level 4."""
+    """A stage without a `StageControl`. It is only read, and gets the default one."""
 
     entry: StageEntry
 

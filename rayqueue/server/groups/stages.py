@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.errors import ConfigError, RecordTooLarge, StaleMemberEpoch, UnsupportedVersion
+from rayqueue.errors import ConfigError, RecordTooLarge, StaleMemberEpoch
 from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitRequest
 from rayqueue.protocol.stages import (
     DRAIN_LEASE_MS,
@@ -224,8 +224,6 @@ def updated_control(
 ) -> StageControl:
     """Returns the control after a request that has changed the entry from `previous` to `entry`."""
     deployment = entry.deployment
-    if request.deployment is not None:
-        control = replace(control, is_followed=request.follows_control)
     if entry.report.state == "failed":  # A person now deploys the stage, and should learn promptly whether that helps.
         control = replace(control, working_version="")
     elif request.working_version and request.deployment_id == deployment.deployment_id:
@@ -245,8 +243,6 @@ def updated_control(
 def _apply_change(control: StageControl, deployment: Deployment, change: ControlChange) -> StageControl:
     if change.source != deployment.source:  # The permissions were checked for the topic in the request.
         raise ConfigError(f"The stage does not read {change.source!r}.")
-    if (change.is_paused or change.drains) and not control.is_followed:
-        raise UnsupportedVersion("The stage was deployed with release 0.4. Deploy it again, or stop it.")
     if change.is_paused is not None:
         control = replace(control, is_paused=change.is_paused)
     if change.account is not None:

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from rayqueue._internal.version import __version__
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -28,6 +29,7 @@ from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HE
 from rayqueue.protocol.api import (
     AUTHENTICATE,
     HANDSHAKE,
+    RELEASES_WITHOUT_HANDSHAKE,
     Api,
     AuthenticateMessage,
     HandshakeRequest,
@@ -105,6 +107,12 @@ class NativeSession:
             raise AuthenticationError("The first request on a connection must be the handshake.")
         api, callback = self._server.handlers.get(key, (None, None))
         if api is None or callback is None or not api.min_version <= version <= api.max_version:
+            if api is HANDSHAKE and version < HANDSHAKE.min_version:
+                raise UnsupportedVersion(
+                    f"The cluster runs rayqueue {__version__}, which does not work with the rayqueue "
+                    f"{RELEASES_WITHOUT_HANDSHAKE} of this process. Install rayqueue=={__version__} here, and restart "
+                    "the program or deploy the stage again."
+                )
             raise UnsupportedVersion(
                 f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
                 "address, and upgrade the side that runs the older rayqueue release."

@@ -200,9 +200,7 @@ class Leader:
                 next_offset = end_offset
             if self._partition.config.message_timestamp_type != "LogAppendTime":
                 timestamp = NO_TIMESTAMP
-            request.results[pending.index] = ProduceResult(
-                base_offset, timestamp, schema_version=self._partition.topic.schemas.latest
-            )
+            request.results[pending.index] = ProduceResult(base_offset, timestamp)
             queue = self._awaiting_commit if request.acks == ACKS_ALL else self._awaiting_flush
             queue.append((end_offset, request, pending.index))
         if batches:

@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import Callable, Iterator
 
 from rayqueue._internal.backoff import doubled
-from rayqueue.config.topic import SEGMENT_COMPRESSION_LEVEL
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
 from rayqueue.format.log.segment import Segment
 from rayqueue.server.replication.context import ReplicaContext
@@ -90,8 +89,7 @@ class LogCompression:
     def _compressible_log(self) -> Log | None:
         """Returns the log if its segments may be compressed now."""
         log = self._unified.log
-        has_level = self._context.metadata.feature_level >= SEGMENT_COMPRESSION_LEVEL
-        is_allowed = has_level and self._partition.config.segment_compression == "zstd"
+        is_allowed = self._partition.config.segment_compression == "zstd"
         is_stable = not (self._unified.busy or self._health.suspect)
         return log if log is not None and self._unified.is_usable(log) and is_allowed and is_stable else None
 

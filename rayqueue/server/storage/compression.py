@@ -13,8 +13,8 @@ The second step holds no lock, so no other operation waits for it.
 """
 
 # Decision: Each replica compresses whole closed segments in the background, and keeps their logical bytes.
-# Reason: Positions, index entries, CRCs and the wire format stay as they are, so replication, recovery and clients of
-#   0.6 need no further case. A batch cannot be compressed against its neighbours at the time of its append.
+# Reason: Positions, index entries, CRCs and the wire format stay as they are, so replication, recovery and clients
+#   need no further case. A batch cannot be compressed against its neighbours at the time of its append.
 # Cost: The active segment of each partition stays plain. A read of a compressed segment costs a copy and about 1.5 µs
 #   for each single event, and a replica sends the plain bytes over the network.
 # Rejected: Merging small batches, which would lose the producers' sequence numbers and make the replicas differ.

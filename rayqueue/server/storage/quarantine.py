@@ -11,8 +11,7 @@ has compared it with the present log. It is then either deleted, or *kept* until
 """
 
 # Decision: The name of the directory records that a quarantine is kept.
-# Reason: A rename needs no free space, and it survives a restart and a reassignment. Release 0.7 ignores that name, so
-#   it deletes no kept quarantine after a rollback.
+# Reason: A rename needs no free space, and it survives a restart and a reassignment.
 # Cost: The name holds only the first offset that the log lacks.
 
 from __future__ import annotations

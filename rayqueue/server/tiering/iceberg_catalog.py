@@ -144,7 +144,7 @@ def load_own_table(catalog: Catalog, identifier: tuple[str, str], own_uris: Sequ
             _check_metadata(table, prefixes)
             return table
     if location.startswith(tuple(f"{uri}/" for uri in own_uris)):
-        log.warning("Replacing the Iceberg table %s, which has the az:// locations of 0.4", ".".join(identifier))
+        log.warning("Replacing the Iceberg table %s, which has az:// locations", ".".join(identifier))
         catalog.drop_table(identifier)
         return None
     for store_uri, directory in map(split_topic_uri, own_uris):

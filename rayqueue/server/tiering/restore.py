@@ -20,7 +20,6 @@ from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.format.tiered.manifests import (
     UNDONE_PARTITION_EPOCH,
     DataFile,
-    GroupOffsets,
     Manifest,
     RemoteTopic,
     TopicDescriptor,
@@ -310,13 +309,3 @@ def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str,
 def newest_schema(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> SchemaDefinition:
     """Returns the schema with all stored versions. A manifest can be newer than the descriptor."""
     return max([descriptor.schema, *(manifest.schema for manifest in manifests)], key=lambda schema: schema.version)
-
-
-def skipped_groups(stored: Sequence[GroupOffsets]) -> dict[str, str]:
-    """Returns the notice that no group is restored, as the value of `RestoreTopicResponse.groups`."""
-    notices = {"*": "A topic is restored without any group. To recover groups and stages, use a backup (backup.uri)."}
-    for group in stored:
-        notices[group.group_id] = (
-            f"Release 0.4 has stored these offsets by partition: {group.offsets}. 'rayqueue group seek' can set them."
-        )
-    return notices

@@ -31,7 +31,7 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     check_code,
 )
-from rayqueue.format.tiered.manifests import GroupOffsets, Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
 from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable, retrying
 from rayqueue.format.tiered.store import ObjectMissing
 from rayqueue.metadata.records import ReadOnlyRemoteLogRecord
@@ -125,7 +125,6 @@ class TopicRestorer:
         # Nothing may fence the old cluster before it is clear that this one can take its place.
         await self._create_topic(request, directory, descriptor, manifests, validate_only=True)
         restored_subjects = await self._restore_schemas(request, directory, descriptor.name)
-        stored_groups = descriptor.groups
         if not request.read_only:
             taken = await self._run(restore.take_topic, directory, descriptor, request.force)
             if taken is None:
@@ -142,7 +141,7 @@ class TopicRestorer:
         await self._create_topic(request, directory, descriptor, manifests, next_producer_id=next_producer_id)
         self._unfinished.pop(directory.uri, None)
         log.info("Restored topic %s from %s", request.name, directory.uri)
-        return replace(self._describe(request.topic_id, stored_groups), subjects=restored_subjects, is_exact=is_exact)
+        return replace(self._describe(request.topic_id), subjects=restored_subjects, is_exact=is_exact)
 
     async def _create_topic(
         self,
@@ -179,16 +178,14 @@ class TopicRestorer:
         for result in (await self._change(rpc.ATTACH_TOPIC, attach)).results:
             check_code(result.error, result.message)
 
-    def _describe(self, topic_id: bytes, stored_groups: Sequence[GroupOffsets] = ()) -> rpc.RestoreTopicResponse:
+    def _describe(self, topic_id: bytes) -> rpc.RestoreTopicResponse:
         state = self._metadata.state
         topic = state.topics_by_id.get(topic_id)
         remote = state.remote_logs.get(topic_id)
         if topic is None or remote is None:
             raise BrokerNotAvailable("The broker has not learned of the restored topic yet.")
         pointers = [topic.remote_pointer(number) for number in range(len(topic.partitions))]
-        return rpc.RestoreTopicResponse(
-            self._metadata.index, remote.uri, pointers, restore.skipped_groups(stored_groups)
-        )
+        return rpc.RestoreTopicResponse(self._metadata.index, remote.uri, pointers)
 
     # Schemas
 

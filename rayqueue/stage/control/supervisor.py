@@ -132,9 +132,7 @@ class _ClusterView:
 
     async def update(self, **changes: Any) -> None:
         """Sends an `UpdateStageRequest` with some fields, and keeps the entry. Raises the request's error."""
-        request = UpdateStageRequest(
-            self._spec.group_id, deployment_id=self._spec.deployment_id, follows_control=True, **changes
-        )
+        request = UpdateStageRequest(self._spec.group_id, deployment_id=self._spec.deployment_id, **changes)
         try:
             client = await self._connect()
             response = await asyncio.to_thread(client.update, request, CLUSTER_TIMEOUT_S)
@@ -204,7 +202,6 @@ class Supervisor:
         spec: The fields of the `StageSpec`.
         predecessor_id: The deployment that was active when `map_topic` was called, or "".
         old_letters: The fields of the `LetterRange`s with which a new stage skips the existing dead letters.
-        legacy_names: Is ignored. Version 1 of the message requires it.
 
     Attributes:
         handlers: The method for each kind of message.
@@ -216,7 +213,6 @@ class Supervisor:
         spec: Fields,
         predecessor_id: str,
         old_letters: list[tuple[bytes, int, int, int]],
-        legacy_names: list[str],
     ) -> None:
         self._spec = spec_from_fields(spec)
         open_supervisor_log(self._spec)

@@ -208,5 +208,5 @@ def _offset_of(letter: DeadLetter) -> int:
 
 
 def timestamp_of(letter: DeadLetter) -> int:
-    """Returns the time of the record. A letter of release 0.2 lacks it, so its own time takes that place."""
+    """Returns the time of the record. For a letter without that header, it is the time of the letter."""
     return letter.timestamp if letter.source_timestamp is None else letter.source_timestamp % 2**63

@@ -6,14 +6,12 @@ import contextlib
 import errno
 import os
 import threading
-import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
 from unittest.mock import patch
 
-import msgspec
 import pyarrow as pa
 import pytest
 
@@ -138,14 +136,11 @@ def test_salvage_leaves_out_a_topic_with_a_forged_slice(old: StoredCluster) -> N
     assert old.topic.name not in old.restore("salvage").state.topics
 
 
-def test_only_a_compressed_piece_has_the_field_that_release_0_6_rejects(old: StoredCluster) -> None:
+def test_index_can_be_read_with_its_plain_and_its_compressed_pieces(old: StoredCluster) -> None:
     pieces = piece_with(old, 0, 20, is_compressed=False), piece_with(old, 20, 40, is_compressed=True)
     old.back_up(StoredLog(*old.key, 0, 0, 40, 0, pieces))
     backup = old.store.newest().backups[0]
 
-    (log,) = msgspec.msgpack.decode(zlib.decompress(*old.store.read([backup.index])))["logs"]
-
-    assert [len(piece) for piece in log[StoredLog.__struct_fields__.index("pieces")]] == [3, 4]
     assert old.store.read_index(backup).logs[0].pieces == pieces
 
 
@@ -153,13 +148,12 @@ def test_only_a_compressed_piece_has_the_field_that_release_0_6_rejects(old: Sto
 
 
 @pytest.mark.parametrize(
-    ("level", "setting", "has_compressed_piece", "compressed_segments"),
-    [(5, "zstd", False, 2), (4, "zstd", False, 0), (5, "none", False, 0), (5, "none", True, 2)],
+    ("setting", "has_compressed_piece", "compressed_segments"),
+    [("zstd", False, 2), ("none", False, 0), ("none", True, 2)],
 )
 def test_restore_compresses_closed_segments_and_keeps_their_times(
-    old: StoredCluster, level: int, setting: str, has_compressed_piece: bool, compressed_segments: int
+    old: StoredCluster, setting: str, has_compressed_piece: bool, compressed_segments: int
 ) -> None:
-    old.state.feature_level = level
     old.state.replay(ConfigRecord(old.topic.topic_id, "segment.compression", setting))
     pieces = piece_with(old, 0, 30, is_compressed=False), piece_with(old, 30, 60, has_compressed_piece)
     segments = SegmentTimes(0, 1000, 2000), SegmentTimes(20, 3000, 4000), SegmentTimes(40, 5000, 6000)

@@ -133,9 +133,8 @@ def test_compressed_pieces_count_with_their_plain_size(partition: Partition) -> 
     assert partition.upload(size=4 * pieces.FULL_PIECE_BYTES) == EVERYTHING
 
 
-@pytest.mark.parametrize(("level", "setting", "expected"), [(5, "zstd", True), (4, "zstd", False), (5, "none", False)])
-def test_compression_needs_the_level_and_the_setting(partition: Partition, level, setting, expected) -> None:
-    partition.state.feature_level = level
+@pytest.mark.parametrize(("setting", "expected"), [("zstd", True), ("none", False)])
+def test_compression_needs_the_setting(partition: Partition, setting, expected) -> None:
     partition.state.replay(ConfigRecord(partition.record.topic_id, "segment.compression", setting))
 
     (wanted,) = pieces.wanted_logs({partition.key: partition.plan()}, [partition.key], partition.state)

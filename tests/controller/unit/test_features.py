@@ -91,12 +91,20 @@ def test_process_registers_only_if_it_supports_the_level(register, request_):
             register(cluster(*PROCESSES, level=2), replace(request_, release=release))
 
 
-def test_release_refuses_a_log_outside_its_levels():
+def test_release_refuses_a_log_above_its_levels():
     too_high = metadata.ClusterRecord("cluster", 0, THIS_RELEASE.max_level + 1)
     with pytest.raises(UnsupportedVersion):
         metadata.decode_record(metadata.encode_record(too_high))
+
+
+def test_start_accepts_a_setting_of_the_level_to_which_it_raises_the_cluster(monkeypatch):
+    settings, request = BrokerConfig.settings(), StartSettings({"max.partitions": "10"})
+    declared = settings["max.partitions"]
+    monkeypatch.setitem(settings, "max.partitions", dataclasses.replace(declared, level=THIS_RELEASE.min_level))
+    assert plan_start(cluster().state, request).values == request.changes
+    monkeypatch.setitem(settings, "max.partitions", dataclasses.replace(declared, level=THIS_RELEASE.min_level + 1))
     with pytest.raises(UnsupportedVersion):
-        plan_start(cluster(level=THIS_RELEASE.min_level - 1).state, StartSettings())
+        plan_start(cluster().state, request)
 
 
 def test_record_and_setting_of_a_higher_level_wait_for_that_level(monkeypatch):

@@ -12,9 +12,10 @@ from rayqueue.errors import (
     UnsupportedVersion,
 )
 from rayqueue.metadata.records import ClusterRecord, CoordinatorRecord, ProducerIdsRecord, encode_batch, encode_record
-from rayqueue.metadata.state import SNAPSHOT_VERSION, ClusterState
+from rayqueue.metadata.state import SNAPSHOT_VERSION, ClusterState, MetadataImage
 from rayqueue.metadata.voter import Voter
 from rayqueue.protocol.controller import AllocateProducerIds, MetadataRequest, RegisterBroker, RegisterGroupActor
+from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from rayqueue.server.controller.brokers import SessionTimeouts
 from rayqueue.server.controller.controller import Call, FormatCluster, Tick
 from rayqueue.server.controller.node import (
@@ -49,8 +50,10 @@ UNSUPPORTED_ENTRIES = [
 ]
 
 
-def start_node(state: raft.PersistentState, **limits: int) -> CoordinatorNode:
-    context = ControllerContext(stored_settings(), FakeSchemas(), lambda: bytes(16), lambda _: SessionTimeouts())
+def start_node(state: raft.PersistentState, start_level: int = FIRST_LEVEL, **limits: int) -> CoordinatorNode:
+    context = ControllerContext(
+        stored_settings(), FakeSchemas(), lambda: bytes(16), lambda _: SessionTimeouts(), start_level
+    )
     return CoordinatorNode(RaftNode(v(1), state, RaftConfig(**limits), Random(0), 0), context, ("host", 1))
 
 
@@ -89,17 +92,35 @@ def level_entry(index: int, level: int) -> raft.Entry:
     return raft.Entry(index, 1, raft.RECORDS, encode_batch([ClusterRecord("c1", 0, level)]))
 
 
-def test_leader_of_a_cluster_whose_level_is_too_low_never_becomes_active() -> None:
+def test_election_without_a_start_does_not_raise_a_level_that_is_too_low() -> None:
     node = start_node(raft.PersistentState(entries=[*raft.first_entries(Membership((v(1),))), level_entry(2, 3)]))
     effects = run(node, Tick())
     assert isinstance(node.problem, UnsupportedVersion)
     assert not any(isinstance(effect, Activated) for effect in effects)
 
 
-def test_quorum_whose_level_is_too_low_is_not_recovered() -> None:
+def test_start_raises_the_level_in_its_first_record_whatever_releases_are_registered() -> None:
+    old = CoordinatorRecord(2, "directory", "old", "host", 1, "node", Release("0.2.0", 1, 1))
+    registration = raft.Entry(3, 1, raft.RECORDS, encode_batch([old]))
+    entries = [*raft.first_entries(Membership((v(1),))), level_entry(2, 1), registration]
+    node = start_node(raft.PersistentState(entries=entries), THIS_RELEASE.min_level)
+    effects = run(node, Tick()) + run(node, Call(1, MetadataRequest(None)))
+    batches = [effect.records for effect in effects if isinstance(effect, RecordsCommitted)]
+    assert batches[2] == [encode_record(ClusterRecord("c1", 0, THIS_RELEASE.min_level))]
+
+
+def test_start_does_not_lower_the_level() -> None:
+    entries = [*raft.first_entries(Membership((v(1),))), level_entry(2, THIS_RELEASE.max_level)]
+    node = start_node(raft.PersistentState(entries=entries), THIS_RELEASE.max_level - 1)
+    run(node, Tick())
+    run(node, Call(1, MetadataRequest(None)))
+    assert node.image.state.feature_level == THIS_RELEASE.max_level
+
+
+def test_recovery_of_the_quorum_leaves_a_low_level_to_the_next_start() -> None:
     entries = [*raft.first_entries(Membership((v(1), v(2), v(3)))), level_entry(2, 3)]
-    with pytest.raises(UnsupportedVersion):
-        recover(raft.PersistentState(entries=entries), v(1), brokers=[])
+    snapshot, _ = recover(raft.PersistentState(entries=entries), v(1), brokers=[])
+    assert MetadataImage.load(snapshot.data).state.feature_level == 3
 
 
 def test_standby_catches_up_with_a_log_that_begins_at_a_lower_level() -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -13,7 +11,6 @@ import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster
 from tests.deployment.acceptance.support import contents
-from tests.formats.samples import Sample
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import Env
 
@@ -65,24 +62,6 @@ def test_start_rejects_the_directory(unsupported):
         rayqueue.start("unsupported", data_dir=unsupported)
     with pytest.raises(errors.ClusterNotRunning):
         rayqueue.status("unsupported")
-
-
-@pytest.fixture
-def too_old(sample, tmp_path):
-    """Yields a copy of the sample of an old release, and checks afterwards that it is unchanged."""
-    data_dir = shutil.copytree(Sample(sample).directory / "cluster", tmp_path / "data")
-    before = contents(data_dir)
-    yield data_dir
-    assert contents(data_dir) == before
-
-
-@pytest.mark.parametrize(
-    ("sample", "releases"), [("0.2", ["0.3", "0.4", "0.5"]), ("0.3", ["0.4", "0.5"]), ("0.4", ["0.5"])]
-)
-def test_directory_at_a_low_level_is_rejected_with_the_releases_that_upgrade_it(too_old, releases):
-    with pytest.raises(errors.UnsupportedVersion, match="rayqueue upgrade --finalize") as raised:
-        InProcessCluster(too_old).start()
-    assert re.findall(r"release (\d+\.\d+)", str(raised.value)) == releases
 
 
 @pytest.mark.slow

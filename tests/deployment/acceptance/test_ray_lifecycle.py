@@ -22,7 +22,8 @@ from tests.support.certificates import tls_config
 from tests.support.cli_support import FAILURE, Cli, advised
 from tests.support.env import Env
 from tests.support.ray_processes import PATIENT, process_title, send_signal, wait_for_status, wait_until_healthy
-from tests.support.transaction_support import commit_stage_progress, open_transaction
+from tests.support.stored_stage import store_ended_stage
+from tests.support.transaction_support import open_transaction
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.usefixtures("ray_connection")]
 
@@ -228,7 +229,7 @@ def test_cluster_that_other_hosts_can_reach_requires_its_token(tmp_path):
 
 @pytest.mark.soak
 def test_failed_stage_delays_neither_a_restart_nor_an_upgrade(env: Env, cluster, data_dir):
-    commit_stage_progress({"bootstrap_servers": env.servers}, "failed", env.topic(), 0, target="out", error="Broken.")
+    store_ended_stage({"bootstrap_servers": env.servers}, "failed", env.topic(), 0, target="out", error="Broken.")
     rayqueue.start(brokers=1, data_dir=data_dir)
     assert rayqueue.cluster.restart() == [0]
     assert rayqueue.cluster.upgrade()

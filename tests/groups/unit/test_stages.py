@@ -12,7 +12,6 @@ from rayqueue.errors import (
     GroupNotFound,
     NotGroupCoordinator,
     StaleMemberEpoch,
-    UnsupportedVersion,
 )
 from rayqueue.protocol.groups import DeleteGroupRequest, RayProcess
 from rayqueue.protocol.share import ShareHeartbeatRequest
@@ -190,11 +189,9 @@ def control(shard: Shard) -> StageControl:
 
 
 def test_pause_outlasts_a_deployment_and_a_failover_and_keeps_workers_out(shard: Shard):
-    with pytest.raises(UnsupportedVersion):  # A supervisor of release 0.4 would ignore it.
-        change(shard, is_paused=True)
-    deploy(shard, "first", follows_control=True)
+    deploy(shard, "first")
     change(shard, is_paused=True)
-    deploy(shard, "second", follows_control=True)
+    deploy(shard, "second")
     successor = shard.successor(TOPICS)
     worker = Member(successor, "worker", "t")
     assert worker.join().error == NotGroupCoordinator.code
@@ -213,7 +210,7 @@ def test_working_version_outlasts_a_deployment_and_a_failover_but_not_a_failure(
 
 
 def test_workers_wait_for_a_count_that_began_after_the_last_seek(shard: Shard):
-    deploy(shard, "first", follows_control=True)
+    deploy(shard, "first")
     shard.set_offsets({"t": 5})
     outdated = LetterAccount(control(shard).account.revision)
     shard.set_offsets({"t": 0})
@@ -235,16 +232,9 @@ def test_resend_invalidates_a_concurrent_discard(shard: Shard):
     assert update(shard).letters == [letters(0, 3)]
 
 
-def test_workers_of_the_previous_release_join_after_a_seek(shard: Shard):
-    deploy(shard, "first", follows_control=True)
-    shard.set_offsets({"t": 0})
-    deploy(shard, "old release")
-    assert not Member(shard, "worker", "t").join().error
-
-
 @pytest.mark.parametrize("is_interrupted", [True, False])
 def test_drain_ends_with_its_seek_or_its_lease(shard: Shard, is_interrupted: bool):
-    deploy(shard, "first", follows_control=True)
+    deploy(shard, "first")
     change(shard, drains=True)
     assert shard.call(UpdateStageRequest("g")).is_draining
     if is_interrupted:

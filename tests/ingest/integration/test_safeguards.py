@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import os
-import pickle
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 from unittest.mock import Mock
 
 import confluent_kafka
@@ -16,55 +14,17 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.errors import ConfigError
-from rayqueue.ingest import deployment, files, kafka_api
+from rayqueue.ingest import deployment
 from rayqueue.ingest.files import stores
 from rayqueue.ingest.files.stores import BucketFiles, DirectoryFiles, FileChanged, ListedFile
 from rayqueue.ingest.formats import UnfitRows
 from rayqueue.ingest.kafka import topic
 from rayqueue.ingest.kafka.deployment import prepare_source
 from rayqueue.ingest.kafka.values import RecordConverter
-from tests.ingest.integration.support import file_source, kafka_source, source_spec
+from tests.ingest.integration.support import kafka_source, source_spec
 from tests.support.env import TIMEOUT, Env, unique_name
 
 # Upgrades
-
-
-@pytest.mark.parametrize(
-    ("function", "pickled"),
-    [
-        (files.open_source, b"crayqueue.ingest.files\nopen_source\np0\n."),
-        (kafka_api.open_source, b"crayqueue.ingest.kafka_api\nopen_source\np0\n."),
-    ],
-    ids=["files", "kafka"],
-)
-def test_function_of_a_source_has_the_same_pickle_as_in_release_0_5(function: Any, pickled: bytes) -> None:
-    assert pickle.loads(pickled) is function
-    assert pickle.dumps(function, 0) == pickled
-
-
-def test_options_of_a_source_are_those_of_release_0_5(env: Env, tmp_path: Path) -> None:
-    """A worker of either release rejects an unknown option, and cannot load a class that has moved."""
-    of_files = file_source(env, tmp_path, has_letters=False, unfinished_timeout=60).spec.source_options
-    of_kafka = kafka_source(env, env.topic(), has_letters=False).spec.source_options
-    shared = {"origin", "add_columns", "shards"}
-    assert of_files.keys() == shared | {
-        "format",
-        "pattern",
-        "reader_options",
-        "include_paths",
-        "poll_interval",
-        "creates_target",
-    }
-    assert of_kafka.keys() == shared | {
-        "topic",
-        "kafka_config",
-        "decoding",
-        "on_missing",
-        "topic_id",
-        "start_offsets",
-        "columns",
-    }
-    assert b"crayqueue." not in pickle.dumps([of_files, of_kafka], 0)
 
 
 # Stores

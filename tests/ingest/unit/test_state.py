@@ -131,9 +131,9 @@ def test_new_owner_reports_a_changed_file() -> None:
     assert state.backlog(0).changed_files == 1
 
 
-def test_file_that_release_0_4_has_reported_as_changed_is_compared() -> None:
-    state = files_with(FileEntry("changed", "2", "1", **POSITION))
-    assert saved_entry(state) == FileEntry("waiting", "2", **POSITION)
+def test_file_that_is_stored_as_changed_without_a_comparison_is_compared() -> None:
+    stored = b'{"state": "changed", "version": "2", "read_version": "1", "rows": 3, "error": "It has changed."}'
+    assert decode_file_entry(stored) == FileEntry("waiting", "2", rows=3)
 
 
 @pytest.mark.parametrize(

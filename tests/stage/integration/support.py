@@ -13,6 +13,8 @@ from typing import Any
 import pyarrow as pa
 
 from rayqueue.client.admin.stages import StageProgress
+from rayqueue.operations.replay import recount_letters
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.stage.calls import CallRequest, Outcome
 from rayqueue.stage.control.cluster_client import StageClient, deployment_of
@@ -79,8 +81,12 @@ def new_spec(env: Env, function: Callable[..., Any], count: int = 20, partitions
 
 
 def with_entry(spec: StageSpec) -> StageSpec:
+    """Deploys a stage as its supervisor would. Workers cannot join before the dead letters are counted."""
     with closing(StageClient(spec.connection)) as client:
-        client.update(UpdateStageRequest(spec.group_id, deployment_of(spec), holds_source=spec.wants_hold))
+        response = client.update(UpdateStageRequest(spec.group_id, deployment_of(spec), holds_source=spec.wants_hold))
+    if response.control.account.is_stale:
+        with closing(OperationRunner(spec.connection)) as runner:
+            runner.run(recount_letters, spec.group_id)
     return spec
 
 

@@ -31,7 +31,7 @@ def stored_stage(env: Env) -> StoredStage:
     stage = StoredStage({"bootstrap_servers": env.servers}, name, env.topic(), env.topic(), name, env.topic())
     for hour in range(6):
         env.default_producer.produce(stage.source, b"", timestamp=START + timedelta(hours=hour)).result(TIMEOUT)
-    stage.follow_control(function="Embedder")
+    stage.update(function="Embedder")
     stage.give_up(4)
     return stage
 

@@ -330,10 +330,10 @@ def test_result_without_a_target_fails_the_deployment_and_uses_up_no_record(env:
 
     targets = () if fault == "result of a sink" else (declared,)
     spec = new_spec(env, function, targets=targets, returns_by_topic=bool(targets), dead_letter_topic=env.topic())
-    with running(spec) as run:
+    with running(with_entry(spec)) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     stage = env.admin.describe_stage(spec.group_id)
-    assert (stage.state, stage.records_in, stage.lag) == ("failed", 0, 20)
+    assert (stage.records_in, stage.lag) == (0, 20)
     assert env.read(declared) == env.read(other) == env.read(spec.dead_letter_topic) == []
 
 

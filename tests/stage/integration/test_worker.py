@@ -106,9 +106,9 @@ def test_stage_stops_before_a_failed_record_and_resumes_there(env: Env) -> None:
     spec = new_spec(env, fail_on(13))
     with running(spec) as run, pytest.raises(errors.StageFailed):
         run.result(TIMEOUT)
-    stage = env.admin.describe_stage(spec.group_id)
-    assert (stage.state, stage.records_in, stage.records_out) == ("failed", 13, 13)
-    assert "ValueError: Cannot process 13" in stage.error
+    (stored,) = progress(env, spec)
+    assert (stored.records_in, stored.records_out) == (13, 13)
+    assert "ValueError: Cannot process 13" in stored.error
     with running(StageSpec(**{**vars(spec), "fn": fail_on()})) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
     assert progress(env, spec) == [StageProgress(spec.targets[0], "", 20, 20)]
@@ -127,7 +127,7 @@ def test_stage_that_cannot_continue_fails_without_using_up_a_record(env: Env, ca
         run.result(TIMEOUT)
     with running(spec) as run:
         assert wait_for_records(env, spec, run, 20) == list(range(20))
-    assert env.admin.describe_stage(spec.group_id).state == "stopped"
+    assert [stored.error for stored in progress(env, spec)] == [""]
 
 
 def test_rebalances_and_a_fenced_worker_repeat_no_result(env: Env) -> None:
@@ -232,11 +232,11 @@ def test_constructor_is_retried_during_an_outage(env: Env) -> None:
     [lambda _: 5, lambda _: np.arange(3), lambda batch: {"m": [1]}, lambda batch: batch.append_column("m", batch["n"])],
 )
 def test_result_with_the_wrong_form_stops_the_stage_without_a_dead_letter(env: Env, function: Any) -> None:
-    spec = new_spec(env, function, dead_letter_topic=env.topic())
+    spec = with_entry(new_spec(env, function, dead_letter_topic=env.topic()))
     with running(spec) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     stage = env.admin.describe_stage(spec.group_id)
-    assert (stage.state, stage.records_in, stage.dead_letters, stage.lag) == ("failed", 0, 0, 20)
+    assert (stage.records_in, stage.dead_letters, stage.lag) == (0, 0, 20)
 
 
 @pytest.mark.slow
@@ -248,7 +248,7 @@ def test_stage_stops_after_consecutive_fatal_records(env: Env, in_other_workers:
     with running_worker(worker) as run:
         assert isinstance(run.exception(TIMEOUT), errors.StageFailed)
     assert len(env.read(spec.dead_letter_topic)) == letters
-    assert env.admin.describe_stage(spec.group_id).records_in == 9 + letters
+    assert [stored.records_in for stored in progress(env, spec)] == [9 + letters]
 
 
 @pytest.mark.slow
@@ -362,7 +362,7 @@ def test_schema_change_does_not_reach_the_function_even_in_a_new_worker(env: Env
         spec = replace(spec, source_id=client.topic(spec.source).topic_id, schema_version=1)
     env.admin.alter_topic_schema(spec.source, add={"added": pa.string()}, rename={"n": "m"})
     env.write_table(spec.source, pa.table({"m": [2], "added": ["x"]}))
-    with running(spec) as run:
+    with running(with_entry(spec)) as run:
         assert wait_for_records(env, spec, run, 3) == [0, 1, 2]
     with closing(StageClient(spec.connection)) as client:
         client.describe(spec.group_id)

@@ -149,7 +149,7 @@ def deploy(spec: StageSpec = SPEC, then: Callable[[Supervisor], Awaitable[None]]
     """Runs a supervisor until it is deployed or has failed, and returns its status."""
 
     async def main() -> Fields:
-        running = Supervisor(object, fields_of(spec), "", [], [])
+        running = Supervisor(object, fields_of(spec), "", [])
         while not (progress := await running.await_deployment())["is_deployed"] and not progress["failure"]:
             await asyncio.sleep(0.01)
         if then is not None:
@@ -189,7 +189,7 @@ def test_stage_without_input_scales_to_zero_only_after_a_worker_has_constructed_
     workers.holds_gil = True
 
     async def main() -> None:
-        Supervisor(object, fields_of(replace(SPEC, min_workers=0, downscale_delay=0)), "", [], [])
+        Supervisor(object, fields_of(replace(SPEC, min_workers=0, downscale_delay=0)), "", [])
         await until(lambda: workers.runs)
         for _ in range(3):
             await pass_rounds(cluster)
@@ -335,7 +335,7 @@ def test_deployment_whose_call_has_ended_gives_way_to_a_later_one_in_another_ray
     store_remote_deployment(cluster, stored_id)
 
     async def main() -> None:
-        candidate = Supervisor(object, fields_of(SPEC), "old", [], [])
+        candidate = Supervisor(object, fields_of(SPEC), "old", [])
         while (await candidate.describe())["state"] not in ("running", "stopped"):
             await asyncio.sleep(0.01)
 
@@ -384,7 +384,7 @@ def run_until(condition: Callable[[], object], old_letters: list[Any] | None = N
     """Runs a supervisor until a condition holds, and returns its description."""
 
     async def main() -> Fields:
-        running = Supervisor(object, fields_of(SPEC), "", old_letters or [], [])
+        running = Supervisor(object, fields_of(SPEC), "", old_letters or [])
         await until(condition)
         return await running.describe()
 
@@ -466,7 +466,7 @@ def test_restarted_supervisor_does_not_revive_its_deployment(cluster, workers, s
 
 def test_interrupted_deployment_changes_nothing(cluster: FakeCluster) -> None:
     async def main() -> None:
-        assert await Supervisor(object, fields_of(SPEC), "", [], []).cancel_deployment()
+        assert await Supervisor(object, fields_of(SPEC), "", []).cancel_deployment()
         await until(lambda: has_exited() or cluster.entry)
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
@@ -530,7 +530,7 @@ def test_decisions_go_to_the_file_and_only_warnings_to_standard_error(
 
 
 def test_paused_stage_tests_its_class_and_has_no_worker_until_it_is_resumed(cluster, workers) -> None:
-    cluster.control = StageControl(is_followed=True, is_paused=True)
+    cluster.control = StageControl(is_paused=True)
 
     async def resume(running: Supervisor) -> None:
         while not workers.were_stopped:
@@ -539,7 +539,7 @@ def test_paused_stage_tests_its_class_and_has_no_worker_until_it_is_resumed(clus
         while cluster.entry.report.state != "paused":
             await asyncio.sleep(0.01)
         assert len(workers.runs) == 1
-        cluster.control = StageControl(is_followed=True)
+        cluster.control = StageControl()
         assert (await running.status())["status"]["state"] != "paused"
         while cluster.entry.report.state != "running":
             await asyncio.sleep(0.01)

@@ -300,14 +300,14 @@ def rewrite(path: Path, **changes: Any) -> None:
     path.write_bytes(b"%b\n%08x\n" % (line, google_crc32c.value(line)))
 
 
-def test_restore_reports_the_groups_of_release_0_4_and_a_pipeline_needs_offsets(start_tiered, caplog, group):
+def test_restore_ignores_the_groups_in_a_descriptor_and_a_pipeline_needs_offsets(start_tiered, caplog, group):
     old, new = start_tiered(), start_tiered()
     topic = tiered_topic(old)
     descriptors = directory_of(old, topic) / "topic"
     old.cluster.stop()
     rewrite(newest_object(descriptors), groups=[{"group_id": group, "is_share_group": False, "offsets": {"0": 3}}])
     new.admin.restore_topic(topic)
-    wait_until(lambda: "backup.uri" in caplog.text and "{0: 3}" in caplog.text, TIMEOUT)
+    wait_until(lambda: "backup.uri" in caplog.text, TIMEOUT)
 
     with pytest.raises(errors.ConfigError, match=r"backup\.uri") as refused:
         rayqueue.stream_topic(topic, group, bootstrap_servers=new.servers, auto_offset_reset="latest")

@@ -13,7 +13,8 @@ from rayqueue.testing import wait_until
 from tests.support.cli_support import FAILURE, USAGE_ERROR, Cli
 from tests.support.env import INDEX_BYTES_PER_BATCH, TIMEOUT, take, unique_name
 from tests.support.queue_support import share_group
-from tests.support.transaction_support import commit_stage_progress, open_transaction, write_mixed_transactions
+from tests.support.stored_stage import store_ended_stage
+from tests.support.transaction_support import open_transaction, write_mixed_transactions
 
 COMMITTED_OFFSETS = (0, 1, 6)
 
@@ -179,15 +180,11 @@ def test_stage_is_described_from_its_group(env, topic):
     env.admin.reset_group_offsets(group, topics=[topic])
     with pytest.raises(errors.StageNotFound):
         env.admin.describe_stage(group)
-    commit_stage_progress({"bootstrap_servers": env.servers}, group, topic, 1, target="out", name=name, error="broken")
+    store_ended_stage({"bootstrap_servers": env.servers}, group, topic, 1, target="out", name=name, error="broken")
     stage = env.admin.describe_stage(name)
     assert (stage.group_id, stage.source, stage.target, stage.state, stage.lag) == (group, topic, "out", "failed", 2)
     assert stage.to_dict() | {"lag_seconds": ANY} in cli.json("stage", "list")  # The records age in between.
     assert "broken" in cli("stage", "describe", group).stdout
-
-    take(env.consumer(topic, group_id=group, enable_auto_commit=False), 1)
-    stage = env.admin.describe_stage(name)
-    assert (stage.state, stage.workers, stage.error) == ("running", 1, "")
 
 
 def test_abort_needs_exactly_one_target(env):

@@ -292,7 +292,7 @@ class Cluster:
             self._validators[link.host].validate(batch, message, _TOPIC_CONFIG, wall_ms())
             if (original := partition.producers.check(*identity, batch.record_count)) is not None:
                 self.counts["duplicates"] += 1
-                return ProduceResult(original.base_offset, -1, schema_version=schemas.latest)
+                return ProduceResult(original.base_offset, -1)
             if self.is_outdated(schemas, batch):
                 self.counts["outdated batches"] += 1
                 raise UnknownSchemaVersion("The batch is outdated.")
@@ -308,7 +308,7 @@ class Cluster:
         end = len(partition.rows)
         if batch.producer_id != NO_PRODUCER:
             partition.producers.append(BatchHeader(start, end - 1, end - start, 0, *identity, 0, 0, 0, 0), 0, end)
-        return ProduceResult(start, -1, schema_version=schemas.latest)
+        return ProduceResult(start, -1)
 
     def is_outdated(self, schemas: SchemaHistory, batch: ProduceBatch) -> bool:
         return schemas.is_outdated(batch.schema_version, batch.schema_check)
