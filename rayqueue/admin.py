@@ -461,8 +461,7 @@ class AdminClient:
     def alter_group_config(self, group: str, config: Mapping[str, Any]) -> None:
         """Changes settings of a share group, and waits until the leaders have applied them.
 
-        The group need not exist. Set `share.auto.offset.reset` before its first consumer starts. Deleting the group
-        also deletes its settings.
+        The group need not exist. Deleting the group also deletes its settings.
 
         Args:
             group: The group id.

@@ -31,7 +31,7 @@ class Queue:
         maxsize: The number of waiting items at which `put` blocks. 0 means no limit, which is the default.
         actor_options: Accepted for compatibility with Ray. It has no effect, because the queue has no actor.
         name: The name by which any process can open the queue. It is also the name of the queue's topic. A queue
-            without a name is deleted by `shutdown`, or when it has been unused for a day.
+            without a name is deleted by `shutdown`, or a day after its last handle has ended.
         max_deliveries: The number of failed deliveries after which an item moves to `dead_letters`. The default is 5.
         retry_delay: The time between the first failed delivery of an item and the next one, in seconds. It doubles with
             each further failure, up to five minutes. The default is 0.

@@ -30,8 +30,9 @@ class ShareConsumer:
     records that it returns, and no others. You must `acknowledge` each of them. A record is delivered again if you
     release it, if its lock expires, or if the consumer closes or dies first. Records can therefore arrive out of order.
 
-    A new group starts at the end of its topics. That position, the lock duration, the retries and the dead-letter topic
-    are settings of the group. See `AdminClient.alter_group_config`.
+    A new group starts at the beginning of its topics. It retries a failed record with a growing delay, until you accept
+    or reject the record. With a dead-letter topic, it gives up after five deliveries. These are settings of the group.
+    See `AdminClient.alter_group_config`.
 
     The consumer is thread-safe. Use it in a `with` block or call `close`.
 
@@ -60,7 +61,7 @@ class ShareConsumer:
             raise
 
     def subscribe(self, topics: str | Iterable[str]) -> None:
-        """Replaces the subscription. A new group receives every record that is produced after this call returns.
+        """Replaces the subscription. The group's start in a new topic is stored when this call returns.
 
         Raises:
             UnknownTopicOrPartition: A topic does not exist.

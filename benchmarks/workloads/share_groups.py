@@ -49,7 +49,7 @@ def _write(clients: KafkaClients, topic: str, records: int) -> None:
 
 
 def _new_group(clients: KafkaClients) -> str:
-    """Returns a share group that starts at the beginning of its topics."""
+    """Returns a share group that starts at the beginning of its topics, which is not Kafka's default."""
     group_id, admin = f"share{next(_group_numbers)}", AdminClient(clients.config({}))
     entry = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource(ConfigResource.Type.GROUP, group_id, incremental_configs=[entry])

@@ -214,6 +214,14 @@ groups:
         annotations:
           summary: "Group {{ $labels.sharegroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
 
+      - alert: RayqueueShareGroupHasFailingRecords
+        expr: rayqueue_sharegroup_failing_records{sharegroup!~"(resend|dlq)[.].*"} > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Group {{ $labels.sharegroup }} has {{ $value }} records of {{ $labels.topic }} that keep failing."
+
       - alert: RayqueueShareGroupGivesUpRecords
         expr: increase(rayqueue_sharegroup_dead_records_total[15m]) > 0
         labels:

@@ -103,6 +103,8 @@ def describe(names: tuple[str, ...], as_json: bool, connection: ConnectionOption
 
 
 def _print_group(group: GroupDescription) -> None:
+    from rayqueue.client.admin.group_findings import failing_record_findings
+
     lag = "unknown" if group.lag is None else f"{group.lag:,}"
     if group.lag and group.lag_s is not None:
         lag += f" ({output.seconds_text(group.lag_s)} behind)"
@@ -134,6 +136,9 @@ def _print_group(group: GroupDescription) -> None:
                 "The records from there on do not count as lag yet. See 'rayqueue transaction list'."
             )
             output.write(output.for_this_cluster(note))
+    for finding in failing_record_findings(group):
+        output.write("")
+        output.write(output.for_this_cluster(str(finding)))
 
 
 def _member_row(member: GroupMember) -> tuple[Any, ...]:
@@ -331,12 +336,12 @@ def alter_config(
 ) -> None:
     """Change the settings of a share group or a queue.
 
-    The group need not exist. Set share.auto.offset.reset before its first consumer starts.
+    The group need not exist.
 
     Examples:
 
     \b
-        rayqueue group alter-config models share.auto.offset.reset=earliest share.retry.backoff.ms=2s
+        rayqueue group alter-config models share.delivery.count.limit=10 share.retry.backoff.ms=2s
         rayqueue group alter-config models --reset share.retry.backoff.ms
     """
     changes = parse_changes(map(parse_setting, settings), reset)

@@ -28,8 +28,14 @@ from rayqueue.errors import ConfigError
 MAX_RECORD_LOCKS = 10_000
 # Kafka's protocol has 16 bits for a delivery count.
 MAX_DELIVERY_COUNT = 2**15 - 1
+# The delivery limit of a queue and of a group with a dead-letter topic. Without a limit, a record that has failed this
+# often *keeps failing*, and is reported.
+DEFAULT_DELIVERY_LIMIT = 5
+NO_LIMIT = -1
 # The longest delay and the longest time limit.
 MAX_DELAY_MS = 366 * 24 * 3600 * 1000
+DELIVERY_LIMIT_SETTING = "share.delivery.count.limit"
+BACKOFF_SETTING = "share.retry.backoff.ms"
 DEAD_LETTER_SETTING = "errors.deadletterqueue.topic.name"
 SOURCES_SETTING = "errors.deadletterqueue.source.topics"
 # The cluster-wide default of a setting has this prefix before the setting's name, as in Kafka.
@@ -55,6 +61,13 @@ def _time_limit(value: Any) -> int:
     return limit_ms
 
 
+def _delivery_limit(value: Any) -> int:
+    limit: int = integer(NO_LIMIT, MAX_DELIVERY_COUNT)(value)
+    if not limit:
+        raise ValueError("a positive number, or -1 for no limit")
+    return limit
+
+
 def _topic_name_or_empty(value: Any) -> str:
     if text(value) and not is_topic_name(value):
         raise ValueError("the name of a topic, or empty")
@@ -70,10 +83,14 @@ def _topic_names(value: Any) -> str:
 
 @dataclass(frozen=True)
 class GroupConfig(Config, kind="group"):
-    """The effective settings of a share group."""
+    """The effective settings of a share group.
+
+    Attributes:
+        has_default_backoff: Whether no source has a value for `share.retry.backoff.ms`.
+    """
 
     share_auto_offset_reset: str = setting(
-        "latest",
+        "earliest",
         _start_position,
         "Where the group starts in a topic that it reads for the first time. `earliest` is the start of the log, and "
         "`latest` is its end. `by_duration:PT1H` starts that far in the past. A partition that is added to the topic "
@@ -93,16 +110,18 @@ class GroupConfig(Config, kind="group"):
     )
     share_renew_acknowledge_enable: bool = setting(True, boolean, "Whether members can renew their locks (KIP-1222).")
     share_delivery_count_limit: int = setting(
-        5,
-        integer(1, MAX_DELIVERY_COUNT),
-        "Number of failed deliveries after which the group gives up a record. The record then goes to the dead-letter "
-        "topic, if the group has one.",
+        NO_LIMIT,
+        _delivery_limit,
+        f"Number of failed deliveries after which the group gives up a record, up to {MAX_DELIVERY_COUNT}, or -1 for "
+        "no limit. The record then goes to the dead-letter topic, or is skipped if the group has none. For a queue and "
+        f"for a group with a dead-letter topic, the default is {DEFAULT_DELIVERY_LIMIT}.",
     )
     share_retry_backoff_ms: int = setting(
-        0,
+        1_000,
         milliseconds(0, INT32_MAX),
         "Time between the first failed delivery of a record and its next delivery, in milliseconds. The time doubles "
-        "with each further failure.",
+        "with each further failure. For a queue, the default is 0. If no value is set, a record does not wait after "
+        "its first two deliveries if its member has closed, died or lost the lock.",
     )
     share_retry_backoff_max_ms: int = setting(
         300_000,
@@ -154,11 +173,23 @@ class GroupConfig(Config, kind="group"):
         "Whether a dead letter has the key, the value and the headers of the record. If it is false, a dead letter "
         "has only the headers that name its origin and its last error.",
     )
+    has_default_backoff: bool = False
 
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> GroupConfig:
         """Validates the settings and adds the defaults, or raises `ConfigError`."""
-        return cls(**cls.defaults() | cls.normalize(given))
+        values = cls.normalize(given)
+        return cls(**cls.defaults() | values, has_default_backoff="share_retry_backoff_ms" not in values)
+
+    @property
+    def has_delivery_limit(self) -> bool:
+        """Whether the group gives up a record that fails too often."""
+        return self.share_delivery_count_limit != NO_LIMIT
+
+    @property
+    def last_delivery(self) -> int:
+        """The number of a record's last delivery. Without a limit, it is a number that no delivery count reaches."""
+        return self.share_delivery_count_limit if self.has_delivery_limit else INT32_MAX
 
     @classmethod
     def to_changes(cls, given: Mapping[str, Any]) -> dict[str, str | None]:
@@ -188,6 +219,17 @@ def default_settings() -> dict[str, Setting]:
                 doc += " The default does not apply to queues."
             declarations[DEFAULT_PREFIX + name] = replace(declared, name=DEFAULT_PREFIX + name, doc=doc)
     return declarations
+
+
+def built_in_defaults(overrides: Mapping[str, str], is_queue: bool) -> dict[str, str]:
+    """Returns the built-in values that differ from the declared ones for a group with the given settings.
+
+    They are not stored, so they also apply to existing groups. The cluster's defaults take precedence over them.
+    """
+    limit = {DELIVERY_LIMIT_SETTING: str(DEFAULT_DELIVERY_LIMIT)}
+    if is_queue:
+        return limit | {BACKOFF_SETTING: "0"}
+    return limit if overrides.get(DEAD_LETTER_SETTING) else {}
 
 
 def queue_defaults(defaults: Mapping[str, str], queue: str, overrides: Mapping[str, str]) -> dict[str, str]:

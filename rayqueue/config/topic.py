@@ -280,7 +280,7 @@ class TopicConfig(Config, kind="topic"):
         -1,
         milliseconds(-1),
         "Time without any use after which a queue is deleted with its items and its dead letters, in milliseconds. "
-        "-1 means never. It applies only to a queue.",
+        "-1 means never. It applies only to a queue. An unnamed queue is in use while it has an open handle.",
     )
     queue_format: str = setting(
         DEFAULT_ITEM_FORMAT,

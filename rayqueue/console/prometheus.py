@@ -555,6 +555,12 @@ RAYQUEUE_FAMILIES = (
         share=True,
     ),
     _subscription(
+        "rayqueue_sharegroup_failing_records",
+        "Number of unfinished records of the topic that have failed five deliveries or more.",
+        lambda _, offsets: add_known(offset.failing for offset in offsets),
+        share=True,
+    ),
+    _subscription(
         "rayqueue_sharegroup_dead_records_total",
         "Records of the topic that the group has given up, because they were rejected or failed too often.",
         lambda _, offsets: add_known(offset.dead for offset in offsets),

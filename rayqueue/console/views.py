@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import web
 
 from rayqueue.client.admin.descriptions import GroupOffset, OffsetReset, add_known, describe_partition, number_spans
-from rayqueue.client.admin.group_findings import stage_finding, stage_problem
+from rayqueue.client.admin.group_findings import failing_record_findings, stage_finding, stage_problem
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, resend_group_name
 from rayqueue.client.admin.settings import group_config_entries, topic_config_entries
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
@@ -393,6 +393,7 @@ async def describe_group(request: web.Request) -> web.Response:
         raise GroupNotFound(f"Group {group_id!r} does not exist.")
     description = group.description
     history = sampler.history.group(group_id)
+    failures = [sample.status.for_cluster(str(finding)) for finding in failing_record_findings(description)]
     return json_response(
         {
             **_summarize_group(group),
@@ -400,7 +401,7 @@ async def describe_group(request: web.Request) -> web.Response:
             "waiting": description.waiting,
             "in_flight": description.in_flight,
             "dead": description.dead,
-            "problems": _share_problems(sample, group_id),
+            "problems": _share_problems(sample, group_id) + failures,
             "has_dead_letters": description.type == SHARE_GROUP and _shows_dead_letters(request, group_id),
             "epoch": description.epoch,
             "assignor": description.assignor,
@@ -536,7 +537,8 @@ async def describe_queue(request: web.Request) -> web.Response:
     if (queue := sample.queues.get(name)) is None:
         raise UnknownTopicOrPartition(f"Queue {name!r} does not exist.")
     state = request.app[CONTEXT].state
-    settings = group_config_entries(state.group_overrides.get(name, {}), state.group_defaults(name))
+    overrides = state.group_overrides.get(name, {})
+    settings = group_config_entries(overrides, state.group_defaults(name), state.group_built_ins(name))
     visitor = VISITOR.get()
     history = sampler.history.queue(name)
     sees_dead_letters = visitor.may(Operation.DESCRIBE, TOPIC, dead_letter_queue_name(name))

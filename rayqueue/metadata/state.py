@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.group import GroupConfig, queue_defaults
+from rayqueue.config.group import GroupConfig, built_in_defaults, queue_defaults
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
 from rayqueue.config.topic import BY_HASH, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
@@ -591,8 +591,12 @@ class ClusterState:
 
     def group_config(self, group_id: str) -> GroupConfig:
         """Returns the parsed effective settings of a share group."""
-        texts = self.group_defaults(group_id) | self.group_overrides.get(group_id, {})
+        texts = self.group_built_ins(group_id) | self.group_defaults(group_id) | self.group_overrides.get(group_id, {})
         return _parse_group_config(tuple(texts.items()))
+
+    def group_built_ins(self, group_id: str) -> dict[str, str]:
+        """Returns the built-in values of a share group that differ from the declared ones, as text by dotted name."""
+        return built_in_defaults(self.group_overrides.get(group_id, {}), self.is_queue(group_id))
 
     def group_defaults(self, group_id: str) -> dict[str, str]:
         """Returns the cluster's defaults that apply to a share group, as text by the name of the group setting."""

@@ -70,9 +70,11 @@ READ_TIMEOUT_S = 0.05
 # A call fails if dead letters exist but none arrives for this time.
 STALL_TIMEOUT_S = 30.0
 
+# Each call must find all letters that have not been resent, whatever the cluster's defaults are.
 _READER_SETTINGS = {
     "share.auto.offset.reset": "earliest",
     "share.delivery.count.limit": MAX_DELIVERY_COUNT,
+    "share.retry.backoff.ms": 0,
     "share.partition.max.record.locks": MAX_RECORD_LOCKS,
 }
 _LACKS_CONTENT = "The dead letter lacks the content of its record."

@@ -331,10 +331,17 @@ class AlterGroupConfigRequest(ApiMessage):
 
 
 class GroupConfigResponse(ChangeResponse):
-    """The settings that have been set for a group, and the cluster's defaults that apply to it, by dotted name."""
+    """The settings of a group by dotted name, in the order of their precedence.
+
+    Attributes:
+        overrides: The settings that have been set for the group.
+        defaults: The cluster's defaults that apply to it.
+        built_ins: Its built-in values that differ from the declared ones.
+    """
 
     overrides: dict[str, str]
     defaults: dict[str, str] = {}
+    built_ins: dict[str, str] = {}
 
 
 MAX_QUEUE_ITEM_BYTES = 64 << 20

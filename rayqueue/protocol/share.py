@@ -28,6 +28,7 @@ MAX_ERROR_CHARACTERS = 1_000
 MAX_ACKNOWLEDGEMENTS = 25_000
 NO_SEQUENCE = 0
 RETRY_DELAY = -1  # As the delay of a release, it stands for the retry delay of the group.
+CLOSING_DELAY = -2  # It stands for the delay of records whose member has ended without giving them an outcome.
 
 # The headers that a dead letter has after those of its record (KIP-1191). Their values are UTF-8 text.
 DEAD_LETTER_PREFIX = "__dlq.errors."
@@ -67,8 +68,8 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     Attributes:
         delivery_count: The delivery that is meant, or 0 for any. It protects a lock that the member has acquired again.
         error: The reason for a release or a rejection, or "". See `dead_letters.error_report`.
-        delay_ms: The time after which a released or returned item of a queue is delivered again, or `RETRY_DELAY`. A
-            returned item has no retry delay.
+        delay_ms: The time after which a released or returned item of a queue is delivered again, or `RETRY_DELAY` or
+            `CLOSING_DELAY`. A returned item has no retry delay.
     """
 
     first_offset: Offset
@@ -76,7 +77,7 @@ class Acknowledgement(FrozenApiMessage, frozen=True, gc=False):
     type: AcknowledgeType
     delivery_count: Count = 0
     error: ErrorText = ""
-    delay_ms: Annotated[int, msgspec.Meta(ge=RETRY_DELAY, le=MAX_DELAY_MS)] = RETRY_DELAY
+    delay_ms: Annotated[int, msgspec.Meta(ge=CLOSING_DELAY, le=MAX_DELAY_MS)] = RETRY_DELAY
 
 
 class HeldRecords(ApiMessage):
@@ -235,8 +236,27 @@ class PurgeQueueResponse(ApiMessage):
     count: int
 
 
+class HoldQueuesRequest(ApiMessage):
+    """Keeps queues from expiring, until the connection closes or sends the next such request.
+
+    Attributes:
+        max_wait_ms: The response waits this long, unless the process does not lead one of the queues or the next
+            request arrives.
+    """
+
+    topic_ids: LongList[TopicId]
+    max_wait_ms: Count = 0
+
+
+class HoldQueuesResponse(ApiMessage):
+    """`not_led` has the topic ids of the queues that the process does not lead."""
+
+    not_led: list[bytes]
+
+
 QUEUE_SIZE = Api(10_123, "QueueSize", QueueSizeRequest, QueueSizeResponse)
 PURGE_QUEUE = Api(10_124, "PurgeQueue", PurgeQueueRequest, PurgeQueueResponse)
+HOLD_QUEUES = Api(10_125, "HoldQueues", HoldQueuesRequest, HoldQueuesResponse)
 
 
 # The stored state
@@ -341,6 +361,19 @@ class ShareStateRequest(ApiMessage):
     group_id: Name
 
 
+class FailingRecords(FrozenApiMessage, frozen=True):
+    """The unfinished records of a partition that have failed at least `DEFAULT_DELIVERY_LIMIT` deliveries.
+
+    Attributes:
+        offset: The offset of the last one. Retention deletes it after the others.
+        failures: The number of its failed deliveries.
+    """
+
+    count: int
+    offset: int
+    failures: int
+
+
 class SharePartitionSummary(ApiMessage):
     """The stored progress of a group in a partition. The records from `next_offset` on are waiting too.
 
@@ -352,6 +385,7 @@ class SharePartitionSummary(ApiMessage):
         leader_epoch: The epoch of the last leader that has loaded the state, or -1.
         delayed: The part of `available` that waits for the end of a delay.
         oldest_due_offset: Like `start_offset`, but without the delayed records.
+        failing: The records that keep failing, or None.
     """
 
     partition: GroupPartition
@@ -363,6 +397,7 @@ class SharePartitionSummary(ApiMessage):
     leader_epoch: int
     delayed: int = 0
     oldest_due_offset: int = -1
+    failing: FailingRecords | None = None
 
     def waiting(self, log_start: int, end: int) -> int:
         """Returns the number of offsets below `end` that wait for a delivery, including those that will be skipped."""

@@ -319,6 +319,10 @@ def _restrict_stage(
     )
 
 
+def _held_queues(request: share.HoldQueuesRequest, _: ClusterState) -> list[Action]:
+    return [Action(DESCRIBE, TOPIC, topic_id) for topic_id in set(request.topic_ids)]
+
+
 def _restrict_share_state(caller: Caller, _: Any, response: share.ShareGroupState) -> share.ShareGroupState:
     visible = set(_visible(caller, [one.partition for one in response.partitions]))
     return replace(response, partitions=[one for one in response.partitions if one.partition in visible])
@@ -482,6 +486,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     share.DESCRIBE_SHARE_OFFSETS: Permission(_group(DESCRIBE), restrict=_restrict_share_state),
     share.ALTER_SHARE_OFFSETS: Permission(_alter_share_offsets, audit=_fields("group_id")),
     share.QUEUE_SIZE: Permission(_topic_id(DESCRIBE)),
+    share.HOLD_QUEUES: Permission(_held_queues),
     share.PURGE_QUEUE: Permission(_topic_id(DELETE), audit=lambda request: request.topic_id.hex()),
     controller.OPEN_QUEUE: Permission(_open_queue, _set_user, audit=_fields("name")),
     # Transactions

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -12,6 +13,13 @@ from tests.compat import install
 from tests.compat.harness import PASSWORD, Cluster, difference, listed_tests, run
 
 pytestmark = pytest.mark.compat
+
+# The suite expects Kafka's defaults.
+KAFKA_SHARE_DEFAULTS = {
+    "group.share.auto.offset.reset": "latest",
+    "group.share.delivery.count.limit": 5,
+    "group.share.retry.backoff.ms": 0,
+}
 
 ALLOWED = [
     "Test848RegexBrokerResolves",
@@ -75,10 +83,14 @@ def test_every_test_is_listed() -> None:
 
 
 @pytest.mark.parametrize("name", listed_tests(ALLOWED, EXCLUDED))
-def test_suite(name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster]) -> None:
+def test_suite(
+    name: str, cluster: Cluster, extra_cluster: Callable[..., Cluster], request: pytest.FixtureRequest
+) -> None:
     brokers = 3
     if name in SINGLE_NODE:
         brokers, cluster = 1, extra_cluster("PLAINTEXT", brokers=1)
+    cluster.admin.alter_cluster_config(KAFKA_SHARE_DEFAULTS)
+    request.addfinalizer(partial(cluster.admin.alter_cluster_config, dict.fromkeys(KAFKA_SHARE_DEFAULTS)))
     settings = {"KGO_SEEDS": cluster.bootstrap_servers, "KGO_TEST_RF": str(brokers), "KGO_TEST_RECORDS": "2000"}
     # TestGroupSimple skips KIP-848 unless an earlier test has requested the API versions.
     tests = f"TestClient_ProduceLargeMessages|{name}" if name == "TestGroupSimple" else name

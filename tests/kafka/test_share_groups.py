@@ -29,13 +29,13 @@ RETRIABLE = (errors.NotGroupCoordinator.code, errors.GroupCoordinatorNotAvailabl
 
 
 class Group:
-    """A share group that starts at the beginning of one topic."""
+    """A share group of one topic, which retries a record without a delay."""
 
     def __init__(self, env, topic, **settings):
         self.env, self.topic, self.id = env, topic, unique_name("share")
         env.connect_to_leader(topic)
         self.topic_id = env.kafka_metadata(topic)["topics"][0]["topic_id"]
-        assert self.configure(share_auto_offset_reset="earliest", **settings) == 0
+        assert self.configure(share_retry_backoff_ms="0", **settings) == 0
 
     def configure(self, **settings):
         configs = [
@@ -390,8 +390,13 @@ def test_settings_of_a_group_are_validated_described_and_listed(env, group):
     resources = [{"resource_type": GROUP_RESOURCE, "resource_name": group.id, "configuration_keys": None}]
     (result,) = connection.call(apis.DESCRIBE_CONFIGS, {"resources": resources})["results"]
     settings = {one["name"]: (one["value"], one["config_source"]) for one in result["configs"]}
-    assert settings["share.auto.offset.reset"] == ("earliest", GROUP_SOURCE)
-    assert settings["share.delivery.count.limit"] == ("5", DEFAULT_SOURCE)
+    assert settings["share.auto.offset.reset"] == ("earliest", DEFAULT_SOURCE)
+    assert settings["share.retry.backoff.ms"] == ("0", GROUP_SOURCE)
+    assert settings["share.delivery.count.limit"] == ("-1", DEFAULT_SOURCE)
+    dead_letters = env.topic(1, config={"errors.deadletterqueue.group.enable": True})
+    assert group.configure(errors_deadletterqueue_topic_name=dead_letters) == 0
+    (result,) = connection.call(apis.DESCRIBE_CONFIGS, {"resources": resources})["results"]
+    assert [one["value"] for one in result["configs"] if one["name"] == "share.delivery.count.limit"] == ["5"]
 
     def is_listed():
         listed = connection.call(apis.LIST_CONFIG_RESOURCES, {"resource_types": [GROUP_RESOURCE]})["config_resources"]

@@ -49,7 +49,7 @@ NEEDS = {
     **dict.fromkeys(["LocateData", "DescribeLogs", "ListGroups", "ListTransactions"], ()),
     "ListHangingTransactions": [],
     **dict.fromkeys(["ListOffsets", "OffsetForLeaderEpoch", "FindTimestamps", "CountSkipped"], ("describe topic",)),
-    **dict.fromkeys(["FindGaps", "FindWritten", "DescribeProducers", "QueueSize"], ("describe topic",)),
+    **dict.fromkeys(["FindGaps", "FindWritten", "DescribeProducers", "QueueSize", "HoldQueues"], ("describe topic",)),
     **dict.fromkeys(["Measure", "VerifyBatch"], ("read topic",)),
     **dict.fromkeys(["DeleteRecords", "PurgeQueue"], ("delete topic",)),
     "DescribeLogDirs": ["describe cluster"],

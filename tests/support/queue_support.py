@@ -15,7 +15,7 @@ from tests.support.env import TIMEOUT, Env, unique_name
 def share_group(env: Env, dead_letter_topic: str = "") -> str:
     """Returns the id of a new share group that starts at the beginning of its topics."""
     group = unique_name("workers")
-    settings = {"share.auto.offset.reset": "earliest", "errors.deadletterqueue.topic.name": dead_letter_topic}
+    settings = {"errors.deadletterqueue.topic.name": dead_letter_topic}
     env.admin.alter_group_config(group, settings)
     return group
 

@@ -25,7 +25,7 @@ from rayqueue.protocol.groups import (
     assigned_partitions,
 )
 from rayqueue.protocol.replica import DiskUsage, LogDescription, OffsetResult, SkippedResult
-from rayqueue.protocol.share import SharePartitionSummary
+from rayqueue.protocol.share import FailingRecords, SharePartitionSummary
 from rayqueue.protocol.stages import DescribedStage
 from rayqueue.security.quotas import QuotaEntity, QuotaType
 from rayqueue.types import TopicPartition
@@ -441,6 +441,10 @@ class GroupOffset:
         skipped_offsets: The number of offsets ahead of the group that markers and aborted records take. They do not
             count as lag either. It is `None` if the leader did not respond.
         delayed: In a share group, the part of `waiting` that waits for the end of a delay, and otherwise `None`.
+        failing: In a share group, the number of unfinished records that have failed five deliveries or more, and
+            otherwise `None`.
+        failing_offset: The offset of the last such record, or `None`.
+        failed_deliveries: The number of failed deliveries of that record, or `None`.
     """
 
     topic: str
@@ -459,6 +463,9 @@ class GroupOffset:
     blocked_offsets: int = 0
     skipped_offsets: int | None = 0
     delayed: int | None = None
+    failing: int | None = None
+    failing_offset: int | None = None
+    failed_deliveries: int | None = None
 
     @property
     def last_stable_offset(self) -> int | None:
@@ -616,6 +623,8 @@ def _offset_line(offset: GroupOffset) -> str:
         return f"{offset.topic}-{offset.partition}: committed {offset.committed}; {offset.error}"
     if offset.waiting is not None:
         counts = f"{offset.waiting} waiting, {offset.in_flight} in flight, {offset.dead} dead"
+        if offset.failing:
+            counts += f", {offset.failing} failing (the last one at offset {offset.failing_offset})"
         return f"{offset.topic}-{offset.partition}: {counts}"
     return f"{offset.topic}-{offset.partition}: committed {offset.committed} of {offset.end}, lag {offset.lag}"
 
@@ -934,18 +943,24 @@ def describe_share_offsets(
     result = []
     for offset in offsets:
         if (summary := stored.get((offset.topic, offset.partition))) is None:
-            result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0, delayed=0))
+            result.append(replace(offset, waiting=offset.lag, in_flight=0, dead=0, delayed=0, failing=0))
             continue
         start = offset.start
         end = offset.last_stable_offset
         ahead = offset.skipped_offsets
         waiting = None if start is None or end is None or ahead is None else summary.waiting(start, end) - ahead
-        result.append(
-            replace(
-                offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count, delayed=summary.delayed
-            )
+        offset = replace(
+            offset, waiting=waiting, in_flight=summary.in_flight, dead=summary.dead_count, delayed=summary.delayed
         )
+        result.append(_with_failing(offset, summary.failing))
     return result
+
+
+def _with_failing(offset: GroupOffset, failing: FailingRecords | None) -> GroupOffset:
+    """Adds the records that keep failing. The state of a group without members can still have deleted ones."""
+    if failing is None or failing.offset < (offset.start or 0):
+        return replace(offset, failing=0)
+    return replace(offset, failing=failing.count, failing_offset=failing.offset, failed_deliveries=failing.failures)
 
 
 def _describe_member(member: MemberDescription) -> GroupMember:

@@ -14,12 +14,13 @@ from rayqueue._internal.commands import advised
 from rayqueue._internal.error_text import printable
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
-from rayqueue.client.admin.groups import list_groups
+from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset, GroupSummary
+from rayqueue.client.admin.groups import describe_group, list_groups, share_progress
 from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs, find_timestamps
 from rayqueue.client.admin.stages import StageProgress, count_missed, has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.config.group import DEAD_LETTER_SETTING, DEFAULT_DELIVERY_LIMIT, DELIVERY_LIMIT_SETTING
+from rayqueue.config.names import GROUPS_TOPIC, RESEND_GROUP_PREFIX, SHARE_STATE_TOPIC, dead_letter_queue_name
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
 from rayqueue.health.stages import AWAITS_TURN, INACTIVE_STATES, StageStatus, command_argument
 from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
@@ -60,7 +61,7 @@ def affects_status(group: DescribeGroupResponse) -> bool:
 
 
 def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> ClusterStatus:
-    """Adds the stages to a status, and the findings about stages, stuck members and stopped streams."""
+    """Adds the stages to a status, and the findings about stages, stuck members, streams and failing records."""
     stages = {group.group: stage for group in groups if (stage := stage_from_group(group))}
     listed = list(stages.values())
     findings = list(status.findings)
@@ -68,6 +69,8 @@ def add_groups(status: ClusterStatus, groups: Sequence[GroupDescription]) -> Clu
         stage = stages.get(group.group)
         if stage is not None and (problem := stage_problem(stage, group, listed)):
             findings.append(stage_finding(stage, group, problem, command_argument(stage, listed), listed))
+        elif group.type == SHARE_GROUP:
+            findings += failing_record_findings(group)
         elif group.members:
             findings += _member_findings(group)
         else:
@@ -234,6 +237,31 @@ def _member_findings(group: GroupDescription) -> Iterator[Finding]:
             yield Finding("groups", description)
 
 
+def failing_record_findings(group: GroupDescription) -> Iterator[Finding]:
+    """Yields a finding if a share group has records that keep failing."""
+    failing = [offset for offset in group.offsets if offset.failing]
+    # A dead letter that cannot be resent fails once in each resending, which reports it.
+    resends_letters = group.group.startswith((RESEND_GROUP_PREFIX, dead_letter_queue_name("")))
+    if not failing or resends_letters:
+        return
+    count = sum(offset.failing or 0 for offset in failing)
+    records = "a record that keeps" if count == 1 else f"{count:,} records that keep"
+    example = failing[0]
+    description = (
+        f"Share group {group.group!r} has {records} failing in {_names(failing)}. The record at offset "
+        f"{example.failing_offset} of {example.topic}-{example.partition} has failed {example.failed_deliveries} "
+        "deliveries."
+    )
+    limit = f"{DELIVERY_LIMIT_SETTING}={DEFAULT_DELIVERY_LIMIT}"
+    creation = advised("topic create", "TOPIC", config="errors.deadletterqueue.group.enable=true")
+    change = advised("group alter-config", group.group, f"{DEAD_LETTER_SETTING}=TOPIC", limit)
+    advice = (
+        "The group retries such records, so fix the cause or let the consumer reject them. To make them dead letters "
+        f"at their next failure, run {creation} and {change}."
+    )
+    yield Finding("queues", printable(description), printable(advice))
+
+
 def _stream_findings(group: GroupDescription) -> Iterator[Finding]:
     """Yields the reason why a stream without members has stopped or cannot start, if there is one."""
     offsets = [offset for offset in group.offsets if pipeline_mark(offset.metadata) == STREAM_MARK]
@@ -268,20 +296,40 @@ async def add_group_findings(core: AdminCore, status: ClusterStatus) -> ClusterS
     if any(topic == GROUPS_TOPIC for topic, _ in status.offline):
         return status  # The status already has that finding, and the requests would only time out.
     try:
-        groups = await core.scheduler.with_timeout(_groups_for_status(core), DESCRIBE_TIMEOUT_S)
+        summaries = await core.scheduler.with_timeout(list_groups(core), DESCRIBE_TIMEOUT_S)
+        groups = await core.scheduler.with_timeout(_groups_for_status(core, summaries), DESCRIBE_TIMEOUT_S)
     except RayQueueError as error:
         return replace(status, groups_error=str(error))
-    return add_groups(status, groups)
+    status = add_groups(status, groups)
+    has_share_state = any(topic.name == SHARE_STATE_TOPIC for topic in status.topics)
+    if not has_share_state or any(topic == SHARE_STATE_TOPIC for topic, _ in status.offline):
+        return status
+    try:
+        findings = await core.scheduler.with_timeout(_share_group_findings(core, summaries), DESCRIBE_TIMEOUT_S)
+    except RayQueueError as error:
+        return replace(status, groups_error=f"The state of the share groups is unavailable. {error}")
+    return replace(status, findings=[*status.findings, *findings])
 
 
-async def _groups_for_status(core: AdminCore) -> list[GroupDescription]:
+async def _share_group_findings(core: AdminCore, summaries: Sequence[GroupSummary]) -> list[Finding]:
+    async def look_up(group: str) -> list[Finding]:
+        with contextlib.suppress(GroupNotFound, AuthorizationError):
+            if any(share.failing for share in await share_progress(core, group)):
+                return list(failing_record_findings(await describe_group(core, group)))
+        return []
+
+    names = [summary.group for summary in summaries if summary.type == SHARE_GROUP]
+    return [finding for findings in await core.look_up_each(look_up, names) for finding in findings]
+
+
+async def _groups_for_status(core: AdminCore, summaries: Sequence[GroupSummary]) -> list[GroupDescription]:
     async def look_up(group: str) -> DescribeGroupResponse | None:
         # A group can be deleted after it was listed, and a user can list groups without describing them.
         with contextlib.suppress(GroupNotFound, AuthorizationError):
             return await core.group(group)
         return None
 
-    names = [summary.group for summary in await list_groups(core) if summary.group and summary.type != SHARE_GROUP]
+    names = [summary.group for summary in summaries if summary.group and summary.type != SHARE_GROUP]
     suspects = [group for group in await core.look_up_each(look_up, names) if group and affects_status(group)]
     if not suspects:
         return []

@@ -28,7 +28,7 @@ from rayqueue.client.admin.leader_queries import count_skipped, describe_logs, f
 from rayqueue.client.admin.settings import describe_group_config
 from rayqueue.client.admin.stages import describe_stage, entry_of, list_stages, stage_of
 from rayqueue.client.arguments import duration_ms, topic_names
-from rayqueue.config.group import MAX_DELAY_MS, SOURCES_SETTING, GroupConfig
+from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT, NO_LIMIT, SOURCES_SETTING, GroupConfig
 from rayqueue.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
@@ -176,7 +176,7 @@ class DeadLetterBacklog:
         reader_group: The share group that keeps the progress of resending, or "" for a stage.
         offsets: The progress of resending in each partition. All leaders have responded.
         stage: The stage of the group, which processes its letters itself, or None.
-        account: The account of that stage, or None if the cluster stores none.
+        account: The account of that stage, or None.
     """
 
     group: str
@@ -316,6 +316,8 @@ def open_queue_request(
         topic["queue.max.size"] = max(0, maxsize)
     if format_name is not None:
         topic[QUEUE_FORMAT] = format_name
+    if max_deliveries == NO_LIMIT:
+        raise ConfigError(f"max_deliveries must be from 1 to {MAX_DELIVERY_COUNT}, not {max_deliveries}.")
     group = {
         "share.delivery.count.limit": max_deliveries,
         "share.retry.backoff.ms": _milliseconds(retry_delay, "retry_delay"),
@@ -414,10 +416,10 @@ async def locate_stage_letters(core: AdminCore, stage: StageStatus) -> DeadLette
     requested = [CommittedOffset(letters.topic_id, letters.partition, letters.end) for letters in entry.letters]
     logs = await describe_logs(core, [topic])
     offsets = describe_offsets(requested, (), {}, [topic], logs, {}, {}, wall_ms())
-    account = None if stored.control is None else stored.control.account
+    account = stored.control.account
     # Another client may have resent or discarded letters since the stage was described.
     is_resending = stage.is_resending or any(letters.start < letters.end for letters in entry.letters)
-    stage = replace(stage, is_resending=is_resending, retired_dead_letters=max(0, account.count) if account else 0)
+    stage = replace(stage, is_resending=is_resending, retired_dead_letters=max(0, account.count))
     return DeadLetterBacklog(stage.group_id, None, topic, "", _require_leaders(offsets), stage, account)
 
 

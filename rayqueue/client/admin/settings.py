@@ -104,8 +104,10 @@ class AffectedTopic:
         return asdict(self)
 
 
-def group_config_entries(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, ConfigEntry]:
-    """Returns the effective settings of a share group, sorted by dotted name. `defaults` are those of the cluster."""
+def group_config_entries(
+    overrides: Mapping[str, str], defaults: Mapping[str, str], built_ins: Mapping[str, str]
+) -> dict[str, ConfigEntry]:
+    """Returns the effective settings of a share group, sorted by dotted name. See `GroupConfigResponse`."""
     entries = {}
     for name, declared in sorted(GroupConfig.settings().items()):
         if name in overrides:
@@ -115,7 +117,7 @@ def group_config_entries(overrides: Mapping[str, str], defaults: Mapping[str, st
             value = defaults[name]
             source = "cluster"
         else:
-            value = to_text(declared.default)
+            value = built_ins.get(name, to_text(declared.default))
             source = "default"
         entries[name] = ConfigEntry(name, value, source == "default", source, declared.doc)
     return entries
@@ -225,7 +227,7 @@ async def alter_topic_config(core: AdminCore, name: str, config: Mapping[str, An
 async def describe_group_config(core: AdminCore, group: str) -> dict[str, ConfigEntry]:
     request = DescribeGroupConfigRequest(check_text(group, "The group id"))
     response = await core.ask_coordinator(DESCRIBE_GROUP_CONFIG, request)
-    return group_config_entries(response.overrides, response.defaults)
+    return group_config_entries(response.overrides, response.defaults, response.built_ins)
 
 
 async def alter_group_config(core: AdminCore, group: str, config: Mapping[str, Any]) -> None:

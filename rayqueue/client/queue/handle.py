@@ -38,6 +38,7 @@ from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.life_cycle import give_back_all
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items
+from rayqueue.client.queue.holds import QueueHolder
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.queue.optional_ray import Empty, Full, ReferencedObjects, is_connected_to_ray
 from rayqueue.client.queue.pickling import IncompatibleItem
@@ -45,7 +46,12 @@ from rayqueue.client.share.pool import ConnectionPool
 from rayqueue.config.clients import AdminConfig
 from rayqueue.config.environment import with_environment, without_environment
 from rayqueue.config.group import MAX_DELAY_MS
-from rayqueue.config.names import UNNAMED_QUEUE_PREFIX, check_no_address, dead_letter_queue_name
+from rayqueue.config.names import (
+    UNNAMED_QUEUE_PREFIX,
+    check_no_address,
+    dead_letter_queue_name,
+    is_generated_queue_name,
+)
 from rayqueue.config.settings import INT32_MAX
 from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
 from rayqueue.errors import (
@@ -113,12 +119,14 @@ class SharedClient:
 
     Attributes:
         cores: The queues that have not been closed.
+        holder: Keeps the unnamed queues from expiring.
     """
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self.driver = BlockingDriver(AdminConfig.parse(settings), "rayqueue-queue")
         self.pool = ConnectionPool(self.driver.network)
         self.cores: dict[QueueCore, None] = {}
+        self.holder = QueueHolder(self.driver.metadata)
         with self.driver.lock:
             self.direct_calls = DirectCalls(self.driver)
         for_each = partial(_run_for_each, self.driver.scheduler, self.cores)
@@ -164,6 +172,19 @@ def _settings_key(settings: Mapping[str, Any]) -> str:
     return repr(sorted(settings.items()))
 
 
+class _Hold:
+    """Keeps an unnamed queue from expiring, until this object is garbage collected."""
+
+    def __init__(self, settings: Mapping[str, Any], name: str) -> None:
+        self.client = _shared_client(settings)
+        self.client.driver.submit(self.client.holder.add(name))
+        weakref.finalize(self, _release, self.client, name).atexit = False
+
+
+def _release(client: SharedClient, name: str) -> None:
+    client.driver.submit(client.holder.remove(name))
+
+
 class QueueSession:
     """The core for one queue, on a `SharedClient`. It closes when it is garbage collected."""
 
@@ -200,6 +221,9 @@ def _give_back_before_ray_stops() -> None:
 class QueueHandle:
     """Identifies a queue and a format, and provides the steps of each call. Pickling it copies no connection.
 
+    A handle of an unnamed queue or of its dead letters holds that queue from the moment at which the queue can exist.
+    That is when the handle is opened, pickled or unpickled.
+
     Args:
         name: The name of the queue.
         format_name: The format of the items, or None for the one that the queue has stored.
@@ -211,8 +235,9 @@ class QueueHandle:
         max_size: The queue's limit when it was opened, or 0 if it has none.
     """
 
-    # Whether opening the queue replaces `format_name`. A handle that release 0.2 put into a queue lacks it.
+    # Whether opening the queue replaces `format_name`. A handle in a stored item can lack this attribute.
     _awaits_format = False
+    _hold: _Hold | None = None
 
     def __init__(
         self, name: str, format_name: str | None, settings: Mapping[str, Any], request: OpenQueueRequest | None = None
@@ -254,11 +279,26 @@ class QueueHandle:
         return handle
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_format": None, "_session": None}
+        if self._request is not None:  # The copy can create the queue.
+            self._hold_queue()
+        state = {**vars(self), "_format": None, "_session": None}
+        state.pop("_hold", None)
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _format=item_format(state["format_name"]))
-        self._settings = without_environment(self._settings)  # A handle that release 0.2 stored may name no cluster.
+        self._settings = without_environment(self._settings)  # A handle in a stored item may name no cluster.
+        self._hold_queue()
+
+    def _hold_queue(self) -> None:
+        """Starts holding the queue in the background if it is unnamed. It neither blocks nor raises an error."""
+        name = self.name.removeprefix(dead_letter_queue_name(""))
+        if not is_generated_queue_name(name) or (self._hold is not None and self._hold.client.is_usable):
+            return
+        try:
+            self._hold = _Hold(self._settings, name)
+        except RayQueueError as error:  # The settings do not work in this process, so each call raises the error too.
+            log.warning("This process cannot keep the queue %r from expiring: %s", name, error)
 
     @property
     def settings(self) -> Mapping[str, Any]:
@@ -268,7 +308,9 @@ class QueueHandle:
     def dead_letters(self) -> QueueHandle:
         """Returns a handle for the queue's dead letters."""
         format_name = None if self._awaits_format else self.format_name
-        return QueueHandle(dead_letter_queue_name(self.name), format_name, self._settings)
+        handle = QueueHandle(dead_letter_queue_name(self.name), format_name, self._settings)
+        handle._hold = self._hold
+        return handle
 
     def open(self, timeout: float | None = None) -> Steps[QueueSession]:
         """Returns the session, after creating or looking up the queue if this handle has not done so."""
@@ -306,11 +348,12 @@ class QueueHandle:
         if shared is not session:
             shared.linger()
         self._session = shared
+        self._hold_queue()
         return shared
 
     def disconnect(self) -> None:
-        """Stops using the session. It closes when no other handle and no task uses it."""
-        self._session = None
+        """Stops holding the queue and using the session, which closes when no other handle and no task uses it."""
+        self._session = self._hold = None
 
     def look_up_again(self) -> None:
         """Makes the next call use the queue that then has this name, because the present one has been deleted."""

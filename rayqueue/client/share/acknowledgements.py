@@ -23,6 +23,7 @@ from rayqueue.errors import RayQueueError, from_code
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
+    CLOSING_DELAY,
     MAX_ACKNOWLEDGEMENTS,
     SHARE_ACKNOWLEDGE,
     Acknowledgement,
@@ -206,7 +207,7 @@ class AcknowledgementSender:
         """Gives one outcome to all records that the application has not acknowledged."""
         for partition, locks in self._partitions.items():
             for first, end, lease in list(runs(sorted(locks.leases.items()))):
-                self.send(partition, [Acknowledgement(first, end, kind, lease.delivery_count, error)])
+                self.send(partition, [Acknowledgement(first, end, kind, lease.delivery_count, error, CLOSING_DELAY)])
 
     async def flush(self) -> None:
         """Waits until the acknowledgements that have been queued so far have an outcome."""

@@ -44,7 +44,7 @@ _RECORD_MARGIN_BYTES = 1 << 20
 # Finished items free their space when their whole segment is finished, so the segments of a queue are small.
 _QUEUE_SETTINGS = {"queue.enable": "true", "cleanup.policy": "", "segment.bytes": str(16 << 20)}
 _QUEUE_GROUP_SETTINGS = {
-    "share.auto.offset.reset": "earliest",
+    "share.auto.offset.reset": None,  # An existing group with the queue's name may have another value.
     "share.partition.max.record.locks": str(MAX_RECORD_LOCKS),
 }
 
@@ -54,8 +54,10 @@ _QUEUE_GROUP_SETTINGS = {
 
 def describe_group_config(state: ClusterState, request: DescribeGroupConfigRequest) -> ControllerResult:
     """Returns the overrides and the defaults of a group, which need not exist."""
-    overrides = dict(state.group_overrides.get(request.group_id, {}))
-    return ControllerResult([], GroupConfigResponse(-1, overrides, state.group_defaults(request.group_id)))
+    group_id = request.group_id
+    overrides = dict(state.group_overrides.get(group_id, {}))
+    response = GroupConfigResponse(-1, overrides, state.group_defaults(group_id), state.group_built_ins(group_id))
+    return ControllerResult([], response)
 
 
 def alter_group_config(state: ClusterState, request: AlterGroupConfigRequest) -> ControllerResult:

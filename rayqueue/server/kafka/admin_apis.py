@@ -378,7 +378,7 @@ class AdminApis:
             topic = state.topic(name)
             return _topic_settings(state, topic.overrides, topic.smallest_factor)
         if kind == ConfigResource.GROUP:
-            return _group_settings(_group_overrides(state, name), state.group_defaults(name))
+            return _group_settings(state, name)
         if kind != ConfigResource.BROKER:
             raise ProtocolError(f"Only topics, brokers and groups have settings, not resources of type {kind}.")
         if not name:  # This stands for the dynamic defaults of all brokers.
@@ -725,13 +725,16 @@ def _group_overrides(state: ClusterState, group_id: str) -> Mapping[str, str]:
     return state.group_overrides.get(group_id, {})
 
 
-def _group_settings(overrides: Mapping[str, str], defaults: Mapping[str, str]) -> list[Message]:
+def _group_settings(state: ClusterState, group_id: str) -> list[Message]:
+    overrides = _group_overrides(state, group_id)
+    defaults = state.group_defaults(group_id)
+    built_ins = state.group_built_ins(group_id)
     entries = []
     for name, setting in GroupConfig.settings().items():
         values = {Source.GROUP: overrides[name]} if name in overrides else {}
         if name in defaults:
             values[Source.DYNAMIC_DEFAULT_BROKER] = defaults[name]
-        values[Source.DEFAULT] = to_text(setting.default)
+        values[Source.DEFAULT] = built_ins.get(name, to_text(setting.default))
         entries.append(_entry(name, _value_type(name, setting.default), values, setting.doc))
     return entries
 

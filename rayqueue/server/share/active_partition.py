@@ -446,6 +446,10 @@ class ActiveSharePartition:
         failures = 0
         retry_log = RetryLog(log)
         while batches := machine.archiving():
+            if not self._config.errors_deadletterqueue_topic_name:
+                machine.cancel_dead_letters()
+                self.changed(store=True)
+                continue
             try:
                 await self.store()  # A leader that has been replaced must not write dead letters.
                 for batch in batches:

@@ -27,6 +27,7 @@ class ShareApis:
         server.register_with_caller(rpc.SHARE_ACKNOWLEDGE, self._acknowledge)
         server.register(rpc.QUEUE_SIZE, self._queue_size)
         server.register(rpc.PURGE_QUEUE, self._purge_queue)
+        server.register_with_caller(rpc.HOLD_QUEUES, self._hold_queues)
 
     def _start_fetch(
         self, native: NativeSession, correlation_id: int, request: rpc.ShareFetchRequest, _: list[Buffer]
@@ -106,6 +107,10 @@ class ShareApis:
 
     async def _purge_queue(self, request: rpc.PurgeQueueRequest) -> rpc.PurgeQueueResponse:
         return rpc.PurgeQueueResponse(await self._manager.queue(request.topic_id).purge())
+
+    async def _hold_queues(self, native: NativeSession, request: rpc.HoldQueuesRequest) -> rpc.HoldQueuesResponse:
+        max_wait_s = min(request.max_wait_ms / 1000, MAX_WAIT_S)
+        return rpc.HoldQueuesResponse(await self._manager.holds.hold(native.connection, request.topic_ids, max_wait_s))
 
 
 async def _as_stored(_: Partition, batches: LogSlice, __: int) -> Encoded[LogSlice]:

@@ -21,14 +21,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
+from rayqueue.config.group import DEFAULT_DELIVERY_LIMIT
 from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.errors import FencedLeaderEpoch, FencedStateEpoch, ProtocolError, UnknownTopicOrPartition
 from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, Empty
 from rayqueue.protocol.groups import GroupPartition
 from rayqueue.protocol.share import (
     AlterShareOffsetsRequest,
+    FailingRecords,
     LoadShareStateRequest,
     Receipt,
     RecordState,
@@ -188,7 +191,26 @@ class StoredSharePartition:
             leader_epoch=self.owner_epoch,
             delayed=delayed,
             oldest_due_offset=oldest_due,
+            failing=self._failing_records(),
         )
+
+    def _failing_records(self) -> FailingRecords | None:
+        failing = [
+            batch
+            for batch in self.batches.values()
+            if batch.delivery_count >= DEFAULT_DELIVERY_LIMIT and batch.state is not RecordState.ARCHIVING
+            if _failures(batch) >= DEFAULT_DELIVERY_LIMIT
+        ]
+        if not failing:
+            return None
+        last = max(failing, key=attrgetter("first_offset"))
+        count = sum(batch.end_offset - batch.first_offset for batch in failing)
+        return FailingRecords(count, last.end_offset - 1, _failures(last))
+
+
+def _failures(batch: StateBatch) -> int:
+    """Returns the number of deliveries without one that is still running."""
+    return batch.delivery_count - (batch.state is RecordState.ACQUIRED)
 
 
 def _item_count(change: ShareState) -> int:

@@ -51,6 +51,7 @@ class DeadLetterWriter:
         """Commits the dead letters for the first records of a batch, and returns the offset after those records.
 
         A record that the dead-letter topic cannot hold is written without its content. It remains in its own topic.
+        Nothing is written if the group has no dead-letter topic.
 
         Raises:
             RayQueueError: The write failed. It may still be committed, so a retry can repeat the dead letters.
@@ -72,7 +73,7 @@ class DeadLetterWriter:
         context = self._context
         target = config.errors_deadletterqueue_topic_name
         if not target:
-            return batch.end_offset
+            return batch.first_offset  # The caller decides what becomes of the records.
         if not is_source(self._metadata.state, group_id, partition.topic.name):
             if not self._metadata.state.is_queue(group_id):
                 raise InvalidGroup(f"The group's {SOURCES_SETTING} no longer contains {partition.topic.name!r}.")

@@ -49,6 +49,7 @@ from rayqueue.server.replication.context import TICK_INTERVAL_S, TokenBucket
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition, ShareServices, StoreOutcome
+from rayqueue.server.share.holds import QueueHolds
 from rayqueue.server.share.queue_leader import SMALL_DELETIONS_PER_S, QueueLeader
 from rayqueue.server.share.reader import ShareReader
 from rayqueue.server.share.share_partition import AcquiredRecords
@@ -268,6 +269,9 @@ class SharePartitionManager:
         services: The services for the share partitions.
         reader: Reads the records.
         delete_topics: Sends a request to the controller.
+
+    Attributes:
+        holds: The queues for which clients have open handles.
     """
 
     def __init__(
@@ -285,6 +289,7 @@ class SharePartitionManager:
         self._state = ClusterState()
         self._shares: dict[tuple[str, GroupPartition], ActiveSharePartition] = {}
         self._queues: dict[bytes, QueueLeader] = {}  # By topic id.
+        self.holds = QueueHolds(self._queues.__contains__, self._hold_released)
         self._small_deletions = TokenBucket(SMALL_DELETIONS_PER_S, self._context.loop.time)
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._sessions_of: dict[ServerConnection, dict[ShareSession, None]] = {}
@@ -426,7 +431,8 @@ class SharePartitionManager:
         )
         if is_queue:
             delete_queue = partial(self._delete_queue, key.topic_id)
-            self._queues[key.topic_id] = QueueLeader(self._context, share, delete_queue, self._small_deletions)
+            is_held = partial(self.holds.is_held, key.topic_id)
+            self._queues[key.topic_id] = QueueLeader(self._context, share, delete_queue, is_held, self._small_deletions)
         return share
 
     def _share_closed(self, share: ActiveSharePartition) -> None:
@@ -436,6 +442,7 @@ class SharePartitionManager:
                 session.shares.pop(share.key, None)
         if (queue := self._queues.pop(share.key.topic_id, None)) is not None:
             queue.close()
+            self.holds.queue_closed(share.key.topic_id)
             self._context.loop.call_later(QUEUE_RELOAD_DELAY_S, self._start_queue, share.key.topic_id)
 
     # Queues
@@ -472,6 +479,10 @@ class SharePartitionManager:
         partition = self._replicas.partitions.get((topic_id, 0))
         if partition is not None and partition.leader is not None and topic_id in self._state.topics_by_id:
             self.queue(topic_id)
+
+    def _hold_released(self, topic_id: bytes) -> None:
+        if (queue := self._queues.get(topic_id)) is not None:
+            queue.note_use()
 
     async def _delete_queue(self, topic_id: bytes) -> None:
         state = self._state

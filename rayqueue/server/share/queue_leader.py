@@ -41,6 +41,7 @@ class QueueLeader:
         context: The services of the process.
         share: The share partition of the queue's group.
         delete_queue: Asks the controller to delete the queue and its dead letters.
+        is_held: Returns whether a client has an open handle that keeps the queue from expiring.
         small_deletions: Has a token for each deletion in a small log that this process may start.
     """
 
@@ -49,12 +50,14 @@ class QueueLeader:
         context: ReplicaContext,
         share: ActiveSharePartition,
         delete_queue: Callable[[], Awaitable[None]],
+        is_held: Callable[[], bool],
         small_deletions: TokenBucket,
     ) -> None:
         self.share = share
         self._context = context
         self._partition = share.partition
         self._delete_queue = delete_queue
+        self._is_held = is_held
         self._small_deletions = small_deletions
         self._used_at_s = context.loop.time()  # A new leader does not know the last use, so it starts to count again.
         self._room_lock = asyncio.Lock()
@@ -210,10 +213,15 @@ class QueueLeader:
         deadline_s = self._context.loop.time() + DELETION_TIMEOUT_S
         await self._partition.delete_records(finished, deadline_s, deadline_s)
 
-    async def _delete_if_expired(self) -> None:
+    def _has_expired(self) -> bool:
         unused_ms = (self._context.loop.time() - self._used_at_s) * 1000
-        if 0 <= self._partition.config.queue_expiration_ms <= unused_ms:
-            await self.share.store()  # A leader that has been replaced does not know whether the queue is in use.
+        return 0 <= self._partition.config.queue_expiration_ms <= unused_ms and not self._is_held()
+
+    async def _delete_if_expired(self) -> None:
+        if not self._has_expired():
+            return
+        await self.share.store()  # A leader that has been replaced does not know whether the queue is in use.
+        if self._has_expired():  # A client may have returned during the write.
             log.info("Deleting the queue %r, which has been unused for queue.expiration.ms", self._partition.topic.name)
             await self._delete_queue()
 

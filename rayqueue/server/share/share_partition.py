@@ -20,6 +20,14 @@ number of waiting records keeps a member from the others.
   duration after a busy member has first asked for records, the suspicion and the isolation of all of them end.
 * Otherwise it is *deliverable*. For its last delivery, a record that has failed before is the only one of its fetch.
 
+Without a delivery limit, no failure ends a record, and any number of records can keep failing. From its fifth delivery
+on, a record is *chronic*, and these rules keep it from holding up the others:
+
+* It is the only record of its fetch, so that the good records of a failed batch succeed. The fetches grow again while
+  chronic records only succeed, as they do after an outage. A crowded state divides no further batches for this rule.
+* After a fetch with chronic records, the next one takes new records if there are any.
+* The search for available records continues behind the last chronic one, so each record gets its turn.
+
 A queue adds two rules for a worker that is alive but could not renew its lock, as during a call that holds the GIL.
 Each delivery after an abandoned one has a longer lock. A *late* acknowledgement still takes effect until the record
 is given up: the last holder gets its lock back if the record is available, and any former holder can accept it.
@@ -53,9 +61,10 @@ from typing import NamedTuple
 from msgspec.structs import astuple
 
 from rayqueue._internal.backoff import doubled
-from rayqueue.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.config.group import DEFAULT_DELIVERY_LIMIT, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
 from rayqueue.errors import InvalidRecordState, ProtocolError, RayQueueError
 from rayqueue.protocol.share import (
+    CLOSING_DELAY,
     NO_SEQUENCE,
     RETRY_DELAY,
     Acknowledgement,
@@ -72,6 +81,9 @@ ACQUIRED = RecordState.ACQUIRED
 ARCHIVING = RecordState.ARCHIVING
 
 FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
+# A fetch may take one chronic record for this many that have succeeded in a row. A bad record that is among them then
+# fails few others.
+RECOVERIES_PER_CHRONIC_RECORD = 500
 LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
 # A lock whose records have not been sent lasts this much longer, because the fetch may wait for the share coordinator.
 SENDING_TIME_MS = 10_000
@@ -228,6 +240,11 @@ class SharePartition:
         # The members that hold locks, with the monotonic time at which their isolation or their grace period ends.
         self._isolated_members: dict[str, int] = {}
         self._disconnected_members: dict[str, int] = {}
+
+        # The rules for chronic records.
+        self._search_offset = 0
+        self._is_turn_of_new_records = False
+        self._recovered_count = 0  # The chronic records that have been accepted since one has last failed.
 
         # Indexes of the batches by their first offsets, and sums of their sizes.
         self._offsets: list[int] = []
@@ -417,10 +434,11 @@ class SharePartition:
         if not allowance.highest_delivery:
             return Acquisition([])
         takes_suspected = not allowance.is_outlier
+        takes_retries = provisional or not (self._is_turn_of_new_records and new_count)
         if not provisional:
             is_idle = member_id not in self._locked and not has_other_records
-            if self._suspected and is_idle and takes_suspected:
-                return self._acquire_isolated(self._batches[self._suspected[0]], member_id, now)
+            if self._suspected and is_idle and takes_suspected and takes_retries and (suspect := self._next_suspect()):
+                return self._acquire_isolated(suspect, member_id, now)
             if takes_suspected:
                 self._pass_suspected(now)
             if member_id in self._isolated_members:
@@ -441,13 +459,16 @@ class SharePartition:
                 may_pass and self.workers.has_better_worker(*arguments)
             )
 
-        while max_records and (batch := self._oldest_deliverable(may_take, provisional and takes_suspected)):
+        includes_suspected = provisional and takes_suspected
+        while takes_retries and max_records and (batch := self._next_deliverable(may_take, includes_suspected)):
             is_retry_in_queue = self._is_queue and batch.delivery_count > 0
             is_alone = is_retry_in_queue or self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
-            if is_alone and not provisional:
+            if (is_alone or self._is_chronic(batch.delivery_count + 1)) and not provisional:
                 if ranges or has_other_records:
-                    return Acquisition(ranges)
-                return self._acquire_isolated(batch, member_id, now)
+                    return Acquisition(sorted(ranges))
+                if is_alone:
+                    return self._acquire_isolated(batch, member_id, now)
+                return self._acquire_chronic(member_id, max_records, now)
             if batch.size > max_records and not self._can_divide():
                 break
             (taken,) = self._take(batch.first_offset, batch.first_offset + min(max_records, batch.size))
@@ -456,8 +477,9 @@ class SharePartition:
         if count := min(max_records, self._new_count(high_watermark)):
             new = InFlightBatch(self.next_offset, self.next_offset + count, AVAILABLE, 0)
             self.next_offset = new.end_offset
+            self._is_turn_of_new_records = False
             ranges.append(self._lock(new, member_id, provisional, now))
-        return Acquisition(ranges)
+        return Acquisition(sorted(ranges))
 
     def _allowance(self, member_id: str, min_records: int, new_count: int, now: Now) -> Allowance:
         if not self._is_queue:
@@ -466,17 +488,61 @@ class SharePartition:
         lacks_new_records = allowance.is_outlier and min_records > max(1, new_count)
         return allowance._replace(highest_delivery=0) if lacks_new_records else allowance
 
-    def _oldest_deliverable(
+    def _next_deliverable(
         self, may_take: Callable[[InFlightBatch], bool], includes_suspected: bool
     ) -> InFlightBatch | None:
-        candidates = islice(self._deliverable, MAX_PASSED_BATCHES)
-        offsets = list(islice((offset for offset in candidates if may_take(self._batches[offset])), 1))
+        if not self._deliverable_count:
+            return None
+        candidates = islice(self._in_search_order(self._deliverable), MAX_PASSED_BATCHES)
+        batches = list(islice(filter(may_take, candidates), 1))
         if includes_suspected:
-            offsets += self._suspected[:1]
-        return self._batches[min(offsets)] if offsets else None
+            batches += islice(self._in_search_order(self._suspected), 1)
+        return min(batches, key=attrgetter("first_offset"), default=None)
+
+    def _next_suspect(self) -> InFlightBatch | None:
+        """Returns the next suspected batch. It precedes the deliverable ones, unless it is chronic."""
+        suspect = next(self._in_search_order(self._suspected))
+        if not self._deliverable or not self._is_chronic(suspect.delivery_count + 1):
+            return suspect
+        rivals = suspect, next(self._in_search_order(self._deliverable))
+        first = min(rivals, key=lambda batch: (batch.first_offset < self._search_offset, batch.first_offset))
+        return suspect if first is suspect else None
+
+    def _in_search_order(self, offsets: list[int]) -> Iterator[InFlightBatch]:
+        """Yields the batches of an index. With a delivery limit, the oldest one comes first."""
+        start = 0 if self.config.has_delivery_limit else bisect_left(offsets, self._search_offset)
+        for position in chain(range(start, len(offsets)), range(start)):
+            yield self._batches[offsets[position]]
+
+    def _is_chronic(self, delivery_count: int) -> bool:
+        return delivery_count >= DEFAULT_DELIVERY_LIMIT and not self.config.has_delivery_limit
+
+    def _acquire_chronic(self, member_id: str, max_records: int, now: Now) -> Acquisition:
+        """Locks the next deliverable records, which are chronic, and no others."""
+        ranges: list[AcquiredRecords] = []
+        count = max(1, self._recovered_count // RECOVERIES_PER_CHRONIC_RECORD)
+        if len(self._batches) >= MAX_BATCHES // 2:  # Single records would fill the state, and block the new ones.
+            count = max(count, next(self._in_search_order(self._deliverable)).size)
+        count = min(count, max_records)
+        while count and (batch := next(self._in_search_order(self._deliverable), None)):
+            if batch.abandoned or not self._is_chronic(batch.delivery_count + 1):
+                break
+            if batch.size > count and not self._can_divide():
+                self._end_turn(batch)
+                break
+            (taken,) = self._take(batch.first_offset, batch.first_offset + min(count, batch.size))
+            self._end_turn(taken)
+            ranges.append(self._lock(taken, member_id, False, now))
+            count -= taken.size
+        return Acquisition(sorted(ranges), is_isolated=True)
+
+    def _end_turn(self, batch: InFlightBatch) -> None:
+        """Lets the new records and all other available ones precede the next delivery of a chronic batch."""
+        self._search_offset = batch.end_offset
+        self._is_turn_of_new_records = True
 
     def _is_isolated_delivery(self, delivery_count: int, abandoned: bool) -> bool:
-        limit = self.config.share_delivery_count_limit
+        limit = self.config.last_delivery
         first_isolated = min(FIRST_ISOLATED_DELIVERY, limit) if abandoned else limit
         return delivery_count > 1 and delivery_count >= first_isolated
 
@@ -497,6 +563,8 @@ class SharePartition:
         if batch.is_suspected:
             self._isolate(member_id, now, batch.deadline_ms)
         (taken,) = self._take(batch.first_offset, batch.first_offset + 1)
+        if self._is_chronic(taken.delivery_count + 1):
+            self._end_turn(taken)
         return Acquisition([self._lock(taken, member_id, False, now)], is_isolated=True)
 
     def _isolate(self, member_id: str, now: Now, until_ms: int | None = None) -> None:
@@ -720,6 +788,8 @@ class SharePartition:
             if kind is AcknowledgeType.ACCEPT:
                 self._supersede(batch, batch.abandoned_locks)
                 self._note_success(batch.member_id, batch, now)
+                if self._is_chronic(batch.delivery_count):
+                    self._recovered_count += batch.size
             elif kind is AcknowledgeType.RETURN and acknowledgement.delay_ms > 0:
                 self._postpone(batch, acknowledgement.delay_ms, now)
             elif kind is AcknowledgeType.RETURN:
@@ -740,9 +810,11 @@ class SharePartition:
         self, batch: InFlightBatch, error: str, now: Now, *, abandoned: bool = False, delay_ms: int = RETRY_DELAY
     ) -> None:
         """Ends a failed delivery of a batch that has been removed from the state."""
-        if batch.delivery_count >= self.config.share_delivery_count_limit:
+        if batch.delivery_count >= self.config.last_delivery:
             self._give_up(batch, error)
             return
+        if self._is_chronic(batch.delivery_count):
+            self._recovered_count = 0
         retry = InFlightBatch(
             batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count, abandoned=abandoned
         )
@@ -755,7 +827,11 @@ class SharePartition:
             retry.abandoned_locks += (AbandonedLock(batch.member_id, batch.delivery_count, batch.limit_ms),)
             if len(self._batches) < MAX_RECORD_LOCKS:  # The stored state has no room for more ids.
                 retry.member_id = batch.member_id
-        if delay_ms == RETRY_DELAY:
+        # A member that has ended is no sign of a bad record, unless that keeps happening to the record's members.
+        has_lost_member = abandoned or delay_ms == CLOSING_DELAY
+        if has_lost_member and self.config.has_default_backoff and batch.delivery_count < FIRST_ISOLATED_DELIVERY:
+            delay_ms = 0
+        elif delay_ms in (RETRY_DELAY, CLOSING_DELAY):
             delay_ms = self._retry_delay_ms(batch.delivery_count)
         if delay_ms:
             retry.set_delay(delay_ms, now)
@@ -777,9 +853,23 @@ class SharePartition:
     def archived(self, first: int, end: int) -> None:
         """Finishes the archiving records in a range, because their dead letters have been committed."""
         for batch in list(self._overlapping(first, end)):
-            if batch.state is ARCHIVING:
+            if batch.state is ARCHIVING and first < end:
                 (taken,) = self._take(max(first, batch.first_offset), min(end, batch.end_offset))
                 self.dead_count += taken.size
+
+    def cancel_dead_letters(self) -> None:
+        """Ends the archiving of all records, because the group has lost its dead-letter topic.
+
+        The default limit has ended with that topic, so the records that have reached it are delivered again. The state
+        does not show whether their last delivery was a rejection.
+        """
+        for offset in list(self._archiving):
+            batch = self._batches[offset]
+            self._remove(batch)
+            if self._is_chronic(batch.delivery_count):
+                self._add(InFlightBatch(offset, batch.end_offset, AVAILABLE, batch.delivery_count))
+            else:
+                self.dead_count += batch.size
 
     # Late results. Only a batch with a single record has `abandoned_locks`.
 
@@ -873,7 +963,7 @@ class SharePartition:
             elif batch.deadline_ms > now.monotonic_ms:
                 self._note_lock_deadline(batch.deadline_ms)
                 self._note_lock_deadline(batch.limit_ms)
-            elif batch.provisional and batch.delivery_count >= self.config.share_delivery_count_limit:
+            elif batch.provisional and batch.delivery_count >= self.config.last_delivery:
                 self._remove(batch)  # The member is alive, and its call has not returned the records.
                 self._return(batch)
             else:

@@ -176,7 +176,7 @@ class WorkerHealth:
         if not self._has_worker(is_healthy, math.inf, now_ms):
             return UNRESTRICTED
         lock_ms = config.share_record_lock_duration_ms
-        limit = config.share_delivery_count_limit
+        limit = config.last_delivery
         paused_ms = now_ms - failures.last_ms
         further_items = failures.items - FAILURES_OF_OUTLIER
         pause_ms = doubled(FIRST_PAUSE_MS, further_items, lock_ms) if further_items >= 0 else 0
@@ -192,7 +192,7 @@ class WorkerHealth:
         self, member_id: str, delivery: int, failed_by: Container[str], config: GroupConfig, now_ms: int
     ) -> bool:
         """Returns whether a member must leave a delivery to another worker. `delivery` is its number."""
-        limit = config.share_delivery_count_limit
+        limit = config.last_delivery
         if delivery == 1 or delivery < min(FIRST_DELIVERY_ELSEWHERE, limit):
             return False
 

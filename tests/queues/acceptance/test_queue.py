@@ -164,14 +164,16 @@ def test_handles_share_a_named_queue_and_keep_its_settings(open_queue, env):
 
 @pytest.mark.slow
 def test_unnamed_queue_is_deleted_by_shutdown_or_expires(open_queue, env):
-    closed, unused = open_queue(), open_queue()
+    closed, unused = open_queue(), Queue(bootstrap_servers=env.servers)
     closed.shutdown()
     closed.shutdown()
     assert env.admin.describe_topic_config(unused.name)["queue.expiration.ms"].value == "86400000"
-    env.admin.alter_topic_config(unused.name, {"queue.expiration.ms": 1})
-    names = {closed.name, unused.name, closed.dead_letters.name, unused.dead_letters.name}
+    name = unused.name
+    names = {closed.name, name, closed.dead_letters.name, unused.dead_letters.name}
+    del unused
+    env.admin.alter_topic_config(name, {"queue.expiration.ms": 1})
     wait_until(lambda: names.isdisjoint(env.admin.list_topics()))
-    assert env.admin.describe_group_config(unused.name)["share.auto.offset.reset"].is_default
+    assert env.admin.describe_group_config(name)["errors.deadletterqueue.topic.name"].is_default
 
 
 @pytest.mark.slow

@@ -370,7 +370,7 @@ def test_cluster_defaults_apply_to_running_groups_and_cannot_harm_a_queue(single
     assert sources("dlq.jobs") == ["group", "default", "default"]
     assert admin.describe_cluster_config()[f"group.{limit}"].value == "1"
     admin.alter_cluster_config({f"group.{limit}": None})
-    assert admin.describe_group_config("workers")[limit].value == "5"
+    assert admin.describe_group_config("workers")[limit].value == "-1"
     for invalid in ({f"group.{limit}": 0}, {"group.errors.deadletterqueue.topic.name": "dlq.jobs"}):
         with pytest.raises(errors.ConfigError):
             admin.alter_cluster_config(invalid)

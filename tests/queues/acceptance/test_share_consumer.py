@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from contextlib import ExitStack
 
 import pyarrow as pa
@@ -12,7 +13,10 @@ import pytest
 import rayqueue
 from rayqueue import Consumer, Producer, ShareConsumer, errors
 from rayqueue.testing import wait_until
+from tests.support.cli_support import Cli
 from tests.support.env import unique_name
+
+LIMIT, BACKOFF = "share.delivery.count.limit", "share.retry.backoff.ms"
 
 
 class Group:
@@ -23,7 +27,8 @@ class Group:
         self.address = {"bootstrap_servers": env.cluster.bootstrap_servers}
         self.producer = stack.enter_context(Producer(**self.address))
         self.dead_letter_topic = env.topic(config={"errors.deadletterqueue.group.enable": True})
-        env.admin.alter_group_config(self.id, {"errors.deadletterqueue.topic.name": self.dead_letter_topic, **settings})
+        defaults = {"errors.deadletterqueue.topic.name": self.dead_letter_topic, "share.retry.backoff.ms": 0}
+        env.admin.alter_group_config(self.id, defaults | settings)
 
     def member(self, **settings):
         return self.stack.enter_context(ShareConsumer(self.topic, group_id=self.id, **self.address, **settings))
@@ -49,8 +54,73 @@ def offsets(messages):
     return [message.offset for message in messages]
 
 
-def test_members_share_one_batch_and_start_at_the_end(new_group):
+def test_group_starts_at_the_beginning_and_keeps_its_position(new_group, env):
     group = new_group()
+    group.produce(2)
+    with group.member() as member:
+        member.acknowledge(first := member.poll(20))
+    env.admin.alter_group_config(group.id, {"share.auto.offset.reset": "latest"})
+    assert (first.offset, group.member().poll(20).offset) == (0, 1)
+
+
+def test_limit_and_backoff_are_described_as_they_apply(new_group, env):
+    def described(group):
+        entries = env.admin.describe_group_config(group)
+        return [(entries[name].value, entries[name].source) for name in (LIMIT, BACKOFF)]
+
+    queue = rayqueue.Queue(bootstrap_servers=env.servers)
+    assert described(unique_name("plain")) == [("-1", "default"), ("1000", "default")]
+    assert described(new_group({BACKOFF: None}).id) == [("5", "default"), ("1000", "default")]
+    assert described(queue.name) == [("5", "default"), ("0", "default")]
+    queue.shutdown()
+
+
+def test_record_that_keeps_failing_stays_and_is_reported_with_a_way_out(new_group, env):
+    group = new_group({"errors.deadletterqueue.topic.name": None})
+
+    def findings():
+        return [one for one in env.admin.describe_health().findings if group.id in one.description]
+
+    group.produce(2)
+    with group.member() as member:
+        member.acknowledge(member.poll(20))
+        for _ in range(6):
+            member.acknowledge(member.poll(20), "release")
+    (offset,) = env.admin.describe_group(group.id).offsets
+    assert (offset.failing, offset.failing_offset, offset.failed_deliveries, offset.dead) == (1, 1, 6, 0)
+    (finding,) = findings()
+    cli = Cli(env.servers)
+    assert finding.description in cli("group", "describe", group.id).stdout
+
+    group.dead_letter_topic = unique_name("letters")
+    for command in re.findall(r"'rayqueue ([^']+)'", finding.advice):
+        cli(*command.replace("TOPIC", group.dead_letter_topic).split())
+    member = group.member()
+    member.acknowledge(member.poll(20), "release")
+    assert [letter.value for letter in group.dead_letters(1)] == [b"1"] and not findings()
+
+
+def test_record_outlives_the_removal_of_a_dead_letter_topic_that_does_not_work(new_group, env):
+    group = new_group()
+    member = group.member()
+    group.produce(1)
+    env.admin.alter_topic_config(group.dead_letter_topic, {"errors.deadletterqueue.group.enable": False})
+    for _ in range(5):
+        member.acknowledge(member.poll(20), "release")
+    env.admin.alter_group_config(group.id, {"errors.deadletterqueue.topic.name": None})
+    assert member.poll(20).delivery_count == 6
+
+
+def test_closing_member_does_not_delay_its_records(new_group, env):
+    group = new_group({BACKOFF: None})
+    group.produce(1)
+    with group.member() as member:
+        member.poll(20)
+    assert env.admin.describe_group(group.id).offsets[0].delayed == 0
+
+
+def test_members_share_one_batch_and_can_start_at_the_end(new_group):
+    group = new_group({"share.auto.offset.reset": "latest"})
     group.produce(3)
     first, second = group.member(), group.member()
     group.produce(100)
@@ -125,7 +195,7 @@ def test_dead_letter_has_the_record_its_source_and_its_error(new_group):
 
 @pytest.mark.parametrize("limit", [2, 4])
 def test_record_that_kills_its_member_does_not_take_its_neighbours(new_group, limit):
-    group = new_group({"share.delivery.count.limit": limit, "share.auto.offset.reset": "earliest"})
+    group = new_group({"share.delivery.count.limit": limit})
     group.produce(6)
     member, accepted = group.member(), []
     while len(accepted) < 5:
@@ -160,7 +230,7 @@ def test_table_of_a_typed_topic(new_group):
 def test_deleted_and_compacted_records_are_skipped(new_group, start_cluster):
     env = start_cluster(config={"log.retention.check.interval.ms": 50})
     config = {"cleanup.policy": "compact,delete", "max.compaction.lag.ms": 1, "min.cleanable.dirty.ratio": 0}
-    group = new_group({"share.auto.offset.reset": "earliest"}, on=env, config=config)
+    group = new_group(on=env, config=config)
     group.producer.produce_batch(group.topic, pa.table({"key": list("xabacadaa"), "value": list("012345678")})).result()
     env.admin.delete_records({(group.topic, 0): 1})
 
@@ -192,7 +262,7 @@ def test_limit_is_strict_across_leaders_and_new_partitions_lose_nothing(new_grou
 
 
 def test_group_is_listed_and_deleted_with_its_progress_and_settings(new_group, env):
-    group = new_group({"share.auto.offset.reset": "earliest"})
+    group = new_group()
     group.produce(1)
     member = group.member()
     member.acknowledge(member.poll(20))
@@ -207,7 +277,6 @@ def test_group_is_listed_and_deleted_with_its_progress_and_settings(new_group, e
     member.close()
     env.admin.delete_group(group.id)
     assert all(entry.is_default for entry in env.admin.describe_group_config(group.id).values())
-    env.admin.alter_group_config(group.id, {"share.auto.offset.reset": "earliest"})
     assert group.member().poll(20).delivery_count == 1
 
 

@@ -39,7 +39,6 @@ class QueueWorkload(Workload):
         dead_letter_config = {"min.insync.replicas": 2, "errors.deadletterqueue.group.enable": True}
         admin.create_topic(DEAD_LETTER_TOPIC, 1, replication_factor=3, config=dead_letter_config)
         group_config = {
-            "share.auto.offset.reset": "earliest",
             "share.record.lock.duration.ms": round(LOCK_DURATION_S * 1000),
             "share.delivery.count.limit": MAX_DELIVERIES,
             "share.retry.backoff.ms": round(RETRY_DELAY_S * 1000),

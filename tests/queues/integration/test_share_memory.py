@@ -46,7 +46,6 @@ def consumer_with_backlog(env: Env, partitions: int, compression: str = "none") 
     with env.producer(compression_type=compression) as producer:
         for partition in range(partitions):
             producer.produce_batch(topic, pa.table({"v": [value] * RECORDS_PER_PARTITION}), partition=partition)
-    env.admin.alter_group_config(topic, {"share.auto.offset.reset": "earliest"})
     return ShareConsumer(topic, group_id=topic, bootstrap_servers=env.servers, fetch_max_bytes=LIMIT)
 
 

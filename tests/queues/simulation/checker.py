@@ -88,17 +88,17 @@ class Checker:
 
     Args:
         scheduler: The clock.
-        delivery_limit: The group's `share.delivery.count.limit`.
+        delivery_limit: The group's `share.delivery.count.limit`, or None if it has neither a limit nor dead letters.
         has_late_results: Whether several workers may finish one record, as in a queue.
 
     Attributes:
         counts: The amount of work that was done.
     """
 
-    def __init__(self, scheduler: Scheduler, delivery_limit: int = 5, has_late_results: bool = False) -> None:
+    def __init__(self, scheduler: Scheduler, delivery_limit: int | None = 5, has_late_results: bool = False) -> None:
         self.counts: Counter[str] = Counter()
         self._scheduler = scheduler
-        self._delivery_limit = delivery_limit
+        self._delivery_limit = delivery_limit or math.inf
         self._has_late_results = has_late_results
         self._tasks: defaultdict[Task, History] = defaultdict(History)
         self._impairments: defaultdict[str, list[Impairment]] = defaultdict(list)
@@ -212,11 +212,17 @@ class Checker:
         """Returns the time of each dead letter."""
         return {task: one.dead_letter_us for task, one in self._tasks.items() if one.dead_letter_us is not None}
 
+    def may_be_finished(self, task: Task) -> bool:
+        """Returns whether a worker may have accepted or rejected a record."""
+        return self._tasks[task].possible_accepts > 0 or self._tasks[task].is_rejected
+
     def check_finished(self, tasks: Iterable[Task]) -> None:
         """Checks records that the group will not deliver again."""
         for task in tasks:
             history = self._tasks[task]
-            if history.dead_letter_us is None:
+            if self._delivery_limit == math.inf:
+                assert self.may_be_finished(task), f"lost task: {task} was neither accepted nor rejected"
+            elif history.dead_letter_us is None:
                 assert history.possible_accepts, f"lost task: {task} was neither accepted nor a dead letter"
             elif not history.is_rejected:
                 attempts = self._possible_attempts(history, history.dead_letter_us)

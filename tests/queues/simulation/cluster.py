@@ -105,6 +105,7 @@ class Cluster:
         is_queue: Whether the topic is a queue.
         config: The settings of the group.
         uninformed: The leaders' processes that receive no metadata. A deposed leader among them keeps serving.
+        is_repaired: Whether the workers can process the records that otherwise fail or kill them.
         dead_letter_fault_rate: The probability that a write of dead letters fails.
         failed_dead_letters: The number of writes that this rate has affected.
     """
@@ -132,6 +133,7 @@ class Cluster:
         self.config = self.metadata.group_config(GROUP)
         self.clocks = {broker: Clock(self.scheduler, wall_offset_ms=WALL_CLOCK_START_MS) for broker in BROKER_IDS}
         self.uninformed: set[LeaderProcess] = set()
+        self.is_repaired = False
         self.dead_letter_fault_rate = 0.0
         self.failed_dead_letters = 0
         self.loops: list[EventLoop] = []

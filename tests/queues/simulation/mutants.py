@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rayqueue.config.group import DEFAULT_DELIVERY_LIMIT
 from rayqueue.protocol.share import NO_SEQUENCE, RecordState, ShareState, WriteShareStateRequest
 from rayqueue.server.share.active_partition import ActiveSharePartition
 from rayqueue.server.share.coordinator import ShareCoordinatorShard
@@ -52,7 +53,7 @@ def reclaim_held_locks(machine: SharePartition, member_id: str, held: Any, now: 
 
 
 def start_lock_before_delivery(machine: SharePartition, batch: Any, member_id: str, provisional: bool, now: Now) -> Any:
-    """Lets a lock expire while the leader still reads or stores, as release 0.2 did."""
+    """Lets a lock expire while the leader still reads or stores."""
     records = _lock(machine, batch, member_id, provisional, now)
     batch.sent_ms = now.monotonic_ms
     machine._restart_lock(batch, now)
@@ -60,8 +61,15 @@ def start_lock_before_delivery(machine: SharePartition, batch: Any, member_id: s
 
 
 def give_up_early(machine: SharePartition, batch: Any, *arguments: Any, **options: Any) -> None:
-    batch.delivery_count += batch.delivery_count + 1 == machine.config.share_delivery_count_limit
+    batch.delivery_count += batch.delivery_count + 1 == machine.config.last_delivery
     _fail(machine, batch, *arguments, **options)
+
+
+def give_up_without_limit(machine: SharePartition, batch: Any, *arguments: Any, **options: Any) -> None:
+    if batch.delivery_count >= DEFAULT_DELIVERY_LIMIT and not machine.config.has_delivery_limit:
+        machine._give_up(batch, "")
+    else:
+        _fail(machine, batch, *arguments, **options)
 
 
 def do_nothing(*_: Any) -> None:
@@ -92,6 +100,8 @@ MUTANTS: Mutants = {
     "a held lock is reclaimed": (SharePartition, "reclaim", reclaim_held_locks),
     "a lock starts before its delivery": (SharePartition, "_lock", start_lock_before_delivery),
     "a record is given up one delivery early": (SharePartition, "_fail", give_up_early),
+    "a record is given up without a limit": (SharePartition, "_fail", give_up_without_limit),
+    "a batch keeps failing as a whole": (SharePartition, "_is_chronic", do_nothing),
     "a lost response counts as a delivery": (SharePartition, "reclaim", do_nothing),
     "locks expire during a stall": (SharePartition, "extend_locks", do_nothing),
     "a reconnection does not end the grace period": (SharePartition, "reconnect", do_nothing),

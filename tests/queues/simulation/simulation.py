@@ -10,11 +10,12 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+from rayqueue.config.group import BACKOFF_SETTING, DEAD_LETTER_SETTING, DELIVERY_LIMIT_SETTING
 from rayqueue.config.names import SHARE_STATE_TOPIC
 from rayqueue.errors import NotGroupCoordinator
 from tests.queues.simulation.checker import Checker, Task
 from tests.queues.simulation.cluster import BROKER_IDS, GROUP, Cluster, group_shard
-from tests.queues.simulation.worker import BrokenWorker, Worker
+from tests.queues.simulation.worker import BrokenWorker, FullBatchWorker, Worker, is_bad, is_poison
 from tests.replication.simulation.transport import TcpNetwork
 from tests.simulation.framework import Injected, Nemesis, Result, Scheduler, Trace, between, increase, problem_of
 
@@ -29,7 +30,8 @@ class Simulation:
     """One run.
 
     Args:
-        seed: Decides everything. An odd seed simulates a queue.
+        seed: Decides everything. An odd seed simulates a queue. The seeds 2, 10, 18 and so on simulate a share group
+            with the default retries and without dead letters.
         trace: Whether to keep a trace.
         kinds: The kinds of faults. The default is a random selection.
     """
@@ -41,9 +43,9 @@ class Simulation:
         self._trace = Trace(self._scheduler, trace)
         self._network = TcpNetwork(self._scheduler, random)
         is_queue, delivery_limit = seed % 2 == 1, random.choice((1, 3, 5))
-        self._checker = Checker(self._scheduler, delivery_limit, has_late_results=is_queue)
+        self._has_limit = seed % 8 != 2
+        self._checker = Checker(self._scheduler, delivery_limit if self._has_limit else None, has_late_results=is_queue)
         settings = {
-            "share.auto.offset.reset": "earliest",
             "share.record.lock.duration.ms": random.choice((300, 1_000, 3_000)),
             "share.record.time.limit.ms": random.choice((-1, -1, -1, 800)),
             "share.delivery.count.limit": delivery_limit,
@@ -52,6 +54,9 @@ class Simulation:
             "share.partition.max.record.locks": random.choice((8, 2_000)),
             "errors.deadletterqueue.topic.name": "dead",
         }
+        if not self._has_limit:
+            for name in (DELIVERY_LIMIT_SETTING, BACKOFF_SETTING, DEAD_LETTER_SETTING):
+                del settings[name]
         partition_count = 1 if is_queue else random.randint(1, 3)
         self._cluster = Cluster(self._network, self._trace, self._checker, partition_count, settings, is_queue)
         self._worker_count = random.randint(3, 5)
@@ -110,21 +115,39 @@ class Simulation:
         while len(self._workers) < self._worker_count:
             number = len(self._all_workers) + 1
             kind = BrokenWorker if cluster.is_queue and number % 5 == 3 else Worker
-            self._all_workers.append(kind(f"w{number}", cluster, provisional=number % 4 == 0))
+            if self._seed % 16 == 10:
+                kind = FullBatchWorker
+            # A provisional worker accepts every record, so none would keep failing.
+            self._all_workers.append(kind(f"w{number}", cluster, provisional=number % 4 == 0 and self._has_limit))
             self._workers.append(self._all_workers[-1])
         self._scheduler.after(random.randint(1, PRODUCE_GAP_US), self._keep_working)
 
     def _recover(self) -> None:
         self._nemesis.heal()
         self._is_producing = False
-        is_finished = self._scheduler.run(self._scheduler.now_us + RECOVERY_US, self._is_finished)
-        assert is_finished, f"lost task: the group has stopped at {self._stored_progress()}"
-        self._checker.check_finished(
+        tasks = [
             Task(index, offset)
             for index, log in enumerate(self._cluster.logs)
             for offset in range(log.end_offset)
             if offset not in log.gaps
-        )
+        ]
+        if not self._has_limit:
+            self._finish_good_records([task for task in tasks if not is_bad(task) and not is_poison(task)])
+            self._cluster.is_repaired = True
+        is_finished = self._scheduler.run(self._scheduler.now_us + RECOVERY_US, self._is_finished)
+        assert is_finished, f"lost task: the group has stopped at {self._stored_progress()}"
+        self._checker.check_finished(tasks)
+
+    def _finish_good_records(self, remaining: list[Task]) -> None:
+        """Runs until only the records that keep failing are left."""
+
+        def is_finished() -> bool:
+            while remaining and self._checker.may_be_finished(remaining[-1]):
+                remaining.pop()
+            return not remaining
+
+        self._scheduler.run(self._scheduler.now_us + RECOVERY_US, is_finished)
+        assert not remaining, f"lost task: the good {remaining[-1]} was dropped, or waits for a bad record"
 
     def _stored_progress(self) -> dict[int, int]:
         """Returns the offset of the oldest unfinished record in each partition that has a stored state."""

@@ -39,7 +39,7 @@ class Script:
         random = Random(0)
         self.scheduler = Scheduler(random)
         self.stalled: set[str] = set()
-        settings = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": LOCK_MS}
+        settings = {"share.record.lock.duration.ms": LOCK_MS}
         settings["share.record.time.limit.ms"] = time_limit_ms
         network = TcpNetwork(self.scheduler, random)
         self.cluster = Cluster(network, Trace(self.scheduler, False), Checker(self.scheduler), 2, settings)

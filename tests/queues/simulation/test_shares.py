@@ -23,6 +23,8 @@ EXPECTED = {
     "a held lock is reclaimed": ("exceeded limit", ["reset connection"]),
     "a lock starts before its delivery": ("premature dead letter", ["slow reads"]),
     "a record is given up one delivery early": ("premature dead letter", ["move leader"]),
+    "a record is given up without a limit": ("lost task", ["move leader"]),
+    "a batch keeps failing as a whole": ("lost task", ["move leader"]),
     "a lost response counts as a delivery": ("premature dead letter", ["reset connection", "kill leader"]),
     "locks expire during a stall": ("lost lock", ["pause coordinator"]),
     "a reconnection does not end the grace period": ("lost lock", ["reset connection"]),

@@ -36,6 +36,8 @@ class Worker:
         pending_acknowledgements: The number of calls that wait for their result.
     """
 
+    smallest_fetch = 1
+
     def __init__(self, name: str, cluster: Cluster, provisional: bool) -> None:
         self.name = name
         self.pending_acknowledgements = 0
@@ -73,7 +75,7 @@ class Worker:
     async def _fetch(self) -> list[Lock]:
         random, scheduler, fetcher = self._random, self._client.scheduler, self._client.fetcher
         has_tasks = self._cluster.is_queue and not self._provisional
-        count = 1 if has_tasks and random.random() < 0.5 else random.randint(1, 5)
+        count = 1 if has_tasks and random.random() < 0.5 else random.randint(self.smallest_fetch, 5)
         minimum = random.choice((1, 1, count)) if self._provisional else 1
         demand = Demand(count, minimum, self._provisional, has_tasks=has_tasks)
         requested_us, timeout_s = self._cluster.scheduler.now_us, random.random() * MAX_FETCH_WAIT_S
@@ -116,7 +118,7 @@ class Worker:
             chosen = random.sample(locks, random.randint(1, len(locks)))
             if not self._auto_renew and random.random() < 0.15:
                 await self._acknowledge(dict.fromkeys(chosen, RENEW))
-            elif any(lock.task.offset % POISON_INTERVAL == POISON_INTERVAL - 1 for lock in chosen):
+            elif any(is_poison(lock.task) for lock in chosen) and not self._cluster.is_repaired:
                 self._checker.counts["poisoned workers"] += 1
                 self.kill()
                 await self._client.scheduler.sleep(self._lock_s)  # The loop is dead, so this never ends.
@@ -125,7 +127,7 @@ class Worker:
                 locks = [lock for lock in locks if lock not in chosen]
 
     def _outcome(self, task: Task) -> AcknowledgeType:
-        if is_bad(task):
+        if is_bad(task) and not self._cluster.is_repaired:
             return RELEASE
         return self._random.choices((ACCEPT, RELEASE, REJECT, RETURN), (16, 2, 1, 1))[0]
 
@@ -162,11 +164,18 @@ class Worker:
 
 
 class BatchWorker(Worker):
-    """A healthy worker of a queue, whose batch fails as a whole if it contains a bad item."""
+    """A healthy worker whose batch fails as a whole if it contains a bad item."""
 
     async def _process(self, locks: list[Lock]) -> None:
         await self._client.scheduler.sleep(self._random.uniform(0.05, 0.4))
-        await self._acknowledge(dict.fromkeys(locks, RELEASE if any(is_bad(lock.task) for lock in locks) else ACCEPT))
+        fails = any(is_bad(lock.task) for lock in locks) and not self._cluster.is_repaired
+        await self._acknowledge(dict.fromkeys(locks, RELEASE if fails else ACCEPT))
+
+
+class FullBatchWorker(BatchWorker):
+    """It never asks for a smaller batch, so only the leader can separate the good records from a bad one."""
+
+    smallest_fetch = 5
 
 
 class BrokenWorker(Worker):
@@ -177,6 +186,11 @@ class BrokenWorker(Worker):
 
     def _delay_ms(self, kind: AcknowledgeType) -> int:
         return RETRY_DELAY
+
+
+def is_poison(task: Task) -> bool:
+    """Returns whether a record kills the worker that processes it."""
+    return task.offset % POISON_INTERVAL == POISON_INTERVAL - 1
 
 
 def is_bad(task: Task) -> bool:

@@ -76,13 +76,15 @@ class Leader:
 
     Args:
         is_queue: Whether the partition belongs to a queue.
-        settings: Fields of `GroupConfig`.
+        settings: Fields of `GroupConfig`. None stands for the declared default.
     """
 
     def __init__(self, high_watermark: int = 100, is_queue: bool = False, **settings: Any) -> None:
         self._is_queue = is_queue
         defaults = {"share_record_lock_duration_ms": LOCK_MS, "errors_deadletterqueue_topic_name": "dead"}
-        self.config = GroupConfig.parse(defaults | settings)
+        defaults |= {"share_delivery_count_limit": 5, "share_retry_backoff_ms": 0}
+        given = defaults | settings
+        self.config = GroupConfig.parse({name: value for name, value in given.items() if value is not None})
         self.high_watermark = high_watermark
         self.now = Now(0, WALL_OFFSET_MS)
         self.coordinator = Coordinator()

@@ -204,6 +204,7 @@ ONLY_NATIVE = {
     *("AlterSchema", "RestoreTopic", "GetSchema", "ListSubjects", "DescribeSubject"),
     "CheckRoom",
     *("CountSkipped", "FindGaps", "FindWritten", "Measure", "AddWriter", "RenewTransaction", "UpdateStage"),
+    "HoldQueues",
     *("OpenQueue", "QueueSize", "PurgeQueue", "CancelShareFetch", "ListHangingTransactions", "ListRemoteFiles"),
 }
 ONLY_KAFKA = {"AddPartitionsToTxn", "ListConfigResources"}
