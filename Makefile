@@ -212,7 +212,7 @@ test-slow: $(DEV)
 # clients. The other acceptance files test the command line, Ray, or the asyncio clients directly.
 ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults group_admin group_faults group_offsets \
   groups network_faults pandas producer producer_reports topic_changes
-ASYNCIO_TESTS += large_inputs schema_evolution transactions typed_records
+ASYNCIO_TESTS += batch_jobs large_inputs schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
 ASYNCIO_PROPERTY_TEST := tests/clients/test_table_forms.py::test_every_form_stores_the_same_values_in_the_same_order
 test-asyncio: $(DEV)

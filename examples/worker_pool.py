@@ -38,7 +38,7 @@ class Worker:
         """Processes jobs until `stop` is called, and returns them."""
         processed = []
         # Leaving the `with` block commits the offsets and returns the partitions to the group.
-        with rayqueue.Consumer("jobs", cluster=CLUSTER, group_id="pool", auto_offset_reset="earliest") as consumer:
+        with rayqueue.Consumer("jobs", cluster=CLUSTER, group_id="pool") as consumer:
             while not self._stopping.is_set():
                 for job in consumer.consume(100, timeout=0.2):
                     processed.append(job.value)  # Do the real work here.

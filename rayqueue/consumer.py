@@ -161,11 +161,10 @@ class Consumer(BaseConsumer[BlockingDriver]):
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
-            loop started. A partition without a committed offset then starts at its beginning, unless you set
-            `auto.offset.reset`. With `None`, the loop waits for new records.
+            loop started. With `None`, the loop waits for new records.
         columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
             saves at least half of the bytes. Such a consumer returns only tables, and no messages.
-        **settings: Consumer settings as keyword arguments, such as `auto_offset_reset="earliest"`.
+        **settings: Consumer settings as keyword arguments, such as `group_id="billing"`.
 
     Raises:
         ConfigError: A setting is unknown, is invalid, or contradicts another setting.
@@ -179,7 +178,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         columns: Sequence[str] | None = None,
         **settings: Any,
     ) -> None:
-        options = ConsumerOptions(columns=column_names(columns), is_bounded=bool(stop_at), waits_for_topics=not stop_at)
+        options = ConsumerOptions(columns=column_names(columns), holds_batches=True, waits_for_topics=not stop_at)
         self._open(topics, stop_at, settings, options)
 
     def _open(
@@ -409,6 +408,10 @@ class Consumer(BaseConsumer[BlockingDriver]):
     ) -> Iterator[Any]:
         """Yields non-empty batches with the same columns as `consume_arrow`.
 
+        In a group, a loop that has an end is one job, so you may collect its batches and process them afterwards. The
+        consumer commits them automatically only when you close it without an exception, and keeps their partitions
+        until then. A long job calls `commit` after each batch that it has finished.
+
         Args:
             batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` or `"torch"`
                 for a dict of arrays whose first dimension is the number of records. In a DataFrame, integer and boolean
@@ -418,7 +421,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
             columns: The columns to return, in this order. Other columns are not decoded.
             max_records: The maximum number of rows in each table. It excludes `batch_size`.
             stop_at: Overrides the consumer's `stop_at`. It can also be a dict with an exclusive end offset for each
-                assigned partition. Unlike the consumer's `stop_at`, it does not change where the consumer starts.
+                assigned partition.
             batch_size: The exact number of rows in each batch. The loop waits until that many have arrived. Only the
                 last batch before the end, before an error or before a change of the schema is shorter. The positions
                 follow the batches, so a commit never includes rows that still wait.
@@ -439,11 +442,14 @@ class Consumer(BaseConsumer[BlockingDriver]):
         core = self._core
         core.check_open()
         yields_messages = take == core.collector.take_message
+        bounded = stop_at is not None
+        if holds := bounded and core.holds_batches and not yields_messages:
+            take = core.holding(take)
         with self._stopping_at(stop_at):
             while True:
                 previous = core.subscriptions.returned
                 try:
-                    if (result := self._read(take, None, stop_at is not None, convert)) is None:
+                    if (result := self._read(take, None, bounded, convert, holds)) is None:
                         return
                 except BaseException as error:
                     if isinstance(error, ClientClosed) and core.closing:
@@ -483,6 +489,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         timeout: Duration | None,
         bounded: bool = False,
         convert: Callable[[T], T] | None = None,
+        holds: bool = False,
     ) -> T | None:
         """Waits for a result of `take`. Returns None after the timeout, after `close`, or at the end of an iteration.
 
@@ -504,6 +511,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
         deadline = math.inf if timeout is None else monotonic_s() + timeout
+        if core.subscriptions.held:
+            core.review_held_records(holds)
         core.subscriptions.returned = {}
         try:
             self._reading_thread = thread
@@ -795,7 +804,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
         close the consumer in that thread. Further calls to `close` only wait for the first one.
 
         If you close the consumer in a signal handler, or because of an exception in a `with`, `finally` or `except`
-        block, the records from the last call are not committed. The group then processes them again.
+        block, the records from the last call are not committed. Neither are the batches of `iter_batches` with
+        `stop_at`. The group then processes them again.
 
         Args:
             timeout: The maximum time to wait for the group coordinator, in seconds. By default, the final commit can

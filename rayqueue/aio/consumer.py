@@ -71,8 +71,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         *topics: The topics to subscribe to. A string that starts with `^` is a regular expression. One argument may be
             a dict of settings by their dotted Kafka names.
         stop_at: With `"latest"`, a loop over the consumer ends at the offsets that were the end of the log when the
-            loop started. A partition without a committed offset then starts at its beginning, unless you set
-            `auto.offset.reset`. With `None`, the loop waits for new records.
+            loop started. With `None`, the loop waits for new records.
         columns: The columns that `consume_arrow` and `iter_batches` return. The brokers omit the others where that
             saves at least half of the bytes. Such a consumer returns only tables, and no messages.
         **settings: Consumer settings as keyword arguments.
@@ -96,7 +95,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         self._recipient = None if self._config.group_id is None else Recipient()
         options = ConsumerOptions(
             columns=column_names(columns),
-            is_bounded=bool(stop_at),
+            holds_batches=True,
             waits_for_topics=not stop_at,
             recipient=self._recipient,
         )
@@ -211,7 +210,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         columns = self._core.select_columns(columns)
         take = self._core.table_taker(max_records, columns, batch_size)
         convert = optional_converter(batch_format, columns)
-        return _Iteration(self, take, parse_stop_at(stop_at, allow_offsets=True) or self._stop_at, convert)
+        end = parse_stop_at(stop_at, allow_offsets=True) or self._stop_at
+        return _Iteration(self, take, end, convert, holds=end is not None and self._core.holds_batches)
 
     async def _read(
         self,
@@ -219,6 +219,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         timeout: Duration | None,
         bounded: bool = False,
         convert: Callable[[T], T] | None = None,
+        holds: bool = False,
     ) -> T | None:
         """Waits for a result of `take`. Returns None after the timeout, after `close` or at the end of an iteration."""
         core = self._core
@@ -244,6 +245,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if recipient is not None and recipient.is_processing:
             self._rewind_after_failure()
             recipient.is_processing = False
+        if core.subscriptions.held:
+            core.review_held_records(holds)
         core.subscriptions.returned = {}
         try:
             self._reading_task = task
@@ -452,10 +455,16 @@ class _Iteration(AsyncIterator[T]):
     """One loop over a consumer. Unlike an asynchronous generator, it continues after a step has been cancelled."""
 
     def __init__(
-        self, consumer: Consumer, take: Callable[[], T | None], stop_at: Any, convert: Callable[[T], T] | None = None
+        self,
+        consumer: Consumer,
+        take: Callable[[], T | None],
+        stop_at: Any,
+        convert: Callable[[T], T] | None = None,
+        holds: bool = False,
     ) -> None:
         self._consumer = consumer
-        self._take = take
+        self._take = consumer._core.holding(take) if holds else take
+        self._holds = holds
         self._stop_at = stop_at
         self._convert = convert
         self._recipient = consumer._recipient
@@ -471,9 +480,10 @@ class _Iteration(AsyncIterator[T]):
             if bounded:
                 await consumer._run(consumer._core.set_ends, self._stop_at, self._token)
             self._started = True
-        is_open = not (self._finished or consumer._core.closing)
-        if is_open and (result := await consumer._read(self._take, None, bounded, self._convert)) is not None:
-            return result
+        if not (self._finished or consumer._core.closing):
+            result = await consumer._read(self._take, None, bounded, self._convert, self._holds)
+            if result is not None:
+                return result
         self._finish()
         raise StopAsyncIteration
 

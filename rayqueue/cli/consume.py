@@ -210,6 +210,7 @@ def consume(
     settings = connection.settings()
 
     from rayqueue.cli.formatting import compile_format
+    from rayqueue.client.consumer.options import NEAREST_OFFSET
     from rayqueue.client.conversion.record_layout import RecordLayout, RecordLayoutWithTypes
     from rayqueue.config.clients import AdminConfig
     from rayqueue.data.connection import MetadataClient
@@ -229,17 +230,17 @@ def consume(
         "schema.registry.ssl.ca.location": schema_registry_ca_location,
         "schema.registry.ssl.certificate.location": schema_registry_certificate_location,
     }
-    # By default, a consumer starts at the end, and continues at the oldest record if retention overtakes it.
-    if position.kind != "end":
-        consumer_settings["auto.offset.reset"] = "earliest" if position.kind == "start" else "none"
+    consumer_settings["auto.offset.reset"] = {"start": "earliest", "end": "latest"}.get(position.kind, "none")
+    # A reader that has started at the end continues at the oldest record if retention overtakes it.
+    out_of_range_reset = NEAREST_OFFSET if position.kind == "end" else None
     # Lines are committed as they are written. A Parquet file is unreadable until it is closed, so it is committed then.
     commit_on_close = group is not None and output_format == "parquet"
     if group is not None:
         consumer_settings |= {"group.id": group, "enable.auto.commit": not commit_on_close}
 
     with ExitStack() as stack:
-        consumer = RecordConsumer(consumer_settings, RecordLayoutWithTypes if output_format == "json" else RecordLayout)
-        stack.enter_context(consumer)
+        layout = RecordLayoutWithTypes if output_format == "json" else RecordLayout
+        consumer = stack.enter_context(RecordConsumer(consumer_settings, layout, out_of_range_reset))
         consumer.subscribe(list(dict.fromkeys(topics)))
         available = None if group is not None else _seek(consumer, partitions, position)
 

@@ -613,12 +613,12 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
     """
 
     auto_offset_reset: str = setting(
-        "latest",
+        "earliest",
         offset_reset,
         "Where to start if there is no committed offset or the offset is out of range. `earliest` is the start of the "
         "log, `latest` is its end, and `none` raises an error. `by_duration:PT1H` or a `timedelta` starts that far in "
-        "the past (KIP-1106). If you omit the setting, a consumer whose next record has been deleted continues at the "
-        "oldest record, and a consumer that is created with `stop_at` starts at the beginning.",
+        "the past (KIP-1106). A group commits a start that depends on the time before it returns a record. If you "
+        "omit the setting, a position beyond the end of the log continues at the end.",
     )
     max_poll_records: int = setting(
         500,

@@ -15,8 +15,13 @@ from rayqueue.types import TopicPartition
 class RecordConsumer(InternalConsumer):
     """A consumer whose tables contain whole records, as `record_layout` describes them."""
 
-    def __init__(self, settings: Mapping[str, Any], layout: type[RecordLayout] = RecordLayout) -> None:
-        super().__init__(ConsumerOptions(create_layout=layout), settings)
+    def __init__(
+        self,
+        settings: Mapping[str, Any],
+        layout: type[RecordLayout] = RecordLayout,
+        out_of_range_reset: str | None = None,
+    ) -> None:
+        super().__init__(ConsumerOptions(create_layout=layout, out_of_range_reset=out_of_range_reset), settings)
 
     def count_records(self, partition: TopicPartition, start: int, end: int) -> int:
         """Returns the length of a readable range of offsets, without the markers and the records that it would skip."""

@@ -57,8 +57,6 @@ class Env:
         return producer
 
     def consumer(self, *topics: Any, **settings: Any) -> Consumer:
-        """Creates a consumer that starts at the beginning of the log by default."""
-        settings.setdefault("auto_offset_reset", "earliest")
         consumer = Consumer(*topics, bootstrap_servers=self.servers, **settings)
         self._clients.callback(consumer.close)
         return consumer

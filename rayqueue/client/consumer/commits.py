@@ -49,7 +49,7 @@ from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.consumer")
 
-# A coordinator deletes old offsets of a group without members, so unchanged offsets are committed again this often.
+# With `offsets.retention.minutes`, a group without members loses old offsets, so unchanged ones are committed again.
 COMMIT_REFRESH_S = 600.0
 COMMIT_WARNING_INTERVAL_S = 30.0
 UNSTABLE_RETRY_S = 0.1
@@ -227,6 +227,13 @@ class CommitManager:
         future.add_done_callback(on_done)
         return future
 
+    async def commit_starts(self, states: list[TopicPartitionState]) -> None:
+        """Commits the `chosen_start` of partitions, whatever the value of `enable.auto.commit`."""
+        offsets = [
+            (state.topic, state.offset_to_commit(at)) for state in states if (at := state.chosen_start) is not None
+        ]
+        await self._send_commit(offsets, self.require_group("commit").commit_epoch)
+
     def store_offsets(self, offsets: list[tuple[str, CommittedOffset]] | None) -> None:
         """Sets the offsets for the next commit. The caller must hold the lock."""
         self.require_group("store_offsets")
@@ -279,8 +286,7 @@ class CommitManager:
     def auto_commit(self, states: list[TopicPartitionState], final: bool) -> None:
         """Commits the offsets that have changed, if `enable.auto.commit` is set.
 
-        A position is committed even if nothing was read yet. Otherwise, in a group that starts at the end of the log,
-        the next owner of the partition would start later and skip records.
+        A position is committed even if nothing was read yet, so that the group keeps a seek and has a lag.
 
         Args:
             states: The partitions.

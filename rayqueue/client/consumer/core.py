@@ -43,6 +43,7 @@ from rayqueue.client.arguments import (
 from rayqueue.client.consumer.commits import CommitManager, public_offset
 from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.consumer.fetcher import Fetcher
+from rayqueue.client.consumer.group_start import GroupStart, start_of_new_partitions
 from rayqueue.client.consumer.hand_over import PartitionProgress
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.consumer.message import Message, topic_id_of
@@ -114,6 +115,7 @@ class ConsumerCore:
         needs_attention: Whether a poll must call `next_rebalance` before it takes records.
         closing: Whether `close` was called. No poll returns records after that.
         has_callbacks: Whether the subscription has a rebalance callback. The caller sets it.
+        holds_batches: Whether a loop over batches that has an end must take them through `holding`.
         deferred_subscription: A subscription from the constructor of an asyncio consumer, which cannot wait for it.
     """
 
@@ -168,9 +170,14 @@ class ConsumerCore:
         self._notify = notify
         self._recipient = options.recipient
         self._columns = options.columns
-        # This is not `auto.offset.reset`, because a position beyond the end must not go back to the beginning.
-        starts_at_beginning = options.is_bounded and not config.has_reset_policy
-        self._default_start = "earliest" if starts_at_beginning else config.auto_offset_reset
+        self._group_start = GroupStart(
+            metadata, config, self.subscriptions, self.fetcher, self.commits, self.membership, self._on_progress
+        )
+        commits_positions = (
+            self.membership is not None and config.enable_auto_commit and config.enable_auto_offset_store
+        )
+        self.holds_batches = options.holds_batches and commits_positions
+        self._has_postponed_revocation = False
         self._waits_for_topics = options.waits_for_topics and self.membership is not None
         self._has_started = False
         self._wakeup_requested = False
@@ -287,7 +294,7 @@ class ConsumerCore:
             self._update_membership(subscription)
             return
         partitions = subscription.partitions(self.metadata.topics)
-        added = [self._add(topic, key[1], self._default_start) for key, topic in partitions.items()]
+        added = [self._add(topic, key[1], self.config.auto_offset_reset) for key, topic in partitions.items()]
         self._queue_rebalance("on_assign", added)
         await self._resolve_resets(added)
 
@@ -330,14 +337,14 @@ class ConsumerCore:
         kept = {(partition.topic, partition.partition, topic.topic_id) for partition, topic in wanted.items()}
         self._release([state for state in assignment.values() if (*state.key, state.topic_id) not in kept])
         self._start(list({partition.topic for partition in partitions}))
-        default = self._default_start if self.membership is None else COMMITTED
+        default = self.config.auto_offset_reset if self.membership is None else COMMITTED
         for partition in partitions:
             start = requested_offset(partition)
             if (state := assignment.get((partition.topic, partition.partition))) is None:
                 self._add(wanted[partition], partition.partition, default if start is None else start)
             elif start is not None:
                 self._move(state, start)
-        self._fetch_start_offsets(assignment.values())
+        self._group_start.look_up(assignment.values())
         await self._resolve_resets(assignment.values())
         await self.commits.flush()
 
@@ -468,7 +475,7 @@ class ConsumerCore:
         self._rebalances.remove(rebalance)
         states = [state for state in rebalance.states if self.subscriptions.is_assigned(state)]
         if rebalance.callback == "on_assign":
-            self._fetch_start_offsets(states)
+            self._group_start.look_up(states)
         elif rebalance.callback == "on_revoke" and not self.closing:
             self._release(states)
 
@@ -476,19 +483,23 @@ class ConsumerCore:
         """Queues the next step toward the assignment that the group or the metadata calls for."""
         if self.membership is not None and self.is_member:
             self._lose(list({*self._states_of(self.membership.take_lost()), *self._outdated_states()}))
-            self._revoke(self._states_of(self.membership.to_release()))
+            revoked = self._states_of(self.membership.to_release())
+            releasable = [state for state in revoked if not self._stays_with_job(state)]
+            self._has_postponed_revocation = len(releasable) < len(revoked)
+            self._revoke(releasable)
         else:
             self._handle_deleted_topics()
         if self._rebalances or not (missing := self._missing_partitions()):
             return
         if self.membership is not None:
             self.membership.acquire(GroupPartition(topic.topic_id, key[1]) for key, topic in missing.items())
-        start = self._start_of_new_partitions() if self.membership is None else COMMITTED
+        start = start_of_new_partitions(self.config) if self.membership is None else COMMITTED
         self._queue_rebalance("on_assign", [self._add(topic, key[1], start) for key, topic in missing.items()])
 
-    def _start_of_new_partitions(self) -> str:
-        """A partition that was created after the subscription is read from its beginning, so nothing is skipped."""
-        return "none" if self.config.auto_offset_reset == "none" else "earliest"
+    def _stays_with_job(self, state: TopicPartitionState) -> bool:
+        """Returns whether the member keeps a partition that the group revokes, because a job holds its records."""
+        is_subscribed = self.membership is not None and state.topic in self.membership.topics
+        return is_subscribed and self.subscriptions.has_held_records(state)
 
     def _handle_deleted_topics(self) -> None:
         """Drops the deleted topics of a pattern. A topic that the user has named raises errors until it returns."""
@@ -500,7 +511,7 @@ class ConsumerCore:
                 lost.append(state)
             elif topic is not None and state.partition < len(topic.partitions):
                 self._remove([state])
-                self._add(topic, state.partition, self._start_of_new_partitions()).paused = state.paused
+                self._add(topic, state.partition, start_of_new_partitions(self.config)).paused = state.paused
             else:
                 self.metadata.request_update()
                 if not isinstance(state.error, UnknownTopicOrPartition):
@@ -566,7 +577,7 @@ class ConsumerCore:
             processed = self.subscriptions.processed_offset(state)
             has_returned = state.first_read is not None
             progress[state.group_partition] = PartitionProgress(
-                state.position, processed, state.committed, has_returned
+                state.position, processed, state.committed, has_returned, self._stays_with_job(state)
             )
         return progress
 
@@ -634,16 +645,35 @@ class ConsumerCore:
         return self.block_has_failed or sys.exception() is not None
 
     def rewind_unprocessed(self) -> None:
-        """Moves the positions back to the records of the latest result that the application has not committed.
+        """Moves the positions back to the records that the application may still be processing.
 
         The caller must run on the scheduler, or on the same event loop with the lock.
         """
         self.subscriptions.settle_messages()
-        for state in self.subscriptions.returned:
+        for state in self.subscriptions.held | self.subscriptions.returned:
             offset = self.subscriptions.processed_offset(state)
             if self.subscriptions.is_assigned(state) and offset is not None and offset != state.position:
                 self.fetcher.seek(state, offset)
         self.subscriptions.returned = {}
+        self.subscriptions.held = {}
+        self.needs_attention |= self._has_postponed_revocation
+
+    def holding(self, take: Callable[[], T | None]) -> Callable[[], T | None]:
+        """Returns a function that works like `take`, and holds the records. See `SubscriptionState.held`."""
+
+        def take_and_hold() -> T | None:
+            result = take()
+            self.subscriptions.hold_latest_result()
+            return result
+
+        return take_and_hold
+
+    def review_held_records(self, keeps_holding: bool) -> None:
+        """Begins a read of a consumer that has held records. The reading thread calls it without the lock."""
+        if not keeps_holding:
+            self.subscriptions.held = {}
+        if self._has_postponed_revocation:  # This read or a commit since the previous one may have ended the hold.
+            self.needs_attention = True
 
     def table_taker(self, max_records: Any, columns: Any, batch_size: Any = None) -> Callable[[], pa.Table | None]:
         """Checks the arguments of a call that reads tables, and returns the function that takes the next table."""
@@ -748,8 +778,11 @@ class ConsumerCore:
         """Returns whether all records up to the ends have been returned, and the group is not about to assign more."""
         if self.needs_attention or not self.all_partitions_at_end():
             return False
-        if self.membership is not None and self.is_member and not self.membership.is_settled():
-            return False
+        if self.membership is not None and self.is_member:
+            # A member receives no further partitions while it keeps a revoked one, which it does until its job ends.
+            keeps_revoked = any(map(self._stays_with_job, self._states_of(self.membership.to_release())))
+            if not (keeps_revoked or self.membership.is_settled()):
+                return False
         if has_short_batch := self.collector.end_batch():
             self._notify()
         return not has_short_batch
@@ -769,11 +802,13 @@ class ConsumerCore:
         states = self.subscriptions.select(None)
         self.subscriptions.undelivered = {}
         self.subscriptions.returned = {}
+        self.subscriptions.held = {}
+        self.needs_attention |= self._has_postponed_revocation
         self.fetcher.has_lost_results = False
         for state in states:
             self._move(state, COMMITTED)
             state.stored = None
-        self._fetch_start_offsets(states)
+        self._group_start.look_up(states)
 
     def _move(self, state: TopicPartitionState, start: int | str) -> None:
         """Seeks at the user's request. The stored offset must not cover records that will be read again."""
@@ -807,7 +842,7 @@ class ConsumerCore:
         no position. If the cluster is unavailable, the lookups continue in the background.
         """
         states = list(states)
-        may_be_latest = ("latest", COMMITTED) if self._default_start == "latest" else ("latest",)
+        may_be_latest = ("latest", COMMITTED) if self.config.auto_offset_reset == "latest" else ("latest",)
         await self._wait_for_resets(states, may_be_latest, self.metadata.network.request_timeout)
         if self.membership is not None:
             await self._wait_for_resets(states, ("earliest",), SLOW_RESPONSE_S)
@@ -833,39 +868,11 @@ class ConsumerCore:
     async def position(self, partition: TopicPartition) -> int:
         """Returns the position of an assigned partition, after looking it up if necessary."""
         state = self.subscriptions.get(partition)
-        self._fetch_start_offsets([state])
+        self._group_start.look_up([state])
         await self._wait_for_positions([state])
         if state.position is None:
             raise copy_error(state.error or self._fatal_error() or PartitionNotOwned(f"{state} is no longer assigned."))
         return state.position
-
-    def _fetch_start_offsets(self, states: Iterable[TopicPartitionState]) -> None:
-        if waiting := [state for state in states if state.reset == COMMITTED]:
-            self.scheduler.spawn(self._start_at_committed_offsets(waiting))
-
-    async def _start_at_committed_offsets(self, states: list[TopicPartitionState]) -> None:
-        try:
-            partitions = [state.group_partition for state in states]
-            fetched = await self.commits.fetch_committed(partitions, self.is_member, stable=True)
-        except RayQueueError as error:
-            log.warning("Failed to fetch the committed offsets of %s. Retrying: %s", partition_names(states), error)
-            await self.scheduler.sleep(self.config.retry_backoff_max_ms / 1000)
-            self._fetch_start_offsets(filter(self.subscriptions.is_assigned, states))
-            return
-        for state in states:
-            if state.reset != COMMITTED or not self.subscriptions.is_assigned(state):
-                continue
-            found = fetched[state.group_partition]
-            if found.offset is None and state.first_read is not None:
-                self.fetcher.seek(state, state.first_read)  # The end of the log would skip the records to read again.
-            elif found.offset is None:
-                start = self._start_of_new_partitions() if found.is_new else self._default_start
-                self.fetcher.seek(state, start)
-            else:
-                state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
-                self.fetcher.seek(state, found.offset, found.leader_epoch)
-                state.committed = found.offset
-        self._on_progress()
 
     async def watermarks(self, partition: TopicPartition) -> Watermarks:
         """Returns the log start offset and the high watermark of any partition."""
@@ -975,6 +982,13 @@ class ConsumerCore:
     async def close_abandoned(self) -> None:
         """Closes a consumer that was garbage collected or is still open at exit. Its latest result is not committed."""
         self.begin_close()
+        if held := [state for state in self.subscriptions.held if self.subscriptions.has_held_records(state)]:
+            log.warning(
+                "The consumer was not closed, so group %r will read the batches of %s again. Use a `with` block, or "
+                "call close() or commit() when the job has succeeded.",
+                self.config.group_id,
+                partition_names(held),
+            )
         self.rewind_unprocessed()
         await self.close(ABANDONED_CLOSE_TIMEOUT_S, commit=True)
 

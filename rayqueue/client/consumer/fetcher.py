@@ -41,7 +41,7 @@ from typing import TYPE_CHECKING
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch
 from rayqueue.client.consumer.fetch_sessions import FetchSessions, FetchSubscription, SessionListener
-from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
+from rayqueue.client.consumer.options import DEFAULT_OPTIONS, NEAREST_OFFSET, ConsumerOptions
 from rayqueue.client.consumer.subscription_state import COMMITTED, SubscriptionState, TopicPartitionState
 from rayqueue.client.conversion.tables import Decoding, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
@@ -132,7 +132,8 @@ class Fetcher:
         self._network = metadata.network
         self._scheduler = metadata.scheduler
         self._config = config
-        self._out_of_range_reset = options.out_of_range_reset or config.auto_offset_reset
+        configured_reset = config.auto_offset_reset if config.has_reset_policy else NEAREST_OFFSET
+        self._out_of_range_reset = options.out_of_range_reset or configured_reset
         self._on_deleted = options.on_deleted
         self._reads_ranges = options.reads_ranges
         self._subscriptions = subscriptions
@@ -663,8 +664,8 @@ class Fetcher:
             problem += f" The records at {state.log_start - position} offsets were deleted before they were read."
             if self._on_deleted is not None:
                 self._on_deleted(state.partition, range(position, state.log_start))
-            if not self._config.has_reset_policy:
-                strategy = "earliest"  # The default of "latest" would also skip all records that remain.
+        if strategy == NEAREST_OFFSET:
+            strategy = "earliest" if position < state.log_start else "latest"
         self._warn(f"{problem} Resetting to {strategy}.")
         self.seek(state, strategy)
 
@@ -682,7 +683,7 @@ class Fetcher:
         queries = [
             OffsetQuery(state.topic_id, state.partition, timestamp, state.leader_epoch, self._config.read_committed)
             for state in states
-            for timestamp in (_reset_timestamp(state.reset), LATEST_TIMESTAMP)
+            for timestamp in (reset_timestamp(state.reset), LATEST_TIMESTAMP)
         ]
         try:
             results = (await self._network.call(lookup[0], LIST_OFFSETS, ListOffsetsRequest(queries))).results
@@ -784,7 +785,8 @@ def _needs_new_metadata(error: RayQueueError) -> bool:
     return error.retriable or isinstance(error, UnknownTopicOrPartition)
 
 
-def _reset_timestamp(strategy: str | None) -> int:
+def reset_timestamp(strategy: str | None) -> int:
+    """Returns the timestamp with which a leader finds the offset for a value of `auto.offset.reset`."""
     _, _, duration_ms = (strategy or "").partition(":")
     if duration_ms:
         return max(0, time.time_ns() // 1_000_000 - int(duration_ms))

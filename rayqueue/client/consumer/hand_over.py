@@ -20,15 +20,17 @@ class PartitionProgress(NamedTuple):
 
     Attributes:
         position: The offset of the next record to return.
-        processed: The position without those records of the latest result that the application has not committed.
+        processed: The position without the records that the application may still be processing.
         committed: The offset that is known to be committed. Of transactions, only a `transaction` block reports it.
         has_returned_records: Whether the consumer has returned any record since it has acquired the partition.
+        is_held: Whether a job holds records of the partition, which then stays with the member however long it takes.
     """
 
     position: int | None
     processed: int | None
     committed: int | None
     has_returned_records: bool
+    is_held: bool = False
 
 
 class PartitionReader(Protocol):
@@ -60,6 +62,4 @@ def can_hand_over(progress: PartitionProgress, config: ConsumerConfig) -> bool:
         return False
     commits_position = config.enable_auto_commit and config.enable_auto_offset_store
     is_committed = progress.position is not None and progress.position == progress.committed
-    # Without a committed offset, the next owner would start at a later end of the log.
-    must_commit_start = config.auto_offset_reset == "latest" and progress.position is not None
-    return commits_position or is_committed or not (progress.has_returned_records or must_commit_start)
+    return commits_position or is_committed or not progress.has_returned_records

@@ -35,7 +35,8 @@ rules that applies decides:
    This happens when a notebook cell runs again. The member leaves once the successor has waited for a few seconds. It
    must poll to rejoin, so it leaves at most once for each new consumer, and consumers that take turns become stable.
 2. There is no callback, and `can_hand_over` accepts a revoked partition. The member releases that partition.
-3. The last poll was more than `max.poll.interval.ms` ago. The member leaves.
+3. A job holds records of a revoked partition. The member keeps it, because the next owner would repeat the whole job.
+4. The last poll was more than `max.poll.interval.ms` ago. The member leaves.
 """
 
 from __future__ import annotations
@@ -622,7 +623,7 @@ class GroupMembership:
     # A member that does not poll
 
     def _unblock_group(self, reader: PartitionReader, elapsed: float) -> None:
-        """Applies the three rules of the module docstring. `elapsed` is the time since the previous call."""
+        """Applies the rules of the module docstring. `elapsed` is the time since the previous call."""
         successors = self._successors()
         waiting = [successor for successor in successors if self._blocks(successor)]
         if not waiting:
@@ -638,7 +639,8 @@ class GroupMembership:
         finished = {key for key, progress in revoked.items() if may_hand_over and can_hand_over(progress, self._config)}
         if finished:
             reader.hand_over(finished)
-        is_blocking = self.progress.is_overdue and len(finished) < len(revoked)
+        is_held = any(progress.is_held for progress in revoked.values())
+        is_blocking = self.progress.is_overdue and len(finished) < len(revoked) and not is_held
         if is_blocking or self._is_replaced():
             self._giving_way = self._scheduler.spawn(self._give_way(reader))
 

@@ -97,6 +97,7 @@ class TopicPartitionState:
         explicit_commit: The offset of the user's latest commit, or None after a seek. Automatic commits never go below
             it.
         committed_on_revoke: Whether `on_revoke` has committed the final offset.
+        chosen_start: The offset that a reset to the end or to a time has found for the group, or None.
         first_read: The position from which the consumer first returned records of the partition, or None.
         has_new_results: Whether it has returned records since the last `consumer_group_metadata` or seek.
 
@@ -132,6 +133,7 @@ class TopicPartitionState:
         self.last_commit: CommittedOffset | None = None
         self.explicit_commit: int | None = None
         self.committed_on_revoke = False
+        self.chosen_start: int | None = None
         self.first_read: int | None = None
         self.has_new_results = False
 
@@ -213,13 +215,16 @@ class SubscriptionState:
     """The subscription, the assigned partitions, and the records that the application may still be processing.
 
     Records count as processed when the application asks for more or commits them. A pause, a seek or the end of a loop
-    does not change that.
+    does not change that. The exception is a loop over batches that has an end, because a job typically collects those
+    batches before it processes any. Its records are *held*. They count as processed only when the application commits
+    them, reads in another way, or gives up their partition without an exception.
 
     Attributes:
         subscription: The subscription, or None if there is none or the partitions are assigned manually.
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
+        held: For each partition, the offset of the first held record. It equals the position after a commit.
         undelivered: The first offsets of a result that did not reach the application, until they have been restored.
         create_layout: Returns the columns of a topic. See `ConsumerOptions`.
         last_removed_layout: The columns of the partition that was removed last, or None.
@@ -233,6 +238,7 @@ class SubscriptionState:
         self.subscription: Subscription | None = None
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
+        self.held: dict[TopicPartitionState, int] = {}
         self.undelivered: dict[TopicPartitionState, int] = {}
         self._commits_of_result: tuple[object, dict[TopicPartitionState, int]] = (None, {})
         self._layouts: dict[str, TopicLayout] = {}
@@ -268,6 +274,7 @@ class SubscriptionState:
     def remove(self, states: Iterable[TopicPartitionState]) -> None:
         for state in states:
             del self.assignment[state.key]
+            self.held.pop(state, None)
             self.last_removed_layout = state.layout
         topics = {topic for topic, _ in self.assignment}
         self._layouts = {name: layout for name, layout in self._layouts.items() if name in topics}
@@ -323,17 +330,32 @@ class SubscriptionState:
     def record_explicit_commit(self, state: TopicPartitionState, offset: int, result: object) -> None:
         """Notes that the user has committed `offset` while `result` was the value of `returned`."""
         state.explicit_commit = offset
+        held = self.held  # The caller's thread replaces the dict without the lock.
+        if state in held:
+            held[state] = offset
         if result is self.returned:
             if self._commits_of_result[0] is not result:
                 self._commits_of_result = result, {}
             self._commits_of_result[1][state] = offset
 
+    def hold_latest_result(self) -> None:
+        """Adds the records of the latest result to the held ones."""
+        held = self.held
+        for state, first in self.returned.items():
+            held[state] = min(first, held.get(state, first))
+
+    def has_held_records(self, state: TopicPartitionState) -> bool:
+        position = state.position
+        return position is not None and self.held.get(state, position) < position
+
     def processed_offset(self, state: TopicPartitionState) -> int | None:
-        """Returns the position without those records of the latest result that the user has not committed."""
+        """Returns the position without the held records, and without the uncommitted ones of the latest result."""
         self.settle_messages()
-        first = self.returned.get(state)
-        if first is None or state.position is None:
-            return state.position
+        if state.position is None:
+            return None
+        processed = min(state.position, self.held.get(state, state.position))
+        if (first := self.returned.get(state)) is None:
+            return processed
         result, commits = self._commits_of_result
         committed = commits.get(state, first) if result is self.returned else first
-        return min(state.position, max(first, committed))
+        return min(processed, max(first, committed))

@@ -33,10 +33,9 @@ def find_first_offsets(spec: StageSpec) -> FirstOffsets:
     if spec.is_source or policy == "none":  # The positions are in the ledger, or the user sets them.
         return FirstOffsets({})
     isolation = spec.consumer_settings.get("isolation_level", "read_committed")
-    settings = {"group_id": spec.group_id, "enable_auto_commit": False, "isolation_level": isolation}
     with (
         connect(spec.connection) as (metadata, _),
-        closing(Consumer({**spec.connection, **settings, "auto_offset_reset": policy})) as consumer,
+        closing(Consumer(spec.connection, group_id=spec.group_id, enable_auto_commit=False)) as consumer,
     ):
         partitions = [(spec.source, one.partition) for one in metadata.topic(spec.source).partitions]
         committed = {found.partition: found.offset for found in consumer.committed(partitions)}
@@ -48,5 +47,7 @@ def find_first_offsets(spec: StageSpec) -> FirstOffsets:
             starts = metadata.list_offsets(spec.source, dict.fromkeys(committed, EARLIEST_TIMESTAMP))
             deleted = sum(max(0, starts[number] - (offset or 0)) for number, offset in committed.items())
             return FirstOffsets({number: starts[number] for number in missing}, deleted)
+    # This consumer has no group, because only the supervisor may store the start.
+    with closing(Consumer(spec.connection, auto_offset_reset=policy, isolation_level=isolation)) as consumer:
         consumer.assign(partitions)
         return FirstOffsets({number: consumer.position((spec.source, number)) for number in missing})

@@ -1,4 +1,4 @@
-"""Where a consumer starts if it has `stop_at`, and what it does if its topic does not exist."""
+"""Where a consumer starts, and what it does if its topic does not exist."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ def topic(env: Env) -> str:
     return topic
 
 
-# Consumers with an end
+# The first position
 
 
 @pytest.mark.parametrize("assigns", [False, True], ids=["subscribe", "assign"])
-def test_consumer_with_an_end_starts_at_the_beginning(topic, settings, assigns):
-    with Consumer(settings, stop_at="latest") as consumer:
+def test_consumer_starts_at_the_beginning(topic, settings, assigns):
+    with Consumer(settings) as consumer:
         consumer.assign(TopicPartition(topic, 0)) if assigns else consumer.subscribe(topic)
-        assert numbers(list(consumer)) == [0, 1, 2]
+        assert numbers(take(consumer, 3)) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("assigns", [False, True], ids=["subscribe", "assign"])
-def test_asyncio_consumer_with_an_end_starts_at_the_beginning(topic, settings, assigns):
+def test_asyncio_consumer_starts_at_the_beginning(topic, settings, assigns):
     async def read() -> list[Any]:
         async with aio.Consumer(*([] if assigns else [topic]), settings, stop_at="latest") as consumer:
             if assigns:
@@ -78,19 +78,42 @@ def test_position_beyond_the_end_does_not_return_to_the_beginning(env: Env, topi
         wait_until(has_been_reset, TIMEOUT, "the reset")
 
 
-def test_end_of_one_iteration_moves_no_position(topic, settings):
-    with Consumer(topic, settings) as consumer:
-        assert list(consumer.iter_batches(stop_at="latest")) == []
-        assert consumer.position(TopicPartition(topic, 0)) == 3
+@pytest.mark.parametrize("reset", ["latest", timedelta(0)], ids=["latest", "duration"])
+@pytest.mark.parametrize("assigns", [False, True], ids=["subscribe", "assign"])
+def test_group_commits_a_start_at_the_end_before_it_returns_a_record(env: Env, member, reset, assigns):
+    topic = env.topic(2)
+    env.fill(topic, 3, timestamp=1)
+    partitions = [TopicPartition(topic, 0), TopicPartition(topic, 1)]
+    settings = member | {"auto_offset_reset": reset, "enable_auto_commit": False}
+    with Consumer(settings) as consumer:
+        consumer.assign(partitions) if assigns else consumer.subscribe(topic)
+        wait_until(lambda: consumer.poll(0.01) is None and consumer.assignment(), TIMEOUT, "the assignment")
+        assert [consumer.position(partition) for partition in partitions] == [3, 0]
+        assert [found.offset for found in consumer.committed()] == [3, 0]
+        env.fill(topic, 1, start=3)
+        assert numbers(take(consumer, 1)) == [3]
+    env.fill(topic, 1, start=4, partition=1)
+    with Consumer(topic, settings, stop_at="latest") as successor:
+        assert sorted(numbers(list(successor))) == [3, 4]
+
+
+def test_manual_assignment_starts_at_the_end_although_its_group_rejects_the_commit(env: Env, topic, member):
+    other = env.topic()
+    env.fill(other, 1)
+    with Consumer(other, member) as active, Consumer(member, auto_offset_reset="latest") as observer:
+        take(active, 1)
+        observer.assign(TopicPartition(topic, 0))
+        env.fill(topic, 1, start=3)
+        assert numbers(take(observer, 1)) == [3]
 
 
 # Missing topics
 
 
-@pytest.mark.parametrize("reset", [{}, {"auto_offset_reset": timedelta(milliseconds=1)}], ids=["latest", "duration"])
+@pytest.mark.parametrize("reset", ["latest", timedelta(milliseconds=1)], ids=["latest", "duration"])
 def test_group_waits_for_a_topic_and_reads_it_from_the_beginning(env: Env, topic, member, reset, caplog):
     missing = f"{topic}s"
-    with Consumer(topic, missing, member, **reset) as consumer:
+    with Consumer(topic, missing, member, auto_offset_reset=reset) as consumer:
         wait_until(lambda: repr(missing) in caplog.text, TIMEOUT, "the warning")
         wait_until(lambda: consumer.poll(0.05) is None and consumer.assignment(), TIMEOUT, "the other topic")
         env.admin.create_topic(missing, partitions=2)
