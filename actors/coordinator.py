@@ -86,6 +86,7 @@ from rayqueue.server.data_files import (
     misplaced_stores,
     save_token,
 )
+from rayqueue.server.empty_topics import is_known_to_be_empty
 from rayqueue.server.health_poller import broker_process
 from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.server.network.native import NativeSession
@@ -519,12 +520,25 @@ class Coordinator(Actor[CoordinatorOptions]):
         if self.active:
             with retriable_checks():
                 await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
+            if isinstance(request, rpc.CreatePartitionsRequest) and not request.force:
+                request.force = await self._is_empty_compacted_topic(request.name)
         response = await self._submit_for_client(request)
         if isinstance(response, rpc.TopicsResponse):
             for result in response.results:
                 if result.error:
                     caller.connection.count_rejection(result.name, from_code(result.error, result.message))
         return response
+
+    async def _is_empty_compacted_topic(self, name: str) -> bool:
+        state = self._open_node().image.state
+        topic = state.topics.get(name)
+        if topic is None or not state.topic_config(topic).compacted:
+            return False
+        return await is_known_to_be_empty(state, topic, self._peer_connections())
+
+    def _peer_connections(self) -> PeerConnections:
+        self._peers = self._peers or PeerConnections(self)
+        return self._peers
 
     async def check_tls_files(self, given: Mapping[str, str | None]) -> None:
         """Raises `ConfigError` if a change of settings names TLS files that this node cannot load.
@@ -596,8 +610,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     def _start_backups(self, node: CoordinatorNode, epoch: int) -> None:
         self._stop_backups()
-        self._peers = self._peers or PeerConnections(self)
-        self._backups = _ActiveBackups(self, node, self._peers, epoch)
+        self._backups = _ActiveBackups(self, node, self._peer_connections(), epoch)
 
     def _stop_backups(self) -> None:
         if self._backups is not None:

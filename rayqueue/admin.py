@@ -331,7 +331,7 @@ class AdminClient:
         """
         return self._run(restores.list_remote_files, name)
 
-    def create_partitions(self, name: str, partitions: int) -> None:
+    def create_partitions(self, name: str, partitions: int, *, force: bool = False) -> None:
         """Increases the number of partitions of a topic (KIP-195).
 
         Existing records stay in their partitions. New records with the same key may go to a different partition.
@@ -339,12 +339,15 @@ class AdminClient:
         Args:
             name: The name of the topic.
             partitions: The new total number of partitions.
+            force: Whether to add them to a compacted topic that has records. A key that moves then keeps its old value
+                in its old partition, also after you have deleted the key.
 
         Raises:
             UnknownTopicOrPartition: The topic does not exist.
-            InvalidPartitions: The new total is not greater than the current number.
+            InvalidPartitions: The new total is not greater than the current number. Without `force`, it is also raised
+                for a compacted topic that has records, or whose leaders do not respond.
         """
-        self._run(topic_operations.create_partitions, name, partitions)
+        self._run(topic_operations.create_partitions, name, partitions, force)
 
     def list_topics(self, internal: bool = False) -> list[str]:
         """Returns the sorted names of all topics. `internal=True` includes topics such as `__consumer_offsets`."""

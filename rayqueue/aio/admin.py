@@ -172,9 +172,9 @@ class AdminClient:
         """Returns the URIs of a tiered topic's Parquet files. See `rayqueue.AdminClient.list_remote_files`."""
         return await self._run(restores.list_remote_files, name)
 
-    async def create_partitions(self, name: str, partitions: int) -> None:
+    async def create_partitions(self, name: str, partitions: int, *, force: bool = False) -> None:
         """Increases the number of partitions of a topic. See `rayqueue.AdminClient.create_partitions`."""
-        await self._run(topic_operations.create_partitions, name, partitions)
+        await self._run(topic_operations.create_partitions, name, partitions, force)
 
     async def list_topics(self, internal: bool = False) -> list[str]:
         """Returns the sorted names of all topics. See `rayqueue.AdminClient.list_topics`."""

@@ -461,12 +461,16 @@ def alter_config(
 @topic_commands.command("add-partitions")
 @click.argument("name")
 @click.argument("total", type=click.IntRange(min=1))
+@click.option("--force", is_flag=True, help="Add them also to a compacted topic that has records. It implies --yes.")
+@yes_option
 @json_option
 @connection_options
-def add_partitions(name: str, total: int, as_json: bool, connection: ConnectionOptions) -> None:
+def add_partitions(name: str, total: int, force: bool, yes: bool, as_json: bool, connection: ConnectionOptions) -> None:
     """Increase the number of partitions of a topic to TOTAL.
 
-    Existing records stay where they are. New records with the same key can go to a different partition.
+    Existing records stay where they are. New records with the same key can go to a different partition, so the command
+    asks for confirmation if the topic has a key column. A compacted topic that has records needs --force, because a key
+    that moves keeps its old value in its old partition, also after you have deleted the key.
 
     Examples:
 
@@ -474,11 +478,24 @@ def add_partitions(name: str, total: int, as_json: bool, connection: ConnectionO
         rayqueue topic add-partitions clicks 6
     """
     with connection.admin() as admin:
-        admin.create_partitions(name, total)
+        if not (force or yes):
+            _confirm_moving_keys(admin.describe_topic(name), total)
+        admin.create_partitions(name, total, force=force)
         if as_json:
             output.write_json(admin.describe_topic(name).to_dict())
         else:
             output.write(f"Topic {name} now has {total} partitions.")
+
+
+def _confirm_moving_keys(topic: TopicDescription, total: int) -> None:
+    needs_force = "compact" in topic.configs["cleanup.policy"] and topic.records != 0
+    will_be_rejected = needs_force or total <= len(topic.partitions)
+    if topic.key_column and not will_be_rejected:
+        output.info(
+            f"Topic {topic.name} routes its records by the column {topic.key_column!r}. With {total} partitions, keys "
+            "move, and a consumer can receive the new records of a key before its old ones. You cannot undo this."
+        )
+        confirm("Add the partitions?")
 
 
 def _parse_assignment(text: str) -> tuple[int, list[int]]:

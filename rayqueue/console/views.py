@@ -269,6 +269,7 @@ async def describe_topic(request: web.Request) -> web.Response:
             "upload_lag": topic.tiering and add_known(topic.tiering.upload_lags),
             "iceberg_table": topic.info.iceberg_table or None,
             "key_column": topic.info.key_column,
+            "compacted": "compact" in topic.info.configs["cleanup.policy"],
             "schema_version": topic.info.schema.version,
             "lenient": topic.info.typed and topic.info.configs.get("schema.validation") == "lenient",
             "columns": describe_columns(field_tree(topic.info.schema).columns()) if topic.info.typed else [],
@@ -311,6 +312,7 @@ class _TopicChange(msgspec.Struct):
     settings: dict[str, str | None] = {}
     partitions: int | None = None
     confirmed: bool = False
+    force: bool = False
 
 
 async def _change_needs(request: web.Request) -> list[Action]:
@@ -326,6 +328,7 @@ async def change_topic(request: web.Request) -> web.Response:
     """Changes settings, of which null restores the default, or adds partitions.
 
     A change that deletes records needs `confirmed`. Without it, the response has status 409 and describes the effect.
+    More partitions for a compacted topic with records need `force`.
     """
     name = request.match_info["topic"]
     admin = VISITOR.get().admin
@@ -337,7 +340,7 @@ async def change_topic(request: web.Request) -> web.Response:
             raise web.HTTPConflict(text=f"This change deletes records of {affected[0]}")
         await admin.alter_topic_config(name, change.settings)
     if change.partitions is not None:
-        await admin.create_partitions(name, change.partitions)
+        await admin.create_partitions(name, change.partitions, force=change.force)
     return await _changed(request)
 
 

@@ -102,7 +102,7 @@ class Target:
 
         def add_partitions(admin: AdminClient) -> None:
             try:
-                admin.create_partitions(self.name, partitions)
+                admin.create_partitions(self.name, partitions, force=True)  # The records keep their partitions.
             except InvalidPartitions:
                 if len(admin.describe_topic(self.name).partitions) < partitions:  # Otherwise another worker was first.
                     raise

@@ -293,6 +293,7 @@ class CreatePartitionsRequest(ApiMessage):
 
     Attributes:
         assignments: The replicas of each new partition, or `None` to let the controller choose them.
+        force: Whether a compacted topic may grow. The coordinator sets it for a topic that has no records.
     """
 
     name: Name
@@ -300,6 +301,7 @@ class CreatePartitionsRequest(ApiMessage):
     timeout_ms: int = 30_000
     validate_only: bool = False
     assignments: LongList[ReplicaAssignment] | None = None
+    force: bool = False
 
 
 class AlterConfigRequest(ApiMessage):

@@ -435,7 +435,9 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
         audit=lambda request: f"names={[topic.name for topic in request.topics]} validate_only={request.validate_only}",
     ),
     controller.DELETE_TOPICS: Permission(_delete_topics, audit=_fields("names")),
-    controller.CREATE_PARTITIONS: Permission(_named_topic(ALTER), audit=_fields("name", "partitions", "validate_only")),
+    controller.CREATE_PARTITIONS: Permission(
+        _named_topic(ALTER), audit=_fields("name", "partitions", "validate_only", "force")
+    ),
     controller.ALTER_SCHEMA: Permission(_named_topic(ALTER), audit=_fields("name", "base_version", "validate_only")),
     controller.ALTER_CONFIG: Permission(_named_topic(ALTER_CONFIGS), audit=_setting_names("name")),
     tiering.RESTORE_TOPIC: Permission(_restore_topic, audit=_fields("name", "force", "read_only")),

@@ -155,7 +155,7 @@ class FileSource(Source):
 
     def add_source_partition(self) -> None:
         """Adds one to the ledger, because a directory has none."""
-        self.world.admin.create_partitions(LEDGER, MIN_SHARDS + 1)
+        self.world.admin.create_partitions(LEDGER, MIN_SHARDS + 1, force=True)
 
     def expire_source(self) -> None:
         for path in self._volume.iterdir():

@@ -116,14 +116,15 @@ async def delete_topic(core: AdminCore, name: str) -> None:
         check_results(response.results, "delete")
 
 
-async def create_partitions(core: AdminCore, name: str, partitions: int) -> None:
+async def create_partitions(core: AdminCore, name: str, partitions: int, force: bool) -> None:
     current = len((await core.topic(name)).partitions)
     total = as_int64(partitions)
     if total is None or total <= current:
         raise InvalidPartitions(
             f"Topic {name!r} has {current} partitions. The new total must be greater than that, not {partitions!r}."
         )
-    response = await core.change(CREATE_PARTITIONS, CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS))
+    request = CreatePartitionsRequest(name, total, CHANGE_TIMEOUT_MS, force=bool(force))
+    response = await core.change(CREATE_PARTITIONS, request)
     check_results(response.results, "change")
 
 

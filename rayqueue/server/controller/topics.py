@@ -426,6 +426,13 @@ def create_partitions(state: ClusterState, request: CreatePartitionsRequest) -> 
                 f"{request.partitions}."
             )
         records = added_partitions(state, topic, request.partitions, request.assignments)
+        if state.topic_config(topic).compacted and not request.force:
+            raise InvalidPartitions(
+                f"Cannot add partitions to the compacted topic {topic.name!r} unless it is known to have no records. "
+                "Keys would move to other partitions, where no new value or tombstone replaces their old value. Copy "
+                "the records to a new topic with more partitions instead. To accept the old values, pass force=True or "
+                f"run {advised('topic add-partitions', topic.name, request.partitions, force=True)}."
+            )
     except RayQueueError as error:
         return _failed(request.name, error)
     if request.validate_only:

@@ -221,3 +221,16 @@ def test_log_dump_and_verify_report_corruption(single):
     assert cli.lines("log", "dump", directory, "-f", r"%v\n", status=FAILURE) == ["0", "2"]
     batches = cli.lines("log", "dump", directory, "--batches", "--json", status=FAILURE)
     assert [json.loads(line)["valid"] for line in batches] == [True, False, True]
+
+
+def test_add_partitions_asks_before_keys_move_and_advises_force_for_a_compacted_topic(cli, env):
+    keyed = env.topic(schema={"user": str}, key_column="user")
+    cli("topic", "add-partitions", keyed, 2, status=USAGE_ERROR)
+    cli("topic", "add-partitions", keyed, 2, input="y\n")
+    cli("topic", "add-partitions", keyed, 3, "--yes")
+
+    compacted = env.topic(schema={"user": str}, key_column="user", config={"cleanup.policy": "compact"})
+    env.default_producer.produce(compacted, {"user": "ada"}).result(TIMEOUT)
+    rejected = cli("topic", "add-partitions", compacted, 2, "--yes", status=FAILURE)
+    cli.follow(rejected.stderr, "add-partitions")
+    assert [len(env.admin.describe_topic(name).partitions) for name in (keyed, compacted)] == [3, 2]

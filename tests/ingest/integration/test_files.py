@@ -502,7 +502,7 @@ def test_workers_that_join_and_leave_write_each_row_once_and_in_order(env: Env, 
     for index in range(4):
         write(tmp_path / f"large{index}.csv", padded_csv(range(index * LARGE, (index + 1) * LARGE)))
     source = file_source(env, tmp_path, env.topic(3, schema=PADDED))
-    env.admin.create_partitions(source.spec.source, 10)  # The files keep their shards.
+    env.admin.create_partitions(source.spec.source, 10, force=True)  # The files keep their shards.
     total = 4 * LARGE
     with source.running(0):
         for slot in (1, 2, 1):

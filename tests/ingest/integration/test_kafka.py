@@ -137,7 +137,7 @@ def test_partitions_that_are_added_to_the_ledger_repeat_no_record(env):
     topic = env.topic(10)
     env.fill(topic, 3, partition=8)
     source = kafka_source(env, topic)
-    env.admin.create_partitions(source.spec.source, 10)
+    env.admin.create_partitions(source.spec.source, 10, force=True)
     assert source.run_once().records_out == 3
 
 

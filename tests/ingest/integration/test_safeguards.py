@@ -92,7 +92,7 @@ def test_latest_starts_before_an_open_transaction(env: Env) -> None:
 def test_later_deployment_keeps_the_shards_and_the_identity_of_the_ledger(env: Env) -> None:
     spec = source_spec(env, print, None, False)
     first = deployment.prepare_ledger(spec, "input", {"origin": "input"})
-    env.admin.create_partitions(spec.source, deployment.MIN_SHARDS + 1)
+    env.admin.create_partitions(spec.source, deployment.MIN_SHARDS + 1, force=True)
     second = deployment.prepare_ledger(replace(spec, max_workers=20), "input", {"origin": "input"})
     assert second.source_options == first.source_options
     with pytest.raises(ConfigError):

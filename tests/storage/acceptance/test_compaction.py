@@ -180,3 +180,24 @@ def test_new_replica_catches_up_while_tombstones_keep_expiring(start_cluster):
         return len(env.partition(topic).isr) == 2
 
     wait_until(delete_a_key_and_check_the_isr)
+
+
+def test_compacted_topic_with_records_grows_only_by_force(env: Env):
+    topic = env.topic(config=COMPACT)
+    env.admin.create_partitions(topic, 2)
+    env.fill(topic, 1, partition=1, key=b"key")
+    with pytest.raises(errors.InvalidPartitions):
+        env.admin.create_partitions(topic, 3)
+    assert len(env.admin.describe_topic(topic).partitions) == 2
+    env.admin.create_partitions(topic, 3, force=True)
+    assert len(env.admin.describe_topic(topic).partitions) == 3
+
+
+@pytest.mark.slow
+def test_compacted_topic_without_a_leader_does_not_count_as_empty(start_cluster):
+    env = start_cluster(brokers=2)
+    topic = env.topic(replication_factor=1, config=COMPACT)
+    env.fill(topic, 1, key=b"key")
+    env.cluster.stop_replica(env.leader(topic))
+    with pytest.raises(errors.InvalidPartitions):
+        env.admin.create_partitions(topic, 2)

@@ -258,13 +258,18 @@ function settings(topic) {
   return settingsTable(topic.settings, "topic", !session.read_only && may("alter_configs", topic) && topicPath(topic.name));
 }
 
-function addPartitions({ name, partitions }) {
+function addPartitions({ name, partitions, compacted }) {
   const total = input("partitions", { type: "number", min: partitions + 1, value: partitions + 1, required: true });
   openForm({
     title: "Add partitions",
     action: "Add",
-    fields: field("New number of partitions", total, "You cannot undo this, and keys may move to other partitions."),
-    submit: (values) => request("PATCH", topicPath(name), { partitions: Number(values.partitions) }),
+    fields: [
+      field("New number of partitions", total, "You cannot undo this, and keys may move to other partitions."),
+      compacted &&
+        h("label.check", input("force", { type: "checkbox" }), "Force, although moved keys keep their old values"),
+    ],
+    submit: (values) =>
+      request("PATCH", topicPath(name), { partitions: Number(values.partitions), force: !!values.force }),
   });
 }
 
