@@ -48,6 +48,7 @@ from rayqueue.server.options import BrokerOptions
 from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
+from rayqueue.server.replication.disk_usage import measure_disk_usage
 from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
 from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.shard_client import ShardClient
@@ -268,6 +269,7 @@ class PartitionReplica(BrokerActor):
             report.queues = self._share_monitor.queues
         if self.manager is not None:
             report.compression_failures = self.manager.compression_failures()
+            report.disk_usage = measure_disk_usage(self.manager.context, list(self.manager.partitions.values()))
         if report.state == "running" and self.manager is not None and (problems := self.manager.problems()):
             others = f" {len(problems) - 1} more partitions have problems." if len(problems) > 1 else ""
             report.problem = problems[0] + others

@@ -17,6 +17,7 @@ from rayqueue._internal.commands import advised
 from rayqueue.config.names import INTERNAL_TOPICS
 from rayqueue.config.settings import Scope
 from rayqueue.health.backup import describe_backup
+from rayqueue.health.disks import compression_findings, space_findings
 from rayqueue.health.queues import queue_findings, queue_statuses
 from rayqueue.health.readiness import lagging_brokers, process_obstacles
 from rayqueue.health.restarts import memory_findings, recent_restarts
@@ -130,8 +131,8 @@ class HealthModel:
         _, topics, topic_findings = self._topics
         findings = [
             *_controller_findings(controller, status.processes),
-            *_disk_findings(status.processes),
-            *_compression_findings(report),
+            *space_findings(status.processes, report, self._topics_by_id),
+            *compression_findings(report),
             *process_findings(status.processes, lost_nodes, topics),
             *memory_findings(status.restarts),
             *topic_findings,
@@ -315,49 +316,6 @@ def _outage_finding(
     advice = " ".join([advice, *(effect.advice for effect in effects)])
     subject = "coordinator" if all(process.role == "coordinator" for process in outage) else "brokers"
     return Finding(subject, description, advice)
-
-
-def _disk_findings(processes: list[ProcessStatus]) -> list[Finding]:
-    """Describes each directory that cannot be written. The replica actors of a broker share one."""
-    problems = {
-        process.name if process.role == "coordinator" else f"broker {process.broker_id}": process.disk_problem
-        for process in processes
-        if process.disk_problem
-    }
-    return [
-        Finding(
-            "disks",
-            f"The disk of {owner} does not accept writes: {problem}",
-            "If it is full, free space on it, delete records or topics, or shorten their retention.",
-        )
-        for owner, problem in problems.items()
-    ]
-
-
-def _compression_findings(report: ClusterReport) -> list[Finding]:
-    """Describes the compressions that keep failing, once for each broker."""
-    reports = [(process.member_id, one) for process, one in report.processes if one and process.role == "replica"]
-    # The finding about a disk that rejects all writes has the same cause and the same way out.
-    unwritable = {broker_id for broker_id, one in reports if one.disk_problem}
-    failures: defaultdict[int, dict[str, str]] = defaultdict(dict)
-    for broker_id, one in reports:
-        if one.compression_failures and broker_id not in unwritable:
-            failures[broker_id] |= one.compression_failures
-    findings = []
-    for broker_id, errors in sorted(failures.items()):
-        topics = sorted(errors)
-        others = f" and {len(topics) - MAX_LISTED} more topics" if len(topics) > MAX_LISTED else ""
-        description = (
-            f"Broker {broker_id} keeps failing to compress segments of {', '.join(topics[:MAX_LISTED])}{others}: "
-            f"{errors[topics[0]].removesuffix('.')}. It still has the records, but they take more disk space."
-        )
-        turn_off = advised("topic alter-config", topics[0], "segment.compression=none")
-        advice = (
-            "Free space on its disk or repair the disk. The broker retries automatically. If all brokers have room for "
-            f"the plain size of a topic, you can run {turn_off} instead."
-        )
-        findings.append(Finding("disks", description, advice))
-    return findings
 
 
 # Partitions

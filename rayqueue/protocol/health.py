@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from rayqueue.protocol.api import Api, Empty
 from rayqueue.protocol.features import FIRST_LEVEL, Release
 from rayqueue.protocol.groups import GroupPartition
@@ -94,6 +96,50 @@ class QueueReport(FrozenApiMessage, frozen=True):
     idle_ms: int
 
 
+class TopicUsage(FrozenApiMessage, frozen=True):
+    """The space that the replicas of one topic take in a replica actor.
+
+    Attributes:
+        stored_bytes: Their size on the disk.
+        plain_bytes: Their size as `retention.bytes` counts it.
+        partitions: The number of those that have records.
+        holding_stage: A stage that keeps retention from deleting half of a partition, or "".
+    """
+
+    topic_id: bytes
+    stored_bytes: int
+    plain_bytes: int
+    partitions: int
+    holding_stage: str
+
+    @staticmethod
+    def total(parts: Sequence[TopicUsage]) -> TopicUsage:
+        """Adds up the usages of one topic."""
+        return TopicUsage(
+            parts[0].topic_id,
+            sum(part.stored_bytes for part in parts),
+            sum(part.plain_bytes for part in parts),
+            sum(part.partitions for part in parts),
+            max(part.holding_stage for part in parts),
+        )
+
+
+class DiskUsage(FrozenApiMessage, frozen=True):
+    """The space that the logs of a replica actor take.
+
+    Attributes:
+        reserved_bytes: The free space that the topics may not use.
+        stored_bytes: The size of all logs on the disk.
+        uploaded_bytes: The part that an object store has too, which a disk that is almost full deletes.
+        largest_topics: The topics with the most bytes that are only on the disks, and without the internal ones.
+    """
+
+    reserved_bytes: int
+    stored_bytes: int
+    uploaded_bytes: int
+    largest_topics: tuple[TopicUsage, ...]
+
+
 # The causes of a `Restart`.
 OUT_OF_MEMORY = "out of memory"
 CRASH = "crash"
@@ -137,6 +183,7 @@ class ProcessReport(ApiMessage):
         cluster_name: The name by which Ray finds the cluster.
         compression_failures: By topic, why the process keeps failing to compress the segments of a partition.
         disk_free_bytes: The free space for the directory of a coordinator or a replica actor, or None if it is unknown.
+        disk_usage: What takes the space of a replica actor's disk, or None for other processes.
     """
 
     role: str
@@ -168,6 +215,7 @@ class ProcessReport(ApiMessage):
     cluster_name: str = ""
     compression_failures: dict[str, str] = {}
     disk_free_bytes: int | None = None
+    disk_usage: DiskUsage | None = None
 
 
 class BackupReport(ApiMessage):

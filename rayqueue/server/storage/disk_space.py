@@ -32,7 +32,8 @@ from rayqueue._internal.files import MAX_RESERVE_SHARE, FileSystem, Space, stora
 from rayqueue.errors import StorageError
 
 FULL_DISK_ADVICE = (
-    "Shorten the retention of a topic, delete records or topics, or add disk space. Writes then resume automatically"
+    "Add disk space, or run 'rayqueue status' for the largest topics and the command that frees space. Writes then "
+    "resume automatically"
 )
 
 LOW_SPACE = 2
@@ -79,8 +80,14 @@ class DiskSpace:
         return space
 
     def _reserve(self) -> int:
-        total_bytes = self._total_bytes or self._measure().total
-        return min(self._reserved_bytes(), int(total_bytes * MAX_RESERVE_SHARE))
+        if not self._total_bytes:
+            self._measure()
+        return self.known_reserve
+
+    @property
+    def known_reserve(self) -> int:
+        """The size of the reserve, or 0 before the first measurement. Any thread may read it."""
+        return min(self._reserved_bytes(), int(self._total_bytes * MAX_RESERVE_SHARE))
 
     def claim(self, size: int) -> None:
         """Accounts for an append of `size` bytes to a user topic. Raises `StorageError` if it needs the reserve."""

@@ -1,0 +1,139 @@
+"""The findings about disks that are filling up, reject writes or fail to compress. This module does no I/O."""
+
+# Decision: A disk is filling up when its topics can grow by less than a quarter, or by less than the reserve.
+# Reason: On a disk of their own, that is when they take 80% of it. A share of the whole disk would also report a
+#   workstation that has a few small topics and many other files.
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from operator import attrgetter
+
+from rayqueue._internal.commands import advised
+from rayqueue.config.settings import size_text
+from rayqueue.config.topic import TopicConfig
+from rayqueue.health.status import MAX_LISTED, Finding, ProcessStatus
+from rayqueue.protocol.controller import TopicInfo
+from rayqueue.protocol.health import ClusterReport, DiskUsage, TopicUsage
+
+MIN_GROWTH_SHARE = 0.25
+NAMED_TOPICS = 3
+
+_OTHER_FILES_ADVICE = "remove other files from the disk or enlarge it."
+
+
+@dataclass(frozen=True)
+class _BrokerDisk:
+    """The disk that the replica actors of one broker share. It has the usage that each of them has reported."""
+
+    free_bytes: int
+    usages: list[DiskUsage]
+
+    @property
+    def reserved_bytes(self) -> int:
+        return max(usage.reserved_bytes for usage in self.usages)
+
+    @property
+    def room_bytes(self) -> int:
+        """The bytes that the topics can still add, including those that a tiered topic frees by itself."""
+        return self.free_bytes - self.reserved_bytes + sum(usage.uploaded_bytes for usage in self.usages)
+
+    @property
+    def is_filling_up(self) -> bool:
+        kept_bytes = sum(usage.stored_bytes - usage.uploaded_bytes for usage in self.usages)
+        return self.room_bytes < max(MIN_GROWTH_SHARE * kept_bytes, self.reserved_bytes)
+
+    def largest_topics(self, known: Mapping[bytes, TopicInfo]) -> list[TopicUsage]:
+        parts: defaultdict[bytes, list[TopicUsage]] = defaultdict(list)
+        for usage in self.usages:
+            for topic in usage.largest_topics:
+                if topic.topic_id in known and topic.stored_bytes:
+                    parts[topic.topic_id].append(topic)
+        totals = map(TopicUsage.total, parts.values())
+        return sorted(totals, key=attrgetter("stored_bytes"), reverse=True)[:NAMED_TOPICS]
+
+
+def space_findings(
+    processes: Sequence[ProcessStatus], report: ClusterReport, topics: Mapping[bytes, TopicInfo]
+) -> list[Finding]:
+    """Describes each directory that rejects writes or soon will, with the command that frees the most space."""
+    problems = {
+        process.name if process.role == "coordinator" else f"broker {process.broker_id}": process.disk_problem
+        for process in processes
+        if process.disk_problem
+    }
+    filling = {f"broker {number}": disk for number, disk in _broker_disks(report).items() if disk.is_filling_up}
+    findings = []
+    for owner in dict.fromkeys([*problems, *filling]):
+        disk = filling.get(owner)
+        if owner in problems:
+            description = f"The disk of {owner} does not accept writes: {problems[owner]}"
+        else:
+            room = size_text(max(0, filling[owner].room_bytes))
+            description = f"The disk of {owner} is filling up. It rejects writes after another {room}."
+        advice = f"If it is full, {_OTHER_FILES_ADVICE}"
+        if disk is not None and (largest := disk.largest_topics(topics)):
+            sizes = ", ".join(f"{topics[one.topic_id].name} ({size_text(one.stored_bytes)})" for one in largest)
+            description += f" Its largest topics are {sizes}."
+            advice = f"{_shrinking_advice(topics[largest[0].topic_id], largest[0])} Otherwise, {_OTHER_FILES_ADVICE}"
+        findings.append(Finding("disks", description, advice))
+    return findings
+
+
+def _broker_disks(report: ClusterReport) -> dict[int, _BrokerDisk]:
+    disks: dict[int, _BrokerDisk] = {}
+    for process, one in report.processes:
+        if one is not None and one.disk_usage is not None and one.disk_free_bytes is not None:
+            disks.setdefault(process.member_id, _BrokerDisk(one.disk_free_bytes, [])).usages.append(one.disk_usage)
+    return dict(sorted(disks.items()))
+
+
+def _shrinking_advice(topic: TopicInfo, usage: TopicUsage) -> str:
+    """Returns the way to make a topic smaller. A retention has no effect on some kinds of topic."""
+    name = topic.name
+    config = TopicConfig.parse_known(topic.configs)
+    if config.queue_enable:
+        return f"Let workers finish the items of {name}, or delete them with {advised('queue purge', name)}."
+    if config.remote_log_copy_disable and config.remote_storage_enable:
+        resume = advised("topic alter-config", name, "remote.log.copy.disable=false")
+        return f"Resume the uploads of {name} with {resume}."
+    if config.remote_storage_enable:
+        return f"The records of {name} leave the disk when they have been uploaded, so check the object store."
+    if not config.deleted:
+        return f"No retention applies to {name}. If you do not need it, run {advised('topic delete', name)}."
+    limit = advised("topic alter-config", name, f"retention.bytes={usage.plain_bytes // usage.partitions // 2}")
+    advice = f"To delete the older half of {name} and keep it at that size, run {limit}."
+    if stage := usage.holding_stage:
+        advice += (
+            f" The records that the stage {stage!r} has not processed stay, until it has caught up or you have run "
+            f"{advised('stage delete', stage)}."
+        )
+    return advice
+
+
+def compression_findings(report: ClusterReport) -> list[Finding]:
+    """Describes the compressions that keep failing, once for each broker."""
+    reports = [(process.member_id, one) for process, one in report.processes if one and process.role == "replica"]
+    # The finding about a disk that rejects all writes has the same cause and the same way out.
+    unwritable = {broker_id for broker_id, one in reports if one.disk_problem}
+    failures: defaultdict[int, dict[str, str]] = defaultdict(dict)
+    for broker_id, one in reports:
+        if one.compression_failures and broker_id not in unwritable:
+            failures[broker_id] |= one.compression_failures
+    findings = []
+    for broker_id, errors in sorted(failures.items()):
+        topics = sorted(errors)
+        others = f" and {len(topics) - MAX_LISTED} more topics" if len(topics) > MAX_LISTED else ""
+        description = (
+            f"Broker {broker_id} keeps failing to compress segments of {', '.join(topics[:MAX_LISTED])}{others}: "
+            f"{errors[topics[0]].removesuffix('.')}. It still has the records, but they take more disk space."
+        )
+        turn_off = advised("topic alter-config", topics[0], "segment.compression=none")
+        advice = (
+            "Free space on its disk or repair the disk. The broker retries automatically. If all brokers have room for "
+            f"the plain size of a topic, you can run {turn_off} instead."
+        )
+        findings.append(Finding("disks", description, advice))
+    return findings
