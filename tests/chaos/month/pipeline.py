@@ -31,6 +31,7 @@ VECTOR_BYTES = 500
 ROW_DURATION_S = 0.001
 # The topic of the rides gains a partition with this release.
 WIDER_RELEASE = 3
+AUDIT_TOPIC = "audit"  # No stage uses it. See `audit.py`.
 
 
 class Model(ABC):
@@ -90,6 +91,7 @@ def create_topics(day_ms: int, release: int) -> None:
         for name, schema, key_column, config in topics:
             with contextlib.suppress(TopicAlreadyExists):
                 admin.create_topic(name, 2, schema=schema, key_column=key_column, config=config)
+        admin.create_topic(AUDIT_TOPIC, exist_ok=True)
         if release >= WIDER_RELEASE and len(admin.describe_topic("rides").partitions) < 3:
             admin.create_partitions("rides", 3)
 

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from rayqueue.health.status import ClusterStatus
+from tests.chaos.month.audit import Audit
 from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
 from tests.chaos.month.events import EVENTS, NODE_EVENTS, Day, Night, Occurrence, draw_calendar
 from tests.chaos.month.landing import Expectation
@@ -175,13 +176,18 @@ def run_month(
 
     with contextlib.closing(Site(directory, seed, DAY_S, on_ray_start)) as site:
         month = Month(site, log_with_time)
+        audit = Audit(days)
         site.boot()
         for day in draw_calendar(seed, days):
+            audit.spend_morning(day.number)
             month.spend_day(day)
             (directory / "samples.json").write_text(json.dumps(month.samples))
             if day.night is not None:
                 month.spend_night(day.number, day.night)
-        anomalies = month.finish()
+                if day.night.loses_disks and not day.night.is_clean:
+                    audit.uncertain_days.add(day.number)
+        audit.read()
+        anomalies = month.finish() | audit.check()
     growth = measure_growth(month.samples, days)
     for name, (earlier, later) in growth.items():
         log(f"The lowest size of {name} went from {earlier / 1e6:.1f} MB to {later / 1e6:.1f} MB.")

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.chaos.month.audit import Audit, names_of
 from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
 from tests.chaos.month.events import EVENTS, EXCLUSIVE, NIGHTS, draw_calendar
 from tests.chaos.month.landing import Expectation
@@ -66,6 +67,17 @@ def test_checker_reports_a_leak_but_not_a_backlog() -> None:
 def test_checker_reports_that_restarts_have_hidden_the_memory() -> None:
     samples = [Sample(day, {f"PartitionReplica {day}": 1}) for day in range(1, 31)]
     assert list(check_growth(measure_growth(samples, 30))) == ["unobserved memory"]
+
+
+@pytest.mark.parametrize(
+    ("days", "anomalies"),
+    [([1, 2, 3], []), ([1, 3], []), ([1, 2, 2, 3], []), ([2, 3], ["paused group"]), ([1, 1, 2, 3], ["paused group"])],
+)
+def test_audit_excuses_only_the_day_before_a_loss_of_the_disks(days: list[int], anomalies: list[str]) -> None:
+    audit = Audit(3)
+    audit.uncertain_days = {2}
+    audit.received = [name for day in days for name in names_of(day)]
+    assert list(audit.check()) == anomalies
 
 
 def test_every_month_has_all_events_and_nights() -> None:
