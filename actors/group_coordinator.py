@@ -75,14 +75,18 @@ MAX_CONCURRENT_DESCRIBES = 32
 
 def coordinator_config(config: BrokerConfig, max_message_bytes: int) -> GroupCoordinatorConfig:
     """Returns the configuration of the shards, for the cluster's settings and the record limit of the offsets topic."""
-    retention_ms = config.offsets_retention_minutes * 60_000
+    retention_ms = None
+    check_interval_ms = RETENTION_CHECK_INTERVAL_MS
+    if config.offsets_retention_minutes > 0:
+        retention_ms = config.offsets_retention_minutes * 60_000
+        check_interval_ms = min(check_interval_ms, retention_ms // 10)
     return GroupCoordinatorConfig(
         disconnect_grace_ms=config.group_disconnect_grace_ms,
         initial_rebalance_delay_ms=config.group_initial_rebalance_delay_ms,
         kafka_session_timeout_ms=config.group_consumer_session_timeout_ms,
         kafka_heartbeat_interval_ms=config.group_consumer_heartbeat_interval_ms,
         offsets_retention_ms=retention_ms,
-        retention_check_interval_ms=min(RETENTION_CHECK_INTERVAL_MS, retention_ms // 10),
+        retention_check_interval_ms=check_interval_ms,
         max_group_size=config.group_max_size,
         max_metadata_bytes=config.offset_metadata_max_bytes,
         max_write_bytes=max_write_bytes(max_message_bytes),
@@ -342,21 +346,27 @@ class GroupCoordinator(BrokerActor):
         if isinstance(effect, groups.VerifyTransaction):
             self.spawn(self._verify_transaction(effect))
         elif isinstance(effect, ExpireShareGroups):
-            self.spawn(self._expire_share_groups(effect.group_ids))
+            self.spawn(self._expire_share_groups(effect))
         elif (stream := self._streams.get(effect.stream)) is not None:
             stream.push(effect.response)
 
-    async def _expire_share_groups(self, group_ids: list[str]) -> None:
+    async def _expire_share_groups(self, effect: ExpireShareGroups) -> None:
         """Deletes abandoned share groups with their progress. Their settings remain, in case a member returns."""
-        for group_id in group_ids:
+
+        async def must_stay(group_id: str) -> bool:
+            request = share.ShareStateRequest(group_id)
+            return effect.keeps_progress and bool((await self._describe_share_offsets(request)).partitions)
+
+        for group_id in effect.group_ids:
             if group_id in self._expiring_groups:
                 return  # The task of the previous check is still running.
             self._expiring_groups.add(group_id)
             try:
-                if await self._handle_group_request(ConfirmExpiration(group_id)):
+                if await self._handle_group_request(ConfirmExpiration(group_id)) and not await must_stay(group_id):
                     await self._alter_share_offsets(share.AlterShareOffsetsRequest(group_id, deleted_topics=None))
                     await self._handle_group_request(rpc.DeleteGroupRequest(group_id))
-                    log.info("Deleted share group %r, which has had no members for offsets.retention.minutes", group_id)
+                    reason = "no progress" if effect.keeps_progress else "exceeded offsets.retention.minutes"
+                    log.info("Deleted share group %r, which has no members and has %s", group_id, reason)
             except RayQueueError as error:
                 log.warning("Failed to delete the expired share group %r. Retrying later: %s", group_id, error)
             finally:

@@ -71,6 +71,13 @@ def _namespace(value: Any) -> str:
     return str(value)
 
 
+def _minutes_or_no_limit(value: Any) -> int:
+    minutes: int = integer(-1)(value)
+    if not minutes:
+        raise ValueError("a positive number of minutes, or -1 for no limit")
+    return minutes
+
+
 def ip_networks(value: str) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
     """Parses comma-separated IP addresses and networks. Raises `ValueError` if one is invalid."""
     return [ipaddress.ip_network(entry.strip()) for entry in value.split(",") if entry.strip()]
@@ -391,11 +398,11 @@ class BrokerConfig(Config, kind="broker"):
         "Replication factor of the internal topics. If it is not set, it follows `default.replication.factor`.",
     )
     offsets_retention_minutes: int = setting(
-        7 * 24 * 60,
-        integer(1),
-        "Time that the offsets of a group without members are kept, in minutes. The offsets of a stream, a stage or a "
-        "loop of `transaction()` blocks never expire. It also applies to the progress of a share group, but not to a "
-        "queue.",
+        -1,
+        _minutes_or_no_limit,
+        "Time that the offsets of a group without members are kept, in minutes. With -1, they last as long as their "
+        "topic. The offsets of a stream, a stage or a loop of `transaction()` blocks never expire. It also applies to "
+        "the progress of a share group, but not to a queue.",
     )
     offset_metadata_max_bytes: int = setting(
         4096,

@@ -18,9 +18,9 @@ def deleting_changes(before: TopicConfig, after: TopicConfig) -> list[str]:
     """Returns the names of the changed settings under which a topic loses records that it would have kept."""
     changes = {
         "cleanup.policy": after.deleted > before.deleted or after.compacted > before.compacted,
-        "retention.ms": after.deleted and _is_lower(before.retention_ms, after.retention_ms),
-        "retention.bytes": after.deleted and _is_lower(before.retention_bytes, after.retention_bytes),
-        "retention.records": after.deleted and _is_lower(before.retention_records, after.retention_records),
+        "retention.ms": after.deleted and is_lower_limit(before.retention_ms, after.retention_ms),
+        "retention.bytes": after.deleted and is_lower_limit(before.retention_bytes, after.retention_bytes),
+        "retention.records": after.deleted and is_lower_limit(before.retention_records, after.retention_records),
         "retention.wait.for.stages": after.retention_wait_for_stages < before.retention_wait_for_stages,
         "remote.storage.enable": after.remote_storage_enable < before.remote_storage_enable,
         "delete.retention.ms": after.compacted and after.delete_retention_ms < before.delete_retention_ms,
@@ -43,7 +43,7 @@ def weakening_changes(before: BrokerConfig, after: BrokerConfig, factors: Iterab
     both = {"cleanup.policy": "compact,delete"}
     limits = deleting_changes(*(TopicConfig.parse(one.topic_defaults | both) for one in (before, after)))
     changes = {
-        "offsets.retention.minutes": after.offsets_retention_minutes < before.offsets_retention_minutes,
+        "offsets.retention.minutes": is_lower_limit(before.offsets_retention_minutes, after.offsets_retention_minutes),
         "backup.retention.ms": bool(before.backup_uri) and after.backup_retention_ms < before.backup_retention_ms,
         "default.replication.factor": _default_factor(after) < _default_factor(before),
         "min.insync.replicas": any(
@@ -71,7 +71,7 @@ def _stops_requiring_certificates(before: TlsSettings | None, after: TlsSettings
     return before.client_auth == "required" and after.client_auth != "required"
 
 
-def _is_lower(before: int, after: int) -> bool:
+def is_lower_limit(before: int, after: int) -> bool:
     """Compares two retention limits, of which -1 means no limit."""
     return (math.inf if after < 0 else after) < (math.inf if before < 0 else before)
 

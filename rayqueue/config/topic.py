@@ -45,6 +45,8 @@ NATIVE_SETTINGS = frozenset(
 )
 # The value with which a limit of the local retention equals that of the total retention.
 SAME_AS_TOTAL = -2
+LOCAL_RETENTION_MS = "local.retention.ms"
+WEEK_MS = 7 * 24 * 3600 * 1000
 # The codec in which each of Kafka's codecs is stored. Arrow has only lz4 and zstd, so each other codec is replaced by
 # the one with a similar speed and ratio.
 STORED_CODECS = {"none": "none", "gzip": "zstd", "snappy": "lz4", "lz4": "lz4", "zstd": "zstd"}
@@ -127,7 +129,7 @@ class TopicConfig(Config, kind="topic"):
     """The effective settings of a topic."""
 
     retention_ms: int = setting(
-        7 * 24 * 3600 * 1000,
+        -1,
         milliseconds(-1),
         "Age of its newest record at which a segment is deleted, in milliseconds. A segment is closed after a quarter "
         "of this time, or after 5 seconds if that is longer, so a record can stay that much longer. -1 means no limit.",
@@ -162,7 +164,7 @@ class TopicConfig(Config, kind="topic"):
         "log.disk.reserved.bytes, which is 128 MiB by default.",
     )
     segment_ms: int = setting(
-        7 * 24 * 3600 * 1000,
+        WEEK_MS,
         milliseconds(1),
         "Age at which the log starts a new segment, in milliseconds. A segment also ends at a quarter of "
         "`retention.ms`, or of `local.retention.ms` in a tiered topic.",
@@ -304,7 +306,8 @@ class TopicConfig(Config, kind="topic"):
         milliseconds(SAME_AS_TOTAL),
         "Age at which an uploaded segment of a tiered topic is deleted from the brokers' disks, in milliseconds. The "
         "age counts from its newest record or its last write, whichever is earlier. As with `retention.ms`, a record "
-        "can stay a quarter longer. -2 means `retention.ms`, and -1 means no limit.",
+        "can stay a quarter longer. -2 means `retention.ms`, and -1 means no limit. If neither this setting nor "
+        "`retention.ms` is set, it is a week.",
     )
     local_retention_bytes: int = setting(
         SAME_AS_TOTAL,

@@ -17,7 +17,7 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig, built_in_defaults, queue_defaults
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
-from rayqueue.config.topic import BY_HASH, QUEUE_FORMAT, WAIT_FOR_STAGES, TopicConfig
+from rayqueue.config.topic import BY_HASH, LOCAL_RETENTION_MS, QUEUE_FORMAT, WAIT_FOR_STAGES, WEEK_MS, TopicConfig
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import (
@@ -145,7 +145,12 @@ def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str],
     The built-in `min.insync.replicas` is `max(1, replicas - 1)`. If `partition.by` and `partitioner` conflict, the
     override wins, so the result is valid whenever the overrides are.
     """
-    merged = {**_BUILT_IN_CONFIGS, MIN_INSYNC_REPLICAS: str(max(1, replicas - 1)), **defaults, **overrides}
+    given = {**defaults, **overrides}
+    merged = {**_BUILT_IN_CONFIGS, MIN_INSYNC_REPLICAS: str(max(1, replicas - 1)), **given}
+    # The store keeps every record of such a topic, and the brokers' disks must not do so too.
+    frees_disks = merged["remote.storage.enable"] == "true" and "delete" in merged["cleanup.policy"]
+    if frees_disks and given.keys().isdisjoint({"retention.ms", LOCAL_RETENTION_MS}):
+        merged[LOCAL_RETENTION_MS] = str(WEEK_MS)
     if merged["partition.by"] and merged["partitioner"] not in BY_HASH:
         if "partitioner" not in overrides:
             merged["partitioner"] = "default"

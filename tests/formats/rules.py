@@ -31,6 +31,12 @@ DIGESTS = {
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
+# A frozen default may change only to a value that keeps every record and offset that the published one has kept.
+SAFER_DEFAULTS = {
+    "broker setting offsets.retention.minutes": "level 1: text, default -1",
+    "group setting share.auto.offset.reset": "level 1: text, default 'earliest'",
+    "topic setting retention.ms": "level 1: text, default -1",
+}
 
 _RPC_MESSAGE = re.compile(r"(?:request|response) (\d+) \w+, version (\d+)")
 _LEVEL = re.compile(r"level (\d+):")
@@ -120,7 +126,7 @@ def violations(releases: Sequence[PublishedRelease], layouts: Mapping[str, str])
 
 
 def _rule_broken_by_change(name: str, published: str, current: str | None, previous_rpc_version: int) -> Rule | None:
-    if current == published:
+    if current in (published, SAFER_DEFAULTS.get(name, published)):
         return None
     # Every cluster has reached the lowest level of this release, so the code no longer has to declare such a level.
     level = _LEVEL.match(published)

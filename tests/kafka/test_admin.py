@@ -57,6 +57,14 @@ def alter(connection, name, *changes, kind=TOPIC, api=apis.INCREMENTAL_ALTER_CON
     return connection.call(api, {"resources": [resource], **options})["responses"][0]["error_code"]
 
 
+def test_compacted_topic_with_records_does_not_grow(env):
+    admin, topic = AdminClient(env.kafka_settings()), env.topic(config={"cleanup.policy": "compact"})
+    env.fill(topic, 1, key=b"key")
+    with pytest.raises(KafkaException) as raised:
+        admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
+    assert raised.value.args[0].code() == KafkaError.INVALID_PARTITIONS
+
+
 def test_life_of_a_topic_with_confluent_kafka(env):
     admin, name = AdminClient(env.kafka_settings()), unique_name("t")
     # Kafka Streams creates its internal topics with these settings.
@@ -175,7 +183,7 @@ def test_describe_configs(env):
     connection, topic = env.connect(), new_topic(configs={"retention.ms": "5"})
     create(connection, topic)
     (entry,) = describe(connection, topic["name"], keys=["retention.ms", "x"], include_synonyms=True).values()
-    assert [(one["value"], one["source"]) for one in entry["synonyms"]] == [("5", 1), ("-1", 3), ("604800000", 5)]
+    assert [(one["value"], one["source"]) for one in entry["synonyms"]] == [("5", 1), ("-1", 3), ("-1", 5)]
     assert describe(connection, "missing") == KafkaError.UNKNOWN_TOPIC_OR_PART
     assert describe(connection, "7", BROKER) == describe(connection, "0", LOGGER) == KafkaError.INVALID_REQUEST
     assert describe(connection, "", BROKER)["log.retention.ms"]["value"] == "-1"

@@ -115,16 +115,17 @@ def stopped_for_a_month(app: Feature) -> None:
     if app.has_workers and app.has_group:  # An operator's reset must not make the offsets expire.
         current = {(one.topic, one.partition): one.committed for one in world.admin.describe_group(GROUP).offsets}
         world.admin.reset_group_offsets(GROUP, current)
-    world.admin.reset_group_offsets("witness", topics=[SOURCE])
+    world.admin.create_topic("witness")
+    world.admin.reset_group_offsets("witness", topics=["witness"])
     clusters = {world.cluster, world.origin.cluster}  # A server adopts the new clock when it starts.
     for cluster in clusters:
         cluster.stop()
     _let_a_month_pass(world)
     for cluster in clusters:
         cluster.start()
-    # All groups have one shard, whose check expires them in one step.
+    # All groups have one shard, so the check that removes a group without offsets has also visited the others.
+    world.admin.delete_topic("witness")
     wait_until(lambda: all(group.group != "witness" for group in world.admin.list_groups()), TIMEOUT)
-    app.may_repeat = not app.is_exactly_once  # The offsets of a plain consumer group expire, as in Kafka.
     app.scale(1)
 
 

@@ -31,7 +31,6 @@ PASSWORD = "a password"
 TIERED = {"remote.storage.enable": True, "remote.upload.interval.ms": 100}
 
 _CLUSTER = {
-    "retention.ms": -1,
     "log.retention.check.interval.ms": 100,
     "group.initial.rebalance.delay.ms": 0,
     "offsets.topic.num.partitions": 1,

@@ -15,9 +15,9 @@ from rayqueue.client.arguments import check_text
 from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig
 from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.config.protections import deleting_changes
-from rayqueue.config.settings import Scope, to_text
-from rayqueue.config.topic import WAIT_FOR_STAGES, TopicConfig
+from rayqueue.config.protections import deleting_changes, is_lower_limit
+from rayqueue.config.settings import Scope, Setting, to_text
+from rayqueue.config.topic import LOCAL_RETENTION_MS, WAIT_FOR_STAGES, WEEK_MS, TopicConfig
 from rayqueue.errors import ConfigError
 from rayqueue.format.schema.log_schema import field_tree
 from rayqueue.protocol.controller import (
@@ -123,6 +123,12 @@ def group_config_entries(
     return entries
 
 
+def _is_built_in(setting: Setting, value: str) -> bool:
+    """Returns whether a value that a topic inherits is a built-in default. Two of those depend on the topic."""
+    is_default_local_retention = setting.name == LOCAL_RETENTION_MS and value == str(WEEK_MS)
+    return value == to_text(setting.default) or setting.name == _MIN_INSYNC_REPLICAS or is_default_local_retention
+
+
 def topic_config_entries(topic: TopicInfo) -> dict[str, ConfigEntry]:
     """Returns the effective settings of a topic, sorted by dotted name."""
     entries = {}
@@ -130,7 +136,7 @@ def topic_config_entries(topic: TopicInfo) -> dict[str, ConfigEntry]:
         setting = TopicConfig.find(name)  # A newer cluster can have settings that this client does not know.
         if name in topic.overrides:
             source = "topic"
-        elif setting is None or value == to_text(setting.default) or name == _MIN_INSYNC_REPLICAS:
+        elif setting is None or _is_built_in(setting, value):
             source = "default"
         else:
             source = "cluster"
@@ -174,7 +180,7 @@ class RetentionChange:
             default = to_text(BrokerConfig.lookup(_OFFSETS_RETENTION).default)
             before = stored.get(_OFFSETS_RETENTION, default)
             after = changes[_OFFSETS_RETENTION] or default
-            if int(after) < int(before):
+            if is_lower_limit(int(before), int(after)):
                 change.changes[_OFFSETS_RETENTION] = before, after
         return change
 

@@ -190,6 +190,8 @@ def _create_target(
         )
     try:
         settings = kafka_topic.settings()
+        # The default of Kafka's brokers is no reason to delete the copies.
+        settings["retention.ms"] = kafka_topic.settings(only_own=True).get("retention.ms", "-1")
     except KafkaFailed as error:
         settings = _ASSUMED_SETTINGS
         log.warning(

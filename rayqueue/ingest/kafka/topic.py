@@ -27,7 +27,7 @@ from rayqueue.protocol.ledger import KafkaEntry
 with KAFKA.importing():
     import confluent_kafka
     from confluent_kafka import IsolationLevel, KafkaError, KafkaException, Message, TopicPartition
-    from confluent_kafka.admin import AdminClient, ConfigResource, OffsetSpec  # type: ignore[attr-defined]
+    from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, OffsetSpec  # type: ignore[attr-defined]
 
 REQUEST_TIMEOUT_S = 15.0
 # After a connection has failed, a request has this much time to succeed through another address.
@@ -142,12 +142,14 @@ class KafkaTopic:
         ranges = dict(zip(wanted, map(OffsetRange, starts, stable_ends, ends), strict=True))
         return TopicState(topic_id, len(topic.partitions), ranges)
 
-    def settings(self) -> dict[str, str]:
-        """Returns the effective settings of the topic."""
+    def settings(self, only_own: bool = False) -> dict[str, str]:
+        """Returns the effective settings of the topic. With `only_own`, it omits those that the topic inherits."""
         with self._requesting():
             request = [ConfigResource("topic", self._name)]
             [entries] = self._results(self._admin.describe_configs(request, request_timeout=REQUEST_TIMEOUT_S).values())
-        return {name: entry.value for name, entry in entries.items() if entry.value is not None}
+        own = ConfigSource.DYNAMIC_TOPIC_CONFIG.value
+        selected = {name: entry for name, entry in entries.items() if entry.source == own or not only_own}
+        return {name: entry.value for name, entry in selected.items() if entry.value is not None}
 
     def _offsets(self, partitions: list[int], which: OffsetSpec, isolation: IsolationLevel) -> list[int]:
         if not partitions:

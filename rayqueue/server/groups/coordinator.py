@@ -18,6 +18,7 @@ The shard also stores share groups and stages. It passes their requests to `shar
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -931,7 +932,7 @@ class GroupCoordinatorShard(CoordinatorShard):
                 assert key == ("retention",)
                 self._expire_offsets()
                 if expired := self._share_groups.check_retention():
-                    self._defer(ExpireShareGroups(expired))
+                    self._defer(ExpireShareGroups(expired, keeps_progress=self._config.offsets_retention_ms is None))
 
     def _rebalance_timed_out(self, member: GroupMember) -> None:
         group_id, member_id = member
@@ -952,7 +953,8 @@ class GroupCoordinatorShard(CoordinatorShard):
             self._clean_up(("deleted topic", topic_id), tombstones)
 
     def _expire_offsets(self) -> None:
-        cutoff_ms = self._wall_ms - self._config.offsets_retention_ms
+        retention_ms = self._config.offsets_retention_ms
+        cutoff_ms = -math.inf if retention_ms is None else self._wall_ms - retention_ms
 
         def tombstones(group: ConsumerGroup) -> list[Record]:
             if offsets.belongs_to_pipeline(group):

@@ -19,7 +19,7 @@ stored partitions outlive the members, and expire like an offset.
 # Cost: There is one more record type. A group that never commits reads its new partitions again after each restart.
 #
 # Decision: A stream, a stage and a `transaction()` block commit their offsets with metadata that starts with
-#   `{"type":"rayqueue.`. Nothing expires in a group that has such an offset. Other groups expire as in Kafka.
+#   `{"type":"rayqueue.`. `offsets.retention.minutes` does not apply to a group that has such an offset.
 # Reason: A pipeline that has lost its offsets repeats all of its results, or skips records. The metadata needs no
 #   further record.
 # Cost: An abandoned pipeline stays until an operator deletes its group. A reset with Kafka's tools removes the mark
@@ -362,7 +362,7 @@ def belongs_to_pipeline(group: ConsumerGroup) -> bool:
     return group.stage is not None or any(pipeline_mark(stored.metadata) for stored in group.offsets.values())
 
 
-def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:
+def expired_subscriptions(group: ConsumerGroup, cutoff_ms: float) -> list[str]:
     """Returns the names and patterns whose initial partitions have expired, by the rule of `expired_offsets`."""
     if group.empty_since_ms > cutoff_ms:
         return []
@@ -374,7 +374,7 @@ def expired_subscriptions(group: ConsumerGroup, cutoff_ms: int) -> list[str]:
     ]
 
 
-def expired_offsets(group: ConsumerGroup, topics: Topics, cutoff_ms: int) -> list[GroupPartition]:
+def expired_offsets(group: ConsumerGroup, topics: Topics, cutoff_ms: float) -> list[GroupPartition]:
     """Returns the partitions whose offsets have expired (KIP-211).
 
     An offset expires if it was committed before the wall-clock time `cutoff_ms` and no member subscribes to its topic.

@@ -34,7 +34,7 @@ class GroupCoordinatorConfig:
         kafka_heartbeat_interval_ms: Their heartbeat interval, unless a third of their session is shorter.
         kafka_reconciling_interval_ms: Their heartbeat interval while they wait for partitions, if that is shorter.
         revocation_warning_ms: A member without a rebalance timeout causes a warning if a revocation takes this long.
-        offsets_retention_ms: The time for which unused offsets are kept.
+        offsets_retention_ms: The time for which unused offsets are kept, or None for as long as their topic.
         retention_check_interval_ms: The interval between checks for expired offsets and empty groups.
         unknown_topic_grace_ms: The time for which a newly loaded shard keeps the offsets of unknown topics, because
             its metadata may be outdated.
@@ -54,7 +54,7 @@ class GroupCoordinatorConfig:
     kafka_heartbeat_interval_ms: int = 3_000
     kafka_reconciling_interval_ms: int = 500
     revocation_warning_ms: int = 60_000
-    offsets_retention_ms: int = 7 * 24 * 3600 * 1000
+    offsets_retention_ms: int | None = None
     retention_check_interval_ms: int = RETENTION_CHECK_INTERVAL_MS
     unknown_topic_grace_ms: int = 60_000
     max_group_size: int = 2**31 - 1

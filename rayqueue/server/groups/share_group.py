@@ -11,7 +11,8 @@ Only `ShardState.replay` changes a group. The methods that handle a request retu
 # Cost: A member has a connection to every leader of its topics.
 #
 # Decision: The group coordinator records when it first finds a share group without members. It deletes the group and
-#   its progress `offsets.retention.minutes` later. Queues and the groups that resend dead letters never expire.
+#   its progress `offsets.retention.minutes` later. Without that limit, it deletes only a group that has no progress.
+#   Queues and the groups that resend dead letters never expire.
 # Reason: Without its settings, a group that returns would skip the records that should become dead letters.
 # Rejected: A cluster-wide default for the dead-letter topic, because no user's permissions would cover the copies.
 

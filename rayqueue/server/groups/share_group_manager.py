@@ -51,9 +51,13 @@ class ExpireShareGroups:
     """Deletes abandoned share groups with their progress. The next check repeats the effect for those that remain.
 
     The driver must reject a group's heartbeats, and then send `ConfirmExpiration`, before it deletes anything.
+
+    Attributes:
+        keeps_progress: Whether a group stays if it has progress in any topic, which only the share coordinator knows.
     """
 
     group_ids: list[str]
+    keeps_progress: bool = False
 
 
 class ShareGroupManager:
@@ -211,11 +215,12 @@ class ShareGroupManager:
         return expired
 
     def has_expired(self, group_id: str) -> bool:
-        """Returns whether a group exists and has exceeded its retention."""
+        """Returns whether a group exists and has exceeded its retention. See `ExpireShareGroups.keeps_progress`."""
         group = self._groups.get(group_id)
         if group is None or group.idle_since_ms is None:
             return False
-        cutoff_ms = self._shard.wall_ms() - self._shard.config().offsets_retention_ms
+        config = self._shard.config()
+        cutoff_ms = self._shard.wall_ms() - (config.offsets_retention_ms or config.retention_check_interval_ms)
         return group.idle_since_ms <= cutoff_ms and self._can_expire(group)
 
     def _can_expire(self, group: ShareGroup) -> bool:

@@ -13,6 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from rayqueue._internal.clock import utc_text, wall_ms
+from rayqueue.config.topic import WEEK_MS
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.format.log.batches import int64_values
 from rayqueue.format.schema.log_schema import SchemaHistory
@@ -301,9 +302,11 @@ def take_topic(topic: RemoteTopic, stored: TopicDescriptor, force: bool) -> Topi
 def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str, str]:
     """Returns the settings of the restored topic. It keeps its retention even if this cluster has other defaults."""
     defaults = effective_configs({}, state.topic_defaults, descriptor.replication_factor)
-    return {
-        name: value for name, value in descriptor.retention.items() if value != defaults[name]
-    } | descriptor.overrides
+    inherited = {name: value for name, value in descriptor.retention.items() if value != defaults[name]}
+    # Some descriptors have a week although nobody had set a retention. It must not become a limit here.
+    if inherited.get("retention.ms") == str(WEEK_MS) and defaults["retention.ms"] == "-1":
+        del inherited["retention.ms"]
+    return inherited | descriptor.overrides
 
 
 def newest_schema(descriptor: TopicDescriptor, manifests: Sequence[Manifest]) -> SchemaDefinition:

@@ -15,6 +15,7 @@ from msgspec.structs import astuple, replace
 from rayqueue import errors
 from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.deployment import restore as directories
+from rayqueue.config.topic import WEEK_MS, RetentionLimits
 from rayqueue.format.backup import SLICE_HEADER, Extent, Piece, SegmentTimes, StoredLog
 from rayqueue.format.batch_header import SPARSE_BATCH
 from rayqueue.format.log.batches import gap_batch
@@ -77,7 +78,8 @@ def test_backup_of_release_0_4_gets_its_ages_from_the_timestamps(old: StoredClus
     old.restore("force")
 
     with restored_log(old) as log:
-        assert find_expired(log, wall_ms(), 4).offset == expired
+        week = RetentionLimits(WEEK_MS, -1, -1)
+        assert find_expired(log, wall_ms(), 4, retention=week).offset == expired
         producers = load_producers(log, wall_ms())
         producers.expire(wall_ms() - 86_400_000, limit=10)
         assert 3 in producers.entries

@@ -164,7 +164,7 @@ def test_topic_settings_can_be_changed_and_reset(admin, topic):
     assert setting("retention.ms") == ("60000", "topic", False)
     assert setting("segment.ms") == ("123456", "cluster", False)
     admin.alter_topic_config(topic, {"retention.ms": None})
-    assert setting("retention.ms") == ("604800000", "default", True)
+    assert setting("retention.ms") == ("-1", "default", True)
     assert setting("segment.bytes") == ("4096", "topic", False)
 
 

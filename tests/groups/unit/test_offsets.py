@@ -126,6 +126,20 @@ def test_invalid_ids_are_rejected():
 # Expiration
 
 
+def test_offsets_stay_by_default_but_a_group_without_any_is_removed():
+    shard = Shard({"t": 1}, retention_check_interval_ms=DAY_MS)
+    member = only_member(shard, "t")
+    member.commit_owned(5)
+    member.leave()
+    shard.advance(400 * DAY_MS)
+    assert shard.offsets() == {("t", 0): 5}
+
+    shard = Shard({"t": 1}, retention_check_interval_ms=DAY_MS)
+    only_member(shard, "t").leave()
+    shard.advance(2 * DAY_MS)
+    assert shard.machine.state.groups == {}
+
+
 def test_offsets_expire_after_the_group_became_empty():
     shard = Shard({"t": 1}, offsets_retention_ms=DAY_MS, retention_check_interval_ms=HOUR_MS)
     member = only_member(shard, "t", session_timeout_ms=100 * DAY_MS)

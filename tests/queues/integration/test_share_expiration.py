@@ -40,3 +40,17 @@ def test_abandoned_share_group_loses_its_progress_but_a_queue_does_not(env):
     assert queue.get(timeout=TIMEOUT) == b"second"
     with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
         assert consumer.poll(TIMEOUT).offset == 0  # The group has kept its setting to start at the beginning.
+
+
+def test_share_group_lasts_as_long_as_its_topic_by_default(start_cluster, monkeypatch):
+    monkeypatch.setattr(group_coordinator, "RETENTION_CHECK_INTERVAL_MS", 20)
+    env = start_cluster(config={"offsets.topic.num.partitions": 1})
+    topics = {"kept": env.topic(), "witness": env.topic()}
+    for group, topic in topics.items():
+        env.fill(topic, 2)
+        with ShareConsumer(topic, group_id=group, bootstrap_servers=env.servers) as consumer:
+            consumer.acknowledge(consumer.poll(TIMEOUT))
+    env.admin.delete_topic(topics["witness"])
+    wait_until(lambda: [summary.group for summary in env.admin.list_groups()] == ["kept"])
+    with ShareConsumer(topics["kept"], group_id="kept", bootstrap_servers=env.servers) as consumer:
+        assert consumer.poll(TIMEOUT).offset == 1

@@ -130,3 +130,26 @@ def test_deleted_topic_is_removed_from_running_and_restarted_replicas(replicated
     env.admin.delete_topic(topic)
     env.cluster.start_replica(2)
     wait_until(lambda: not any(env.cluster.segment_files(broker, topic) for broker in range(3)))
+
+
+def test_records_of_any_age_stay_by_default(start_cluster):
+    env = start_cluster(config=FREQUENT_CHECKS)
+    kept = env.topic(config={"segment.bytes": 4096})
+    witness = env.topic(config={"segment.bytes": 4096, "retention.ms": "7d"})
+    for topic in (kept, witness):
+        env.fill_batches(topic, 3, size=3000, timestamp=YEAR_2020_MS)
+    wait_until(lambda: env.partition(witness).start_offset == 3)
+    assert env.read_numbers(kept) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("config", "local_retention_ms"),
+    [({}, 7 * 86_400_000), ({"retention.ms": "30d"}, -2), ({"retention.ms": -1}, -2), ({"cleanup.policy": ""}, -2)],
+)
+def test_tiered_topic_without_a_retention_keeps_a_week_on_the_disks(start_cluster, store, config, local_retention_ms):
+    env = start_cluster(config={"remote.storage.uri": store})
+    entry = env.admin.describe_topic_config(env.topic(config={"remote.storage.enable": True, **config}))
+    assert (int(entry["local.retention.ms"].value), entry["local.retention.ms"].source) == (
+        local_retention_ms,
+        "default",
+    )
