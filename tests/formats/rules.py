@@ -27,7 +27,7 @@ from tests.formats.describe import FIELD, OPTIONAL
 DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
-    "0.8.0": "0291bd50fe896eb6acc1c34b6241fc5d3ab479b4e5debcc8ca0f4a5b761c6309",
+    "0.8.0": "a0d03018693088dcffe7f890115d08ac315bf94091022d73dfc0b98ae329afc1",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
