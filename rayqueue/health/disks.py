@@ -16,7 +16,7 @@ from rayqueue.config.settings import size_text
 from rayqueue.config.topic import TopicConfig
 from rayqueue.health.status import MAX_LISTED, Finding, ProcessStatus
 from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.health import ClusterReport, DiskUsage, TopicUsage
+from rayqueue.protocol.health import FULL_DISK_ADVICE, ClusterReport, DiskUsage, TopicUsage
 
 MIN_GROWTH_SHARE = 0.25
 NAMED_TOPICS = 3
@@ -69,7 +69,8 @@ def space_findings(
     for owner in dict.fromkeys([*problems, *filling]):
         disk = filling.get(owner)
         if owner in problems:
-            description = f"The disk of {owner} does not accept writes: {problems[owner]}"
+            problem = problems[owner].removesuffix(f" {FULL_DISK_ADVICE}.")  # That advice leads to this finding.
+            description = f"The disk of {owner} does not accept writes: {problem}"
         else:
             room = size_text(max(0, filling[owner].room_bytes))
             description = f"The disk of {owner} is filling up. It rejects writes after another {room}."

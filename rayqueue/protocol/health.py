@@ -96,6 +96,13 @@ class QueueReport(FrozenApiMessage, frozen=True):
     idle_ms: int
 
 
+# The errors of a full disk end with this advice.
+FULL_DISK_ADVICE = (
+    "Add disk space, or run 'rayqueue status' for the largest topics and the command that frees space. Writes then "
+    "resume automatically"
+)
+
+
 class TopicUsage(FrozenApiMessage, frozen=True):
     """The space that the replicas of one topic take in a replica actor.
 

@@ -30,11 +30,7 @@ from collections.abc import Callable
 
 from rayqueue._internal.files import MAX_RESERVE_SHARE, FileSystem, Space, storage_errors
 from rayqueue.errors import StorageError
-
-FULL_DISK_ADVICE = (
-    "Add disk space, or run 'rayqueue status' for the largest topics and the command that frees space. Writes then "
-    "resume automatically"
-)
+from rayqueue.protocol.health import FULL_DISK_ADVICE
 
 LOW_SPACE = 2
 HELD_LEADER_SPACE = 1.5

@@ -116,7 +116,7 @@ from rayqueue.format.log.segment_file import CompressedCopy, install_copies
 from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
 from rayqueue.format.schema.log_schema import SchemaHistory
 from rayqueue.format.schema.schemas import serialize_schema
-from rayqueue.server.storage.disk_space import FULL_DISK_ADVICE
+from rayqueue.protocol.health import FULL_DISK_ADVICE
 from rayqueue.server.storage.pin import LogPin
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover
 
