@@ -245,7 +245,7 @@ def _check_extras_of_nodes(name: str, nodes: list[NodeReport]) -> Iterator[Check
 
     try:
         cluster = lifecycle.overview(name, REQUEST_TIMEOUT_MS / 1000)
-    except (BrokerNotAvailable, ClusterNotRunning):  # The checks of the cluster report this.
+    except (BrokerNotAvailable, ClusterNotRunning, UnsupportedVersion):  # The checks of the cluster report this.
         return
     missing = extras.find_missing(cluster, nodes)
     broker_nodes = extras.broker_node_ids(cluster)
