@@ -62,9 +62,9 @@ def outdated_cluster_error(version: str) -> UnsupportedVersion:
     """Returns the error for a running cluster whose release is too old for this process."""
     return UnsupportedVersion(
         f"The cluster runs rayqueue {version}, which does not work with the rayqueue {__version__} of this process. "
-        "Nothing was changed. To upgrade the cluster, end it with 'rayqueue shutdown' of its own release, or stop Ray. "
-        "Then run 'rayqueue start' with this release on the same data directory. To keep using the cluster as it is, "
-        "install its release here. See docs/upgrades.md."
+        "Nothing was changed. To upgrade the cluster, end it with 'rayqueue shutdown' of its own release, or stop Ray "
+        "with SIGTERM to each 'ray start --block'. Then run 'rayqueue start' with this release on the same data "
+        "directory. To keep using the cluster as it is, install its release here. See docs/upgrades.md."
     )
 
 

@@ -207,7 +207,7 @@ def small_disk(directory: Path, capacity: int) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("partitions", "is_compressed"), [(4, True), (2, False)], ids=["compressed pieces", "pieces of release 0.6"]
+    ("partitions", "is_compressed"), [(4, True), (2, False)], ids=["compressed pieces", "plain pieces"]
 )
 def test_restore_fits_on_a_quarter_of_the_plain_log(tmp_path: Path, partitions: int, is_compressed: bool) -> None:
     old = StoredCluster(tmp_path, partitions)

@@ -85,7 +85,7 @@ def test_storage_error_is_raised_once_and_the_fetch_is_retried(new_cluster):
 @pytest.mark.parametrize(
     ("verification", "next_offset"),
     [(Empty(), 6), (CorruptRecord("only copy"), 6), (CorruptRecord(replica.NEXT_INTACT_OFFSET.format(9)), 9)],
-    ids=["valid", "corrupt in release 0.7", "two corrupt batches"],
+    ids=["valid", "corrupt without an end", "two corrupt batches"],
 )
 def test_batch_that_stays_corrupt_raises_until_a_seek(new_cluster, verification, next_offset: int):
     cluster = new_cluster(end=12)

@@ -174,3 +174,7 @@ def test_downstream_stage_follows_all_of_its_writers() -> None:
     pipeline = [StageStatus(name, name, *topics, "running") for name, topics in edges.items()]
     pipeline.append(StageStatus("", "ended", "b", "", "not running"))
     assert [stage.group_id for stage in _stages_behind(pipeline[0], pipeline)] == ["detour", "last"]
+
+
+def test_status_of_a_stage_has_both_documented_names() -> None:
+    assert rayqueue.admin.StageDescription is rayqueue.StageStatus
