@@ -36,6 +36,7 @@ from rayqueue.format.log.checkpoint import offset_path
 from rayqueue.format.log.segment import DATA_SUFFIX
 from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
 from rayqueue.format.tiered.retries import retrying
+from rayqueue.format.tiered.store import open_store
 from rayqueue.metadata.records import SettingsRecord
 from rayqueue.net.addresses import format_addresses, format_urls
 from rayqueue.protocol.controller import TokenSource
@@ -197,6 +198,8 @@ class InProcessCluster:
         """
         timeout_s = to_seconds(timeout_s, "timeout_s")
         check_data_dir(self.data_dir)
+        # The servers of an earlier cluster in this process may have opened the same URI with another environment.
+        open_store.cache_clear()
         is_fresh = not restores.has_used_directory(self.data_dir)
         with retrying(timeout_s):
             if is_fresh:

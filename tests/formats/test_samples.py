@@ -33,7 +33,6 @@ from rayqueue.client.admin.stages import StageProgress
 from rayqueue.client.queue.pickling import unpickle
 from rayqueue.data.stream import RangeConsumer, Trigger
 from rayqueue.errors import TopicAuthorizationFailed
-from rayqueue.format.tiered.store import open_store
 from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.serve.messages import ArgumentFormat, TaskId, decode_message
 from rayqueue.serve.result_store import ResultStore, TaskStatus
@@ -95,15 +94,12 @@ class LocalBucket(obstore.store.LocalStore):
 def open_sample(sample: Sample, directory: Path, *omitted: str, **options: Any) -> Iterator[Env]:
     """Starts a cluster on a copy of the sample. The buckets in its metadata are redirected to that copy."""
     shutil.copytree(sample.directory, directory, ignore=shutil.ignore_patterns(*omitted))
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
-            # The holder of the stored lock of a queue's item would have ten seconds to reach the new leader.
-            patch.setattr(partition_replica, "ShareServices", partial(ShareServices, recovery_grace_ms=100))
-            with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
-                yield env
-    finally:  # After a failed start, the next test would otherwise get the buckets of this one.
-        open_store.cache_clear()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(obstore.store, "from_url", lambda uri, **_: LocalBucket(directory / BUCKETS[uri]))
+        # The holder of the stored lock of a queue's item would have ten seconds to reach the new leader.
+        patch.setattr(partition_replica, "ShareServices", partial(ShareServices, recovery_grace_ms=100))
+        with InProcessCluster(directory / "cluster", **options) as cluster, closing(Env(cluster)) as env:
+            yield env
 
 
 def contents(messages: list[rayqueue.Message]) -> list[tuple[Any, ...]]:

@@ -70,7 +70,7 @@ def test_segments_and_producers_keep_their_ages_whatever_the_timestamps(old: Sto
 
 
 @pytest.mark.parametrize(("ages_in_days", "expired"), [((30, 29, 20, 1), 3), ((30, 20, 20, 20), 4), ((None,) * 4, 0)])
-def test_backup_without_segment_times_gets_its_ages_from_the_timestamps(old: StoredCluster, ages_in_days, expired) -> None:
+def test_backup_without_times_gets_its_ages_from_the_timestamps(old: StoredCluster, ages_in_days, expired) -> None:
     timestamps = [-1 if age is None else wall_ms() - age * 86_400_000 for age in ages_in_days]
     batches = [batch(offset, timestamp=timestamp, producer=offset) for offset, timestamp in enumerate(timestamps)]
     old.back_up(StoredLog(*old.key, 0, 0, 4, 0, (old.piece(*batches),)))

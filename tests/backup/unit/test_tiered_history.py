@@ -45,7 +45,7 @@ def test_oldest_retained_backup_decides_which_manifests_and_topics_stay(old: Tie
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
-def test_restore_fences_the_old_owner_and_drops_the_groups_of_its_descriptor(old: TieredCluster, is_clean: bool) -> None:
+def test_restore_fences_the_old_owner_and_drops_its_stored_groups(old: TieredCluster, is_clean: bool) -> None:
     old.remote.shutdown_marks.create(ShutdownMark(sequence=1, descriptor=1, end_offsets=(2,)))
     old.back_up(is_clean=is_clean)
 
