@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from functools import partial
 
 import pytest
@@ -41,8 +41,8 @@ def old(tmp_path, ray_address, monkeypatch) -> Iterator[Build]:
         build.command("shutdown", "--name", NAME)
 
 
-def kill_stages() -> None:
-    for supervisor in supervisor_handle.find_supervisors(lambda name: name.name in application.STAGES):
+def kill_stages(names: Container[str] = application.STAGES) -> None:
+    for supervisor in supervisor_handle.find_supervisors(lambda name: name.name in names):
         supervisor.kill()
 
 
@@ -79,7 +79,8 @@ def test_work_of_the_previous_release_continues_from_its_directory_and_from_its_
     old.command("shutdown", "--name", NAME)
     last_backup = shutil.copytree(backup, tmp_path / "last-backup")
 
-    # The old actors of the stage and of the source are still in Ray, and the new deployments replace them.
+    # The new deployment replaces the old actors of the stage. It would wait a minute for those of the source.
+    kill_stages([application.ROWS])
     rayqueue.start(NAME, data_dir=data_dir)
     assert_names_both_releases(old.command("topic", "list", "--name", NAME, status=1))
     application.run_round(NAME, files, "", number=1)
