@@ -24,6 +24,7 @@ from rayqueue.client.producer.accumulator import Calls, TableBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import BatchFuture, FutureContext, RecordFuture
 from rayqueue.client.producer.idempotence import FixedIdentity
+from rayqueue.config.clients import OUTAGE_TIMEOUT_MS
 from rayqueue.errors import (
     BrokerNotAvailable,
     NotLeaderOrFollower,
@@ -52,6 +53,8 @@ TOPIC = "t"
 BROKER = "broker"
 LEADERS = ("a", "b")
 VALUE_AS_KEY = b"the value"
+# An older request is lost. No producer could prevent its duplicate at a leader that has forgotten the producer.
+MAX_REQUEST_DELAY_S = (MIN_IDLE_MS - OUTAGE_TIMEOUT_MS) / 1000
 _API_VERSIONS = {api.key: (api.min_version, api.max_version) for api in (METADATA, INIT_PRODUCER_ID, PRODUCE)}
 
 
@@ -219,7 +222,10 @@ class Transport:
 
     def serve(self, lose_response: bool = False) -> None:
         """Executes the oldest request."""
-        key, correlation_id, request, messages, size, _ = self.requests.popleft()
+        key, correlation_id, request, messages, size, arrived_at = self.requests.popleft()
+        if self.cluster.now - arrived_at > MAX_REQUEST_DELAY_S:
+            self.disconnect()
+            return
         if self.host in self.cluster.dead or size > self.cluster.max_request_bytes + framing.SMALL_FRAME_BYTES:
             self.disconnect()
             return
