@@ -95,7 +95,7 @@ def test_failing_compression_is_reported_once_for_each_broker(env: Monitored, mo
     assert "Waiting to be compressed" in cli("topic", "describe", "clicks").stdout
     assert "topic alter-config clicks segment.compression=none" in cli("status", status=FAILURE).stdout
 
-    with rayqueue.Producer(env.servers, delivery_timeout_ms=120_000) as producer, env.cluster.full_disk(0):
+    with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(0):
         assert producer.produce("clicks", b"x").exception()
         wait_until(lambda: reported() == [[]])  # Only the full disk is a finding.
 

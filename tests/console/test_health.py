@@ -48,7 +48,7 @@ def test_full_disk_is_reported_until_space_is_back(env: Monitored) -> None:
     env.admin.create_topic("events", 1, 1)
     leader = env.admin.describe_topic("events").partitions[0].leader
     assert_verdict(env, set())
-    with rayqueue.Producer(env.servers, delivery_timeout_ms=120_000) as producer, env.cluster.full_disk(leader):
+    with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(leader):
         assert isinstance(producer.produce("events", b"x").exception(), StorageError)
         assert not env.admin.describe_health().healthy
         assert rejected(env) == {("events", "StorageError"): 1}

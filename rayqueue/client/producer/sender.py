@@ -58,7 +58,6 @@ from rayqueue.errors import (
     RecordTooLarge,
     RequestTimeout,
     SchemaMismatch,
-    StorageError,
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
@@ -716,9 +715,7 @@ class Sender:
         batch.request = None
         batch.has_wrong_version |= isinstance(error, UnknownSchemaVersion)
         is_stale = isinstance(error, _STALE_METADATA_ERRORS)
-        # A full disk is an outage that ends when an operator frees space. The subclasses are permanent.
-        waits_for_disk = self._outlasts_outages and type(error) is StorageError
-        is_temporary = error.retriable or is_stale or disconnected or waits_for_disk
+        is_temporary = error.retriable or is_stale or disconnected
         # An outdated batch is too large because of its new nulls, for which the buffer has no memory.
         exceeds_lowered_limit = isinstance(error, RecordTooLarge) and not queue.topic.is_outdated(batch.schema_version)
         if is_stale or exceeds_lowered_limit or isinstance(error, InvalidRecord):

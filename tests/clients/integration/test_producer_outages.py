@@ -35,14 +35,15 @@ def topic(single: Env) -> str:
 
 @pytest.fixture
 def outage(single: Env, topic: str) -> Iterator[ExitStack]:
-    """Fills the only disk until the test closes the result."""
+    """Stops the only replica until the test closes the result."""
     with ExitStack() as stack:
-        stack.enter_context(single.cluster.full_disk(0))
+        single.cluster.stop_replica(0)
+        stack.callback(single.cluster.start_replica, 0)
         yield stack
 
 
 def check_pending(error: errors.DeliveryTimeout) -> None:
-    assert error.is_pending and isinstance(error.__cause__, errors.StorageError)
+    assert error.is_pending and error.__cause__.retriable
 
 
 def test_blocking_waits_raise_and_the_records_arrive_later(single: Env, topic: str, outage: ExitStack) -> None:
@@ -90,7 +91,7 @@ def leave_async_block(env: Env, topic: str) -> None:
 def test_end_of_a_block_gives_up_the_records(single: Env, topic: str, leave: Callable[[Env, str], None]) -> None:
     with pytest.raises(errors.DeliveryTimeout) as raised:
         leave(single, topic)
-    assert not raised.value.is_pending and isinstance(raised.value.__cause__, errors.StorageError)
+    assert not raised.value.is_pending and raised.value.__cause__.retriable
 
 
 @pytest.mark.usefixtures("outage")

@@ -21,7 +21,6 @@ from rayqueue.errors import (
     NotEnoughReplicas,
     NotEnoughReplicasAfterAppend,
     NotLeaderOrFollower,
-    StorageError,
     UnknownTopicOrPartition,
 )
 from tests.clients.simulation.producer import BROKER, LEADERS, VALUE_AS_KEY, Cluster, SimulatedProducer, connected
@@ -39,7 +38,6 @@ OUTAGES: dict[str, Callable[[Cluster], object]] = {
     "cluster is down": lambda cluster: cluster.dead.update([BROKER, *LEADERS]),
     "no leader": lambda cluster: [partition.elect(None) for partition in cluster.partitions],
     "too few replicas": lambda cluster: setattr(cluster, "before_append", raising(NotEnoughReplicas)),
-    "full disk": lambda cluster: setattr(cluster, "before_append", raising(StorageError)),
 }
 # These leave the outcome of a request unknown.
 SILENT_OUTAGES: dict[str, Callable[[Cluster], object]] = {
@@ -220,7 +218,7 @@ def test_wait_continues_while_a_failing_partition_makes_progress() -> None:
     assert len(values) == 4
 
 
-@pytest.mark.parametrize("outage", ["cluster is down", "full disk", "frozen"])
+@pytest.mark.parametrize("outage", ["cluster is down", "too few replicas", "frozen"])
 def test_flush_raises_after_two_minutes_and_the_records_still_arrive(outage: str, caplog) -> None:
     cluster, producer = connected(max_in_flight=1, batch_size=1, **PATIENT)
     begin(outage, producer)
@@ -231,7 +229,7 @@ def test_flush_raises_after_two_minutes_and_the_records_still_arrive(outage: str
         with pytest.raises(DeliveryTimeout) as raised:
             producer.run(producer.core.flush(None))
         assert raised.value.is_pending and LIMIT_S <= cluster.now - started <= LIMIT_S + 3
-    assert isinstance(raised.value.__cause__, StorageError) == (outage == "full disk")
+    assert isinstance(raised.value.__cause__, NotEnoughReplicas) == (outage == "too few replicas")
     warnings = [one for one in caplog.records if one.levelno == logging.WARNING and "has waited" in one.msg]
     assert len(warnings) == 4
     end(producer)
@@ -251,14 +249,14 @@ def test_other_partitions_do_not_prolong_a_stalled_wait() -> None:
 
 def test_rejections_of_later_batches_do_not_hide_the_cause() -> None:
     def reject(values: list[bytes]) -> None:
-        raise StorageError("full") if values == [b"1"] else NotLeaderOrFollower("gap")
+        raise NotEnoughReplicas("too few") if values == [b"1"] else NotLeaderOrFollower("gap")
 
     cluster, producer = connected(batch_size=1, **PATIENT)
     cluster.before_append = reject
     producer.produce(b"1")
     producer.produce(b"2")
     producer.advance(5)
-    assert isinstance(producer.core.sender.outages.failing_queue().last_error, StorageError)
+    assert isinstance(producer.core.sender.outages.failing_queue().last_error, NotEnoughReplicas)
 
 
 def test_close_gives_up_after_two_minutes_and_reports_it_once() -> None:

@@ -88,8 +88,8 @@ def test_idle_leader_resigns_when_its_disk_fails_during_retention(start_cluster)
         assert env.leader(topic) == follower
 
 
-def test_full_disk_of_the_only_replica_rejects_records_until_there_is_space(single: Env):
-    topic, producer = single.topic(), single.producer(delivery_timeout_ms=120_000)
+def test_full_disk_of_the_only_replica_raises_storage_error_until_there_is_space(single: Env):
+    topic, producer = single.topic(), single.producer()
     with single.cluster.full_disk(0), pytest.raises(errors.StorageError):
         producer.produce(topic, b"0").result(TIMEOUT)
     producer.produce(topic, b"1").result(TIMEOUT)
@@ -162,7 +162,7 @@ def test_replica_that_starts_on_a_full_disk_serves_once_there_is_space(start_clu
     with env.cluster.full_disk(0):
         env.cluster.start_replica(0)
         with pytest.raises(errors.StorageError):
-            env.producer(delivery_timeout_ms=120_000).produce(topic, b"-1").result(TIMEOUT)
+            env.fill(topic, 1, start=-1)
     wait_until(lambda: env.partition(topic).end_offset == 1)
     env.fill(topic, 1, start=1)
     assert env.read_numbers(topic) == [0, 1]

@@ -9,7 +9,7 @@ import pytest
 
 from rayqueue import Queue
 from rayqueue._internal.files import Space
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import StorageError
 from rayqueue.health.status import Finding
 from rayqueue.server import disk_probe
 from rayqueue.testing import wait_until
@@ -58,10 +58,8 @@ def test_status_warns_before_writes_fail_and_its_command_lets_them_continue(env:
     (warning,) = wait_until(lambda: disk_findings(env), TIMEOUT)
     assert warning.description.index(forgotten) < warning.description.index(small)
 
-    impatient = env.producer(delivery_timeout_ms=300)
-    with pytest.raises(RayQueueError, match="rayqueue status"):
-        for _ in range(DISK_BYTES // RECORD_BYTES):
-            impatient.produce(forgotten, os.urandom(RECORD_BYTES)).result(TIMEOUT)
+    with pytest.raises(StorageError):
+        write(env, forgotten, 1)
     wait_until(lambda: any(process.disk_problem for process in env.admin.describe_health().processes), TIMEOUT)
     (problem,) = disk_findings(env)
 
