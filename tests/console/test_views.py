@@ -227,7 +227,7 @@ def test_readers_and_figures_end_at_an_open_transaction(env, api):
     shown, metrics = api.get(f"/api/topics/{topic}").json(), Scrape(api)
     assert (shown["records"], shown["lag"]) == (3, 2)
     (stage,) = api.get("/api/stages", search=group).json()["rows"]
-    described = env.admin.describe_stage(group).to_dict()
+    described = json.loads(json.dumps(env.admin.describe_stage(group).to_dict()))
     assert 0 < stage["lag_seconds"] <= described.pop("lag_seconds")  # The record has aged since the sample.
     assert stage.items() >= described.items()
     assert api.get("/api/transactions").json()["rows"][0]["topics"] == [{"name": topic, "partitions": "0"}]

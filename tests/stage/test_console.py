@@ -21,6 +21,8 @@ from rayqueue.client.admin import stages
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.config.names import GROUPS_TOPIC
 from rayqueue.health.status import Finding
+from rayqueue.operations.replay import recount_letters
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.groups import STREAM_MARK
 from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, UpdateStageRequest, join_targets
 from rayqueue.testing import InProcessCluster, wait_until
@@ -226,6 +228,8 @@ def test_texts_of_a_stage_cannot_control_the_terminal(env: Env, cli: Cli):
     hostile = "\x1b]0;title\x07\rtext"
     stage = deploy(env, f"name{hostile}", "group")
     stage.give_up(1)
+    with closing(OperationRunner(stage.settings)) as runner:  # A supervisor does this before a worker can join.
+        runner.run(recount_letters, stage.group_id)
     join(env, stage, client_id=hostile)
     for state in ("running", hostile, "failed"):
         stage.report(state, hostile, f"first\n{hostile}")

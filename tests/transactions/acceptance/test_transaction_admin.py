@@ -183,7 +183,8 @@ def test_stage_is_described_from_its_group(env, topic):
     store_ended_stage({"bootstrap_servers": env.servers}, group, topic, 1, target="out", name=name, error="broken")
     stage = env.admin.describe_stage(name)
     assert (stage.group_id, stage.source, stage.target, stage.state, stage.lag) == (group, topic, "out", "failed", 2)
-    assert stage.to_dict() | {"lag_seconds": ANY} in cli.json("stage", "list")  # The records age in between.
+    described = json.loads(json.dumps(stage.to_dict()))
+    assert described | {"lag_seconds": ANY} in cli.json("stage", "list")  # The records age in between.
     assert "broken" in cli("stage", "describe", group).stdout
 
 
