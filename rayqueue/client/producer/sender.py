@@ -427,10 +427,9 @@ class Sender:
                 state.set_producer_id(self._producer_id, self._producer_epoch)
                 self.request_run()
             else:
-                queue.retry_at = now + self._network.backoff(0)
                 if self._producer_id_task is None or self._producer_id_task.done:
                     self._producer_id_task = self._scheduler.spawn(self._replace_producer_id())
-                queue.last_error = self._producer_id_task.last_error or queue.last_error
+                self._back_off(queue, self._producer_id_task.last_error or queue.last_error, now)
         if queue.leader is None:
             self._back_off(queue, NotLeaderOrFollower("The partition has no leader. Run `rayqueue status`."), now)
             self._metadata.request_update()
@@ -474,7 +473,7 @@ class Sender:
             self._fail_without_access(connection.error)
         self.request_run()
 
-    def _back_off(self, queue: PartitionQueue, error: RayQueueError, now: float) -> None:
+    def _back_off(self, queue: PartitionQueue, error: RayQueueError | None, now: float) -> None:
         queue.last_error = error
         if queue.retry_at <= now:
             queue.retry_at = now + self._network.backoff(queue.failures)
