@@ -52,7 +52,7 @@ from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
 from rayqueue.health.stages import StageStatus
 from rayqueue.operations.runner import Session
-from rayqueue.producer import Producer
+from rayqueue.producer import InternalProducer, Producer
 from rayqueue.protocol import share
 from rayqueue.protocol.controller import TopicInfo
 from rayqueue.protocol.dead_letters import SUPERSEDED, original_headers, read_error
@@ -118,7 +118,7 @@ def resend_dead_letters(
         if backlog.queue is not None:
             target = _QueueTarget(session.driver, backlog.queue)
         else:
-            producer = Producer(session.settings, buffer_memory=2 * MAX_RECORD_BYTES)
+            producer = InternalProducer({**session.settings, "buffer_memory": 2 * MAX_RECORD_BYTES})
             stack.callback(producer.close, 0)
             target = _TopicTarget(producer, lambda name: run(admin.find_topic(name)))
         options = {"group_id": backlog.reader_group, "enable_auto_renew": True, "fetch_max_bytes": BATCH_BYTES}
