@@ -8,6 +8,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from rayqueue.server.backup.pieces import MAX_AMPLIFICATION
+from tests.chaos.month.backup_space import BackupSpace
 from tests.chaos.month.landing import Expectation
 from tests.chaos.month.model_server import UNKNOWN_OUTAGE
 
@@ -17,13 +19,16 @@ MAX_LETTERS_PER_OUTAGE = 10
 # bring about 30 MB of files.
 GROWTH_SHARE = 0.1
 GROWTH_BYTES = 3 << 20
+# The backup keeps one instant for each hour of its day, the two newest ones, and one from before that day.
+MAX_INSTANTS = 24 + 3
 
 
 class Sample(NamedTuple):
-    """The bytes in the backup, on each disk and in each process at one moment."""
+    """The bytes on each disk and in each process at one moment, and the content of the backup."""
 
     day: int
     sizes: dict[str, int]
+    backup: BackupSpace = BackupSpace()
 
 
 class Letter(NamedTuple):
@@ -116,4 +121,24 @@ def check_growth(growth: Mapping[str, tuple[int, int]]) -> dict[str, str]:
     for actor in ("PartitionReplica", "StageWorkerActor"):
         if not any(actor in name for name in growth):
             anomalies["unobserved memory"] = f"No {actor} has run through the observed days."
+    return anomalies
+
+
+def check_backup(samples: Sequence[Sample], days: int) -> dict[str, str]:
+    """Checks the limits of the backup's design, each of which must hold at some time in the second observed half.
+
+    Together they bound its size, because each older instant has once been the newest one.
+    """
+    observed = observed_days(days)
+    late = [sample for sample in samples if sample.day >= observed[len(observed) // 2]]
+    anomalies = {}
+    if (garbage := min(sample.backup.garbage_bytes for sample in late)) > GROWTH_BYTES:
+        anomalies["garbage in the backup"] = f"It has always had at least {garbage} bytes that no instant needs."
+    if (instants := min(sample.backup.instants for sample in late)) > MAX_INSTANTS:
+        anomalies["instants of the backup"] = f"It has always had at least {instants} instants."
+    # Every broker has a replica of every partition.
+    if (factor := min(sample.backup.newest_bytes / sample.sizes["disk 0"] for sample in late)) > MAX_AMPLIFICATION**2:
+        anomalies["size of the backup"] = (
+            f"Its newest instant has always taken at least {factor:.1f} times a disk's data."
+        )
     return anomalies

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from rayqueue.health.status import ClusterStatus
 from tests.chaos.month.audit import Audit
-from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
+from tests.chaos.month.checker import Letter, Outcome, Sample, check_backup, check_growth, check_outcome, measure_growth
 from tests.chaos.month.events import EVENTS, NODE_EVENTS, Day, Night, Occurrence, draw_calendar
 from tests.chaos.month.landing import Expectation
 from tests.chaos.month.site import Site
@@ -115,9 +115,9 @@ class Month:
 
     def _check_stages(self, day: int) -> None:
         status = self._site.status()
-        sizes = self.samples[-1].sizes
+        _, sizes, backup = self.samples[-1]
         stages = ", ".join(f"{stage.name} {stage.state} with lag {stage.lag}" for stage in status.stages)
-        self._log(f"  Disk 0 has {sizes['disk 0'] >> 20} MiB, and the backup {sizes['the backup'] >> 20} MiB. {stages}")
+        self._log(f"  Disk 0 has {sizes['disk 0'] >> 20} MiB, and the backup {backup.total_bytes >> 20} MiB. {stages}")
         for stage in status.stages:
             assert stage.state != "failed", f"The stage {stage.name} needs a person.\n{stage.error}\n{status}"
             assert not stage.missed_records, f"The input of the stage {stage.name} has expired.\n{status}"
@@ -192,7 +192,7 @@ def run_month(
     for name, (earlier, later) in growth.items():
         log(f"The lowest size of {name} went from {earlier / 1e6:.1f} MB to {later / 1e6:.1f} MB.")
     if days >= DAYS:  # A shorter run ends before the buffers and the caches are full.
-        anomalies |= check_growth(growth)
+        anomalies |= check_growth(growth) | check_backup(month.samples, days)
         if states := site.server.states_without_effect():
             anomalies["event without effect"] = f"No worker has met these states of the server: {states}."
     if site.failed_assertions:

@@ -21,6 +21,7 @@ import psutil
 import rayqueue
 from rayqueue.health.status import ClusterStatus
 from tests.chaos.month import short_hours
+from tests.chaos.month.backup_space import measure_backup
 from tests.chaos.month.checker import Sample
 from tests.chaos.month.landing import Landing
 from tests.chaos.month.model_server import ModelServer
@@ -142,12 +143,10 @@ class Site:
         return {pid: name for pid, name in classes.items() if name != "IDLE" and not name.endswith("Agent")}
 
     def measure(self, day: int) -> Sample:
-        sizes = {"the backup": sum(map(len, self.store.snapshot().values()))}
-        for node in self.cluster.nodes:
-            sizes[f"disk {node.number}"] = shutil.disk_usage(node.home).used
+        sizes = {f"disk {node.number}": shutil.disk_usage(node.home).used for node in self.cluster.nodes}
         for pid, name in self.actors().items():
             with contextlib.suppress(psutil.NoSuchProcess):
                 memory = psutil.Process(pid).memory_info()
                 if memory.rss:  # Otherwise the process has just exited.
                     sizes[f"the memory of {name} {pid}"] = memory.rss - memory.shared
-        return Sample(day, sizes)
+        return Sample(day, sizes, measure_backup(self.store.snapshot()))

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from tests.chaos.month.audit import Audit, names_of
-from tests.chaos.month.checker import Letter, Outcome, Sample, check_growth, check_outcome, measure_growth
+from tests.chaos.month.backup_space import BackupSpace
+from tests.chaos.month.checker import Letter, Outcome, Sample, check_backup, check_growth, check_outcome, measure_growth
 from tests.chaos.month.events import EVENTS, EXCLUSIVE, NIGHTS, draw_calendar
 from tests.chaos.month.landing import Expectation
 from tests.chaos.month.model_server import UNKNOWN_OUTAGE
@@ -58,10 +59,22 @@ def test_checker_reports_a_leak_but_not_a_backlog() -> None:
     samples = []
     for day in range(1, 31):
         backlog = 40 << 20 if day > 27 else 0
-        samples.append(
-            Sample(day, {"disk": backlog, "backup": day << 21, "PartitionReplica": 1, "StageWorkerActor": 1})
-        )
-    assert list(check_growth(measure_growth(samples, 30))) == ["growth of backup"]
+        samples.append(Sample(day, {"disk": backlog, "leak": day << 21, "PartitionReplica": 1, "StageWorkerActor": 1}))
+    assert list(check_growth(measure_growth(samples, 30))) == ["growth of leak"]
+
+
+@pytest.mark.parametrize(
+    ("backup", "anomalies"),
+    [
+        (BackupSpace(newest_bytes=30 << 20, instants=27), []),
+        (BackupSpace(newest_bytes=33 << 20), ["size of the backup"]),
+        (BackupSpace(garbage_bytes=4 << 20), ["garbage in the backup"]),
+        (BackupSpace(instants=28), ["instants of the backup"]),
+    ],
+)
+def test_checker_reports_a_backup_that_stays_beyond_its_limits(backup: BackupSpace, anomalies: list[str]) -> None:
+    samples = [Sample(day, {"disk 0": 8 << 20}, backup if day > 21 else BackupSpace()) for day in range(1, 31)]
+    assert list(check_backup(samples, 30)) == anomalies
 
 
 def test_checker_reports_that_restarts_have_hidden_the_memory() -> None:
