@@ -511,8 +511,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
         if timeout is not None and not (type(timeout) is float and timeout >= 0):
             timeout = timeout_seconds(timeout)
         deadline = math.inf if timeout is None else monotonic_s() + timeout
-        if core.subscriptions.held:
-            core.review_held_records(holds)
+        if core.has_postponed_revocation:
+            core.needs_attention = True
         core.subscriptions.returned = {}
         try:
             self._reading_thread = thread
@@ -545,6 +545,8 @@ class Consumer(BaseConsumer[BlockingDriver]):
                 if result is not None:
                     if convert is not None:
                         result = convert(result)
+                    if core.subscriptions.held and not holds:
+                        core.end_hold()
                     return result
                 if bounded and core.all_partitions_at_end() and driver.run(core.iteration_finished()):
                     return None

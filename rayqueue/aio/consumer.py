@@ -245,8 +245,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         if recipient is not None and recipient.is_processing:
             self._rewind_after_failure()
             recipient.is_processing = False
-        if core.subscriptions.held:
-            core.review_held_records(holds)
+        if core.has_postponed_revocation:
+            core.needs_attention = True
         core.subscriptions.returned = {}
         try:
             self._reading_task = task
@@ -267,6 +267,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
                 if result is not None:
                     if convert is not None:
                         result = await asyncio.to_thread(convert, result)
+                    if core.subscriptions.held and not holds:
+                        core.end_hold()
                     if recipient is not None and caller is not None:
                         recipient.received(caller)
                     return result
@@ -287,6 +289,8 @@ class Consumer(BaseConsumer[AsyncioDriver]):
             raise
         finally:
             self._reading_task = outer_task
+            if core.subscriptions.held and recipient is not None:
+                recipient.is_processing = True  # The task is still processing the batches of its job.
             if membership is not None:
                 membership.polling = False
 

@@ -240,7 +240,8 @@ def consume(
 
     with ExitStack() as stack:
         layout = RecordLayoutWithTypes if output_format == "json" else RecordLayout
-        consumer = stack.enter_context(RecordConsumer(consumer_settings, layout, out_of_range_reset))
+        consumer = RecordConsumer(consumer_settings, layout, out_of_range_reset)
+        stack.enter_context(consumer)
         consumer.subscribe(list(dict.fromkeys(topics)))
         available = None if group is not None else _seek(consumer, partitions, position)
 

@@ -306,8 +306,7 @@ class TopicConfig(Config, kind="topic"):
         milliseconds(SAME_AS_TOTAL),
         "Age at which an uploaded segment of a tiered topic is deleted from the brokers' disks, in milliseconds. The "
         "age counts from its newest record or its last write, whichever is earlier. As with `retention.ms`, a record "
-        "can stay a quarter longer. -2 means `retention.ms`, and -1 means no limit. If neither this setting nor "
-        "`retention.ms` is set, it is a week.",
+        "can stay a quarter longer. -2 means `retention.ms`, or a week if that is not set. -1 means no limit.",
     )
     local_retention_bytes: int = setting(
         SAME_AS_TOTAL,

@@ -104,14 +104,17 @@ def _shrinking_advice(topic: TopicInfo, usage: TopicUsage) -> str:
         return f"The records of {name} leave the disk when they have been uploaded, so check the object store."
     if not config.deleted:
         return f"No retention applies to {name}. If you do not need it, run {advised('topic delete', name)}."
-    limit = advised("topic alter-config", name, f"retention.bytes={usage.plain_bytes // usage.partitions // 2}")
-    advice = f"To delete the older half of {name} and keep it at that size, run {limit}."
+    sentences = []
+    half_bytes = usage.plain_bytes // usage.partitions // 2
+    if not 0 <= config.retention_bytes <= half_bytes:
+        limit = advised("topic alter-config", name, f"retention.bytes={half_bytes}")
+        sentences.append(f"To delete the older half of {name} and keep it at that size, run {limit}.")
     if stage := usage.holding_stage:
-        advice += (
-            f" The records that the stage {stage!r} has not processed stay, until it has caught up or you have run "
-            f"{advised('stage delete', stage)}."
+        sentences.append(
+            f"The records of {name} that the stage {stage!r} has not processed stay, until it has caught up or you "
+            f"have run {advised('stage delete', stage)}."
         )
-    return advice
+    return " ".join(sentences) or f"Wait until retention has deleted the old records of {name}."
 
 
 def compression_findings(report: ClusterReport) -> list[Finding]:

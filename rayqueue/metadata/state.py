@@ -17,7 +17,15 @@ from rayqueue.config.broker import BrokerConfig
 from rayqueue.config.group import GroupConfig, built_in_defaults, queue_defaults
 from rayqueue.config.names import dead_letter_queue_name
 from rayqueue.config.settings import to_text
-from rayqueue.config.topic import BY_HASH, LOCAL_RETENTION_MS, QUEUE_FORMAT, WAIT_FOR_STAGES, WEEK_MS, TopicConfig
+from rayqueue.config.topic import (
+    BY_HASH,
+    LOCAL_RETENTION_MS,
+    QUEUE_FORMAT,
+    SAME_AS_TOTAL,
+    WAIT_FOR_STAGES,
+    WEEK_MS,
+    TopicConfig,
+)
 from rayqueue.errors import CorruptRecord, UnknownTopicOrPartition
 from rayqueue.format.schema.schema_changes import SchemaDefinition
 from rayqueue.metadata.records import (
@@ -149,7 +157,7 @@ def effective_configs(overrides: Mapping[str, str], defaults: Mapping[str, str],
     merged = {**_BUILT_IN_CONFIGS, MIN_INSYNC_REPLICAS: str(max(1, replicas - 1)), **given}
     # The store keeps every record of such a topic, and the brokers' disks must not do so too.
     frees_disks = merged["remote.storage.enable"] == "true" and "delete" in merged["cleanup.policy"]
-    if frees_disks and given.keys().isdisjoint({"retention.ms", LOCAL_RETENTION_MS}):
+    if frees_disks and "retention.ms" not in given and merged[LOCAL_RETENTION_MS] == str(SAME_AS_TOTAL):
         merged[LOCAL_RETENTION_MS] = str(WEEK_MS)
     if merged["partition.by"] and merged["partitioner"] not in BY_HASH:
         if "partitioner" not in overrides:

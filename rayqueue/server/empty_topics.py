@@ -6,6 +6,7 @@ import logging
 from collections import defaultdict
 
 from rayqueue.errors import RayQueueError
+from rayqueue.metadata.records import ReplicaActorRecord
 from rayqueue.metadata.state import ClusterState, Topic
 from rayqueue.protocol.api import MAX_SHORT_LIST
 from rayqueue.protocol.replica import (
@@ -15,7 +16,7 @@ from rayqueue.protocol.replica import (
     ListOffsetsRequest,
     OffsetQuery,
 )
-from rayqueue.server.peers import Peer, PeerConnections
+from rayqueue.server.peers import PeerConnections
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +25,7 @@ TIMEOUT_S = 5.0
 
 async def is_known_to_be_empty(state: ClusterState, topic: Topic, peers: PeerConnections) -> bool:
     """Returns whether every partition has a leader that reports no records."""
-    queries: defaultdict[Peer, list[OffsetQuery]] = defaultdict(list)
+    queries: defaultdict[ReplicaActorRecord, list[OffsetQuery]] = defaultdict(list)
     for partition in topic.partitions:
         if (leader := state.leader_actor(partition)) is None:
             return False

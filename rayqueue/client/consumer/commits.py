@@ -30,7 +30,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from rayqueue.client.consumer.membership import GroupMembership
-from rayqueue.client.consumer.subscription_state import SubscriptionState, TopicPartitionState, partition_names
+from rayqueue.client.consumer.subscription_state import (
+    HeldRange,
+    SubscriptionState,
+    TopicPartitionState,
+    partition_names,
+)
 from rayqueue.client.metrics import CommitCounters
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -79,11 +84,13 @@ class Commit(NamedTuple):
         offsets: The topic name and the offset of each partition. A topic id is empty if it must be looked up.
         epoch: The member epoch in which the offsets were read, or None for a consumer that is not a member.
         result: The value of `SubscriptionState.returned`.
+        covers_all: Whether the user has committed everything that the consumer has returned.
     """
 
     offsets: list[tuple[str, CommittedOffset]]
     epoch: int | None
     result: object
+    covers_all: bool = False
 
 
 class _PendingCommit(NamedTuple):
@@ -142,6 +149,7 @@ class CommitManager:
             given: The output of `parse_offsets`. None commits the positions or the stored offsets.
         """
         epoch = self.require_group("commit").commit_epoch
+        covers_all = given is None
         if given is None:
             given = []
             for state in self._subscriptions.select(None):
@@ -150,7 +158,7 @@ class CommitManager:
                     given += [] if state.stored is None else [(state.topic, state.stored)]
                 elif position is not None:
                     given.append((state.topic, state.offset_to_commit(position)))
-        return Commit([self._with_topic_id(*entry) for entry in given], epoch, self._subscriptions.returned)
+        return Commit([self._with_topic_id(*entry) for entry in given], epoch, self._subscriptions.returned, covers_all)
 
     def _with_topic_id(self, topic: str, offset: CommittedOffset) -> tuple[str, CommittedOffset]:
         known = self._subscriptions.assignment.get((topic, offset.partition))
@@ -179,6 +187,8 @@ class CommitManager:
         if self._previous_commit_queued is not None or not all(offset.topic_id for _, offset in own):
             own = await self._look_up_topic_ids(own)
         await self._send_commit(own, commit.epoch)
+        if commit.covers_all and commit.epoch is None:
+            await self.commit_released_held()
         if foreign:
             raise PartitionNotOwned(
                 f"Cannot commit {', '.join(foreign[:10])}, because this member does not own the partition or its topic "
@@ -291,13 +301,18 @@ class CommitManager:
         Args:
             states: The partitions.
             final: Whether the partitions are being given up. A periodic commit leaves out the latest result, because
-                the application may still be processing it.
+                the application may still be processing it. Held records wait for `commit_released_held`.
         """
         membership = self._membership
         if membership is None or not self._config.enable_auto_commit or membership.lost:
             return
         offsets = []
         for state in states:
+            if final and not self._is_closing() and self._subscriptions.has_held_records(state):
+                assert state.position is not None
+                held = HeldRange(state.topic, self._subscriptions.held[state], state.offset_to_commit(state.position))
+                self._subscriptions.released_held[state.group_partition] = held
+                continue
             offset = state.stored
             if self._config.enable_auto_offset_store:
                 position = state.position if final else self._subscriptions.processed_offset(state)
@@ -311,6 +326,20 @@ class CommitManager:
         if offsets:
             future = self._send_commit(offsets, membership.commit_epoch)
             future.add_done_callback(partial(self._log_commit_failure, future, states if final else None))
+
+    async def commit_released_held(self) -> None:
+        """Commits the held records of the partitions that the application has given up. It must not be a member."""
+        released, self._subscriptions.released_held = self._subscriptions.released_held, {}
+        if not released:
+            return
+        try:
+            stored = await self._metadata.with_default_timeout(self.fetch_committed(list(released)))
+            # Another consumer of the group may have read further in the meantime.
+            ahead = [held for key, held in released.items() if (stored[key].offset or 0) < held.end.offset]
+            await self._send_commit([(held.topic, held.end) for held in ahead], None)
+        except RayQueueError as error:
+            topics = ", ".join(sorted({held.topic for held in released.values()}))
+            log.warning("Failed to commit the batches of %s, so the group will read them again: %s", topics, error)
 
     def _log_commit_failure(self, future: Future[None], released: list[TopicPartitionState] | None) -> None:
         if future.error is None:

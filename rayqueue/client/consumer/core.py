@@ -54,7 +54,6 @@ from rayqueue.client.consumer.subscription_state import (
     Subscription,
     SubscriptionState,
     TopicPartitionState,
-    partition_names,
 )
 from rayqueue.client.conversion.tables import TopicLayout, untyped_table_schema
 from rayqueue.client.metrics import Metrics, latency_metrics
@@ -116,6 +115,7 @@ class ConsumerCore:
         closing: Whether `close` was called. No poll returns records after that.
         has_callbacks: Whether the subscription has a rebalance callback. The caller sets it.
         holds_batches: Whether a loop over batches that has an end must take them through `holding`.
+        has_postponed_revocation: Whether a revoked partition stays for a job. Each read then checks for a commit.
         deferred_subscription: A subscription from the constructor of an asyncio consumer, which cannot wait for it.
     """
 
@@ -177,7 +177,7 @@ class ConsumerCore:
             self.membership is not None and config.enable_auto_commit and config.enable_auto_offset_store
         )
         self.holds_batches = options.holds_batches and commits_positions
-        self._has_postponed_revocation = False
+        self.has_postponed_revocation = False
         self._waits_for_topics = options.waits_for_topics and self.membership is not None
         self._has_started = False
         self._wakeup_requested = False
@@ -485,7 +485,7 @@ class ConsumerCore:
             self._lose(list({*self._states_of(self.membership.take_lost()), *self._outdated_states()}))
             revoked = self._states_of(self.membership.to_release())
             releasable = [state for state in revoked if not self._stays_with_job(state)]
-            self._has_postponed_revocation = len(releasable) < len(revoked)
+            self.has_postponed_revocation = len(releasable) < len(revoked)
             self._revoke(releasable)
         else:
             self._handle_deleted_topics()
@@ -655,8 +655,8 @@ class ConsumerCore:
             if self.subscriptions.is_assigned(state) and offset is not None and offset != state.position:
                 self.fetcher.seek(state, offset)
         self.subscriptions.returned = {}
-        self.subscriptions.held = {}
-        self.needs_attention |= self._has_postponed_revocation
+        self.subscriptions.discard_held()
+        self.needs_attention |= self.has_postponed_revocation
 
     def holding(self, take: Callable[[], T | None]) -> Callable[[], T | None]:
         """Returns a function that works like `take`, and holds the records. See `SubscriptionState.held`."""
@@ -668,11 +668,10 @@ class ConsumerCore:
 
         return take_and_hold
 
-    def review_held_records(self, keeps_holding: bool) -> None:
-        """Begins a read of a consumer that has held records. The reading thread calls it without the lock."""
-        if not keeps_holding:
-            self.subscriptions.held = {}
-        if self._has_postponed_revocation:  # This read or a commit since the previous one may have ended the hold.
+    def end_hold(self) -> None:
+        """Counts the held records as processed, because another kind of read returns records. It needs no lock."""
+        self.subscriptions.held = {}
+        if self.has_postponed_revocation:
             self.needs_attention = True
 
     def table_taker(self, max_records: Any, columns: Any, batch_size: Any = None) -> Callable[[], pa.Table | None]:
@@ -802,8 +801,8 @@ class ConsumerCore:
         states = self.subscriptions.select(None)
         self.subscriptions.undelivered = {}
         self.subscriptions.returned = {}
-        self.subscriptions.held = {}
-        self.needs_attention |= self._has_postponed_revocation
+        self.subscriptions.discard_held()
+        self.needs_attention |= self.has_postponed_revocation
         self.fetcher.has_lost_results = False
         for state in states:
             self._move(state, COMMITTED)
@@ -975,19 +974,23 @@ class ConsumerCore:
         """Commits, leaves the group and stops the client. It stops after `timeout` seconds in any case."""
         try:
             self.fetcher.report_mapped_reads()
-            await self.scheduler.wait(self.scheduler.spawn(self.unsubscribe(commit)), timeout)
+            await self.scheduler.wait(self.scheduler.spawn(self._finish_reading(commit)), timeout)
         finally:
             self.scheduler.stop()
+
+    async def _finish_reading(self, commit: bool) -> None:
+        await self.unsubscribe(commit)
+        if commit:
+            await self.commits.commit_released_held()
 
     async def close_abandoned(self) -> None:
         """Closes a consumer that was garbage collected or is still open at exit. Its latest result is not committed."""
         self.begin_close()
-        if held := [state for state in self.subscriptions.held if self.subscriptions.has_held_records(state)]:
+        if self.subscriptions.held or self.subscriptions.released_held:
             log.warning(
-                "The consumer was not closed, so group %r will read the batches of %s again. Use a `with` block, or "
-                "call close() or commit() when the job has succeeded.",
+                "The consumer was not closed, so group %r will read the batches of its job again. Use a `with` block, "
+                "or call close() or commit() when the job has succeeded.",
                 self.config.group_id,
-                partition_names(held),
             )
         self.rewind_unprocessed()
         await self.close(ABANDONED_CLOSE_TIMEOUT_S, commit=True)

@@ -22,11 +22,10 @@ thread. It changes only state that `recover` can rebuild from the positions, and
 # Reason: If it fetched them again, an error behind them would recur forever, and they would never be returned.
 # Cost: A buffer has two offsets, and the leader epoch of each.
 #
-# Decision: A consumer without the setting starts at the end of the log, as in Kafka. If its next record has been
-#   deleted, it continues at the oldest record.
-# Reason: A consumer that has fallen behind wants its records. Kafka's default also discards those that retention has
-#   kept.
-# Cost: An explicit `latest` differs from the default.
+# Decision: A consumer without `auto.offset.reset` starts at the beginning. From a position outside the log, it
+#   continues at the nearest offset.
+# Reason: A consumer that has fallen behind wants its records, and one that is beyond the end has already read them.
+# Cost: An explicit `earliest` differs from the default.
 
 from __future__ import annotations
 

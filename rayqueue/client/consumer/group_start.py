@@ -90,7 +90,12 @@ class GroupStart:
         for state in self._waiting(states):
             found = fetched[state.group_partition]
             reset = start_of_new_partitions(self._config) if found.is_new else self._config.auto_offset_reset
-            if found.offset is not None:
+            job = state.unfinished_job
+            state.unfinished_job = None
+            if job is not None and (found.offset or 0) < job.end.offset:
+                self._fetcher.seek(state, job.end.offset, job.end.leader_epoch)
+                self._subscriptions.held[state] = max(job.first, found.offset or 0)
+            elif found.offset is not None:
                 state.leader_epoch = max(state.leader_epoch, found.leader_epoch)
                 self._fetcher.seek(state, found.offset, found.leader_epoch)
                 state.committed = found.offset

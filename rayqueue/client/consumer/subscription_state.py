@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import length_hint
+from typing import NamedTuple
 
 from rayqueue.client.consumer.fetch_buffer import FetchBuffer
 from rayqueue.client.consumer.message import Message
@@ -77,6 +78,14 @@ class Subscription:
         }
 
 
+class HeldRange(NamedTuple):
+    """The held records of a partition that the application has given up, from `first` up to the offset to commit."""
+
+    topic: str
+    first: int
+    end: CommittedOffset
+
+
 class TopicPartitionState:
     """The state of one assigned partition. A recreated topic gets new states, because its id differs.
 
@@ -97,6 +106,7 @@ class TopicPartitionState:
         explicit_commit: The offset of the user's latest commit, or None after a seek. Automatic commits never go below
             it.
         committed_on_revoke: Whether `on_revoke` has committed the final offset.
+        unfinished_job: What a job had read when this consumer last gave up the partition, or None.
         chosen_start: The offset that a reset to the end or to a time has found for the group, or None.
         first_read: The position from which the consumer first returned records of the partition, or None.
         has_new_results: Whether it has returned records since the last `consumer_group_metadata` or seek.
@@ -133,6 +143,7 @@ class TopicPartitionState:
         self.last_commit: CommittedOffset | None = None
         self.explicit_commit: int | None = None
         self.committed_on_revoke = False
+        self.unfinished_job: HeldRange | None = None
         self.chosen_start: int | None = None
         self.first_read: int | None = None
         self.has_new_results = False
@@ -217,14 +228,15 @@ class SubscriptionState:
     Records count as processed when the application asks for more or commits them. A pause, a seek or the end of a loop
     does not change that. The exception is a loop over batches that has an end, because a job typically collects those
     batches before it processes any. Its records are *held*. They count as processed only when the application commits
-    them, reads in another way, or gives up their partition without an exception.
+    them, closes the consumer without an exception, or receives records from another kind of read.
 
     Attributes:
         subscription: The subscription, or None if there is none or the partitions are assigned manually.
         assignment: The assigned partitions.
         returned: For each partition in the result of the latest poll, the offset of its first record. Every poll
             starts with a new, empty dict.
-        held: For each partition, the offset of the first held record. It equals the position after a commit.
+        held: For each partition, the offset of the first held record.
+        released_held: The held records of the partitions that the application has given up, such as with `assign`.
         undelivered: The first offsets of a result that did not reach the application, until they have been restored.
         create_layout: Returns the columns of a topic. See `ConsumerOptions`.
         last_removed_layout: The columns of the partition that was removed last, or None.
@@ -239,6 +251,7 @@ class SubscriptionState:
         self.assignment: dict[PartitionKey, TopicPartitionState] = {}
         self.returned: dict[TopicPartitionState, int] = {}
         self.held: dict[TopicPartitionState, int] = {}
+        self.released_held: dict[GroupPartition, HeldRange] = {}
         self.undelivered: dict[TopicPartitionState, int] = {}
         self._commits_of_result: tuple[object, dict[TopicPartitionState, int]] = (None, {})
         self._layouts: dict[str, TopicLayout] = {}
@@ -259,6 +272,7 @@ class SubscriptionState:
         if layout is None or layout.topic_id != topic.topic_id:
             layout = self._layouts[topic.name] = self._create_layout(topic)
         state = self.assignment[topic.name, partition] = TopicPartitionState(layout, partition, self._check_crcs)
+        state.unfinished_job = self.released_held.pop(state.group_partition, None)
         return state
 
     def update_schemas(self, topics: Mapping[str, TopicInfo]) -> None:
@@ -331,8 +345,10 @@ class SubscriptionState:
         """Notes that the user has committed `offset` while `result` was the value of `returned`."""
         state.explicit_commit = offset
         held = self.held  # The caller's thread replaces the dict without the lock.
-        if state in held:
+        if state in held and offset < (state.position or 0):
             held[state] = offset
+        else:  # The position can then pass a transaction's marker, which must not count as a held record.
+            held.pop(state, None)
         if result is self.returned:
             if self._commits_of_result[0] is not result:
                 self._commits_of_result = result, {}
@@ -343,6 +359,11 @@ class SubscriptionState:
         held = self.held
         for state, first in self.returned.items():
             held[state] = min(first, held.get(state, first))
+
+    def discard_held(self) -> None:
+        """Forgets the held records, which the group will read again."""
+        self.held = {}
+        self.released_held = {}
 
     def has_held_records(self, state: TopicPartitionState) -> bool:
         position = state.position

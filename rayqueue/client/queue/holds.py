@@ -15,7 +15,7 @@ from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, ScheduledTask
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.controller import METADATA, Endpoint, MetadataRequest
+from rayqueue.protocol.controller import METADATA, Endpoint, MetadataRequest, TopicFilter
 from rayqueue.protocol.share import HOLD_QUEUES, HoldQueuesRequest, HoldQueuesResponse
 
 log = logging.getLogger("rayqueue.queue")
@@ -92,7 +92,8 @@ class QueueHolder:
         metadata = self._metadata
         await metadata.with_default_timeout(metadata.refresh([]))
         # The cache would keep a topic after its last handle has ended, so this request bypasses it.
-        response = await metadata.with_default_timeout(metadata.call_broker(METADATA, MetadataRequest(names)))
+        request = MetadataRequest(None, only=TopicFilter(names, []))  # A deleted queue then counts as no rejection.
+        response = await metadata.with_default_timeout(metadata.call_broker(METADATA, request))
         for topic in response.topics:
             if (leader := topic.partitions[0].leader_endpoint) is None:
                 self._has_failed = True

@@ -21,12 +21,12 @@ number of waiting records keeps a member from the others.
 * Otherwise it is *deliverable*. For its last delivery, a record that has failed before is the only one of its fetch.
 
 Without a delivery limit, no failure ends a record, and any number of records can keep failing. From its fifth delivery
-on, a record is *chronic*, and these rules keep it from holding up the others:
+on, a record is *failing*, and these rules keep it from holding up the others:
 
 * It is the only record of its fetch, so that the good records of a failed batch succeed. The fetches grow again while
-  chronic records only succeed, as they do after an outage. A crowded state divides no further batches for this rule.
-* After a fetch with chronic records, the next one takes new records if there are any.
-* The search for available records continues behind the last chronic one, so each record gets its turn.
+  failing records only succeed, as they do after an outage. A crowded state divides no further batches for this rule.
+* After a fetch with failing records, the next one takes new records if there are any.
+* The search for available records continues behind the last failing one, so each record gets its turn.
 
 A queue adds two rules for a worker that is alive but could not renew its lock, as during a call that holds the GIL.
 Each delivery after an abandoned one has a longer lock. A *late* acknowledgement still takes effect until the record
@@ -81,9 +81,9 @@ ACQUIRED = RecordState.ACQUIRED
 ARCHIVING = RecordState.ARCHIVING
 
 FIRST_ISOLATED_DELIVERY = 3  # For abandoned records.
-# A fetch may take one chronic record for this many that have succeeded in a row. A bad record that is among them then
+# A fetch may take one failing record for this many that have succeeded in a row. A bad record that is among them then
 # fails few others.
-RECOVERIES_PER_CHRONIC_RECORD = 500
+RECOVERIES_PER_FAILING_RECORD = 500
 LOCK_DOUBLINGS = 6  # The longest lock in a queue is 64 times the first one.
 # A lock whose records have not been sent lasts this much longer, because the fetch may wait for the share coordinator.
 SENDING_TIME_MS = 10_000
@@ -241,10 +241,10 @@ class SharePartition:
         self._isolated_members: dict[str, int] = {}
         self._disconnected_members: dict[str, int] = {}
 
-        # The rules for chronic records.
+        # The rules for failing records.
         self._search_offset = 0
         self._is_turn_of_new_records = False
-        self._recovered_count = 0  # The chronic records that have been accepted since one has last failed.
+        self._recovered_count = 0  # The failing records that have been accepted since one has last failed.
 
         # Indexes of the batches by their first offsets, and sums of their sizes.
         self._offsets: list[int] = []
@@ -437,7 +437,8 @@ class SharePartition:
         takes_retries = provisional or not (self._is_turn_of_new_records and new_count)
         if not provisional:
             is_idle = member_id not in self._locked and not has_other_records
-            if self._suspected and is_idle and takes_suspected and takes_retries and (suspect := self._next_suspect()):
+            may_isolate = is_idle and takes_suspected and takes_retries
+            if may_isolate and self._suspected and (suspect := self._next_suspect()):
                 return self._acquire_isolated(suspect, member_id, now)
             if takes_suspected:
                 self._pass_suspected(now)
@@ -463,12 +464,12 @@ class SharePartition:
         while takes_retries and max_records and (batch := self._next_deliverable(may_take, includes_suspected)):
             is_retry_in_queue = self._is_queue and batch.delivery_count > 0
             is_alone = is_retry_in_queue or self._is_isolated_delivery(batch.delivery_count + 1, batch.abandoned)
-            if (is_alone or self._is_chronic(batch.delivery_count + 1)) and not provisional:
+            if (is_alone or self._is_failing(batch.delivery_count + 1)) and not provisional:
                 if ranges or has_other_records:
                     return Acquisition(sorted(ranges))
                 if is_alone:
                     return self._acquire_isolated(batch, member_id, now)
-                return self._acquire_chronic(member_id, max_records, now)
+                return self._acquire_failing(member_id, max_records, now)
             if batch.size > max_records and not self._can_divide():
                 break
             (taken,) = self._take(batch.first_offset, batch.first_offset + min(max_records, batch.size))
@@ -500,9 +501,9 @@ class SharePartition:
         return min(batches, key=attrgetter("first_offset"), default=None)
 
     def _next_suspect(self) -> InFlightBatch | None:
-        """Returns the next suspected batch. It precedes the deliverable ones, unless it is chronic."""
+        """Returns the next suspected batch. It precedes the deliverable ones, unless it is failing."""
         suspect = next(self._in_search_order(self._suspected))
-        if not self._deliverable or not self._is_chronic(suspect.delivery_count + 1):
+        if not self._deliverable or not self._is_failing(suspect.delivery_count + 1):
             return suspect
         rivals = suspect, next(self._in_search_order(self._deliverable))
         first = min(rivals, key=lambda batch: (batch.first_offset < self._search_offset, batch.first_offset))
@@ -514,18 +515,18 @@ class SharePartition:
         for position in chain(range(start, len(offsets)), range(start)):
             yield self._batches[offsets[position]]
 
-    def _is_chronic(self, delivery_count: int) -> bool:
+    def _is_failing(self, delivery_count: int) -> bool:
         return delivery_count >= DEFAULT_DELIVERY_LIMIT and not self.config.has_delivery_limit
 
-    def _acquire_chronic(self, member_id: str, max_records: int, now: Now) -> Acquisition:
-        """Locks the next deliverable records, which are chronic, and no others."""
+    def _acquire_failing(self, member_id: str, max_records: int, now: Now) -> Acquisition:
+        """Locks the next deliverable records, which are failing, and no others."""
         ranges: list[AcquiredRecords] = []
-        count = max(1, self._recovered_count // RECOVERIES_PER_CHRONIC_RECORD)
+        count = max(1, self._recovered_count // RECOVERIES_PER_FAILING_RECORD)
         if len(self._batches) >= MAX_BATCHES // 2:  # Single records would fill the state, and block the new ones.
             count = max(count, next(self._in_search_order(self._deliverable)).size)
         count = min(count, max_records)
         while count and (batch := next(self._in_search_order(self._deliverable), None)):
-            if batch.abandoned or not self._is_chronic(batch.delivery_count + 1):
+            if batch.abandoned or not self._is_failing(batch.delivery_count + 1):
                 break
             if batch.size > count and not self._can_divide():
                 self._end_turn(batch)
@@ -537,7 +538,7 @@ class SharePartition:
         return Acquisition(sorted(ranges), is_isolated=True)
 
     def _end_turn(self, batch: InFlightBatch) -> None:
-        """Lets the new records and all other available ones precede the next delivery of a chronic batch."""
+        """Lets the new records and all other available ones precede the next delivery of a failing batch."""
         self._search_offset = batch.end_offset
         self._is_turn_of_new_records = True
 
@@ -563,7 +564,7 @@ class SharePartition:
         if batch.is_suspected:
             self._isolate(member_id, now, batch.deadline_ms)
         (taken,) = self._take(batch.first_offset, batch.first_offset + 1)
-        if self._is_chronic(taken.delivery_count + 1):
+        if self._is_failing(taken.delivery_count + 1):
             self._end_turn(taken)
         return Acquisition([self._lock(taken, member_id, False, now)], is_isolated=True)
 
@@ -788,7 +789,7 @@ class SharePartition:
             if kind is AcknowledgeType.ACCEPT:
                 self._supersede(batch, batch.abandoned_locks)
                 self._note_success(batch.member_id, batch, now)
-                if self._is_chronic(batch.delivery_count):
+                if self._is_failing(batch.delivery_count):
                     self._recovered_count += batch.size
             elif kind is AcknowledgeType.RETURN and acknowledgement.delay_ms > 0:
                 self._postpone(batch, acknowledgement.delay_ms, now)
@@ -813,7 +814,7 @@ class SharePartition:
         if batch.delivery_count >= self.config.last_delivery:
             self._give_up(batch, error)
             return
-        if self._is_chronic(batch.delivery_count):
+        if self._is_failing(batch.delivery_count):
             self._recovered_count = 0
         retry = InFlightBatch(
             batch.first_offset, batch.end_offset, AVAILABLE, batch.delivery_count, abandoned=abandoned
@@ -866,7 +867,7 @@ class SharePartition:
         for offset in list(self._archiving):
             batch = self._batches[offset]
             self._remove(batch)
-            if self._is_chronic(batch.delivery_count):
+            if self._is_failing(batch.delivery_count):
                 self._add(InFlightBatch(offset, batch.end_offset, AVAILABLE, batch.delivery_count))
             else:
                 self.dead_count += batch.size

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rayqueue import Consumer, TopicPartition
+from rayqueue import Consumer, TopicPartition, aio
 from rayqueue.testing import wait_until
 from tests.support.env import TIMEOUT, Env, take
 
@@ -72,8 +73,67 @@ def test_second_loop_belongs_to_the_same_job(env: Env, topic, group):
 def test_service_that_has_caught_up_commits_automatically_when_it_polls(env: Env, topic, group):
     consumer = env.consumer(topic, group_id=group, auto_commit_interval_ms=10)
     assert read(consumer, stop_at="latest") == 20
+    env.fill(topic, 1)
+    take(consumer, 1)
+    wait_until(lambda: env.admin.describe_group(group).lag == 1, TIMEOUT, "the commit")
+
+
+def assign_in_turn(consumer: Consumer, topic: str) -> None:
+    for partition, expected in ((0, 10), (1, 10), (0, 0)):
+        consumer.assign([(topic, partition)])
+        assert read(consumer) == expected
+
+
+def unsubscribe_at_the_end(consumer: Consumer, topic: str) -> None:
+    consumer.subscribe(topic)
+    assert read(consumer) == 20
+    consumer.unsubscribe()
+
+
+def poll_at_the_end(consumer: Consumer, topic: str) -> None:
+    consumer.subscribe(topic)
+    assert read(consumer) == 20
     assert consumer.poll(0) is None
-    wait_until(lambda: env.admin.describe_group(group).lag == 0, TIMEOUT, "the commit")
+
+
+@pytest.mark.parametrize("collect", [assign_in_turn, unsubscribe_at_the_end, poll_at_the_end])
+def test_other_calls_do_not_end_a_job(env: Env, topic, group, collect):
+    with pytest.raises(LoadFailed), env.consumer(group_id=group, stop_at="latest", **IMPATIENT) as consumer:
+        collect(consumer, topic)
+        raise LoadFailed
+    with env.consumer(group_id=group, stop_at="latest") as consumer:
+        collect(consumer, topic)
+    assert env.read(topic, group_id=group) == []
+
+
+@pytest.mark.parametrize("cancels", [False, True], ids=["raises", "is cancelled"])
+def test_job_in_a_task_that_fails_is_repeated(env: Env, topic, group, cancels):
+    async def job(consumer: aio.Consumer) -> None:
+        assert sum([len(batch) async for batch in consumer.iter_batches()]) == 20
+        if cancels:
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+        raise LoadFailed
+
+    async def main() -> None:
+        async with aio.Consumer(topic, group_id=group, stop_at="latest", bootstrap_servers=env.servers) as consumer:
+            (error,) = await asyncio.gather(asyncio.create_task(job(consumer)), return_exceptions=True)
+        assert isinstance(error, asyncio.CancelledError if cancels else LoadFailed)
+
+    asyncio.run(main())
+    assert len(env.read(topic, group_id=group)) == 20
+
+
+def test_marker_of_a_transaction_does_not_keep_the_partition_of_a_committed_job(env: Env, group):
+    topic, producer = env.topic(2), env.producer(transactional_id=group)
+    with producer.transaction():
+        for number in range(10):
+            producer.produce(topic, b"value", partition=number % 2)
+    first = env.consumer(topic, group_id=group, stop_at="latest")
+    for _ in first.iter_batches(batch_size=5):
+        first.commit()
+    second = env.consumer(topic, group_id=group)
+    wait_until(lambda: second.poll(0.05) is None and second.assignment(), TIMEOUT, "the hand-over")
 
 
 @pytest.mark.blocking_only

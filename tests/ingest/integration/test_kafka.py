@@ -471,10 +471,18 @@ def test_unsuitable_topics_are_rejected(env):
 
 @pytest.mark.slow
 def test_shorter_retention_of_the_target_is_a_warning(env, caplog):
-    kafka_source(env, env.topic(), env.topic(), has_letters=False)
+    week = {"retention.ms": "7d"}
+    kafka_source(env, env.topic(config=week), env.topic(config=week), has_letters=False)
     assert "retention.ms" not in caplog.text
-    kafka_source(env, env.topic(config={"retention.ms": -1}), env.topic(), has_letters=False)
+    kafka_source(env, env.topic(), env.topic(config=week), has_letters=False)
     assert "retention.ms=-1" in caplog.text
+
+
+@pytest.mark.parametrize(("own", "expected"), [({}, "-1"), ({"retention.ms": 3_600_000}, "3600000")])
+def test_new_target_gets_only_a_retention_that_the_kafka_topic_sets(start_cluster, own, expected):
+    env = start_cluster(config={"retention.ms": "7d"})
+    kafka_source(env, env.topic(config=own), "copy", has_letters=False)
+    assert env.admin.describe_topic("copy").configs["retention.ms"] == expected
 
 
 def test_servers_may_change_but_the_topic_may_not(env):

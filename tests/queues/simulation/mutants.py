@@ -101,7 +101,7 @@ MUTANTS: Mutants = {
     "a lock starts before its delivery": (SharePartition, "_lock", start_lock_before_delivery),
     "a record is given up one delivery early": (SharePartition, "_fail", give_up_early),
     "a record is given up without a limit": (SharePartition, "_fail", give_up_without_limit),
-    "a batch keeps failing as a whole": (SharePartition, "_is_chronic", do_nothing),
+    "a batch keeps failing as a whole": (SharePartition, "_is_failing", do_nothing),
     "a lost response counts as a delivery": (SharePartition, "reclaim", do_nothing),
     "locks expire during a stall": (SharePartition, "extend_locks", do_nothing),
     "a reconnection does not end the grace period": (SharePartition, "reconnect", do_nothing),

@@ -113,7 +113,7 @@ def test_isolation_does_not_fill_the_state(monkeypatch):
 
 
 def test_fetches_grow_after_an_outage_until_a_record_fails(monkeypatch):
-    monkeypatch.setattr(share_partition, "RECOVERIES_PER_CHRONIC_RECORD", 2)
+    monkeypatch.setattr(share_partition, "RECOVERIES_PER_FAILING_RECORD", 2)
     leader = group(1_000)
     fail_all(leader, 4)
     sizes = [len(work(leader, lambda _: False)[0]) for _ in range(16)]
