@@ -67,6 +67,7 @@ class BaseConsumer(Generic[DriverT]):
 
     _driver: DriverT
     _core: ConsumerCore
+    _exception_at_entry: BaseException | None = None  # What was being handled when the `with` block began.
 
     def subscription(self) -> list[str]:
         """Returns the subscribed topic names and regular expressions."""
@@ -859,12 +860,13 @@ class Consumer(BaseConsumer[BlockingDriver]):
         driver.join(None if remaining is None else remaining + 1.0)
 
     def __enter__(self) -> Consumer:
+        self._exception_at_entry = sys.exception()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.block_has_failed = kind is not None
+        self._core.end_block(kind is not None, self._exception_at_entry)
         self.close()
 
     def __repr__(self) -> str:

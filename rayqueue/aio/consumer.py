@@ -438,6 +438,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
         await asyncio.shield(closed)
 
     async def __aenter__(self) -> Consumer:
+        self._exception_at_entry = sys.exception()
         try:
             await self._driver.run(self._core.start_deferred_subscription(None))
         except BaseException:
@@ -448,7 +449,7 @@ class Consumer(BaseConsumer[AsyncioDriver]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._core.block_has_failed = kind is not None
+        self._core.end_block(kind is not None, self._exception_at_entry)
         await self.close()
 
     def __repr__(self) -> str:

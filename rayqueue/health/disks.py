@@ -21,8 +21,6 @@ from rayqueue.protocol.health import FULL_DISK_ADVICE, ClusterReport, DiskUsage,
 MIN_GROWTH_SHARE = 0.25
 NAMED_TOPICS = 3
 
-_OTHER_FILES_ADVICE = "remove other files from the disk or enlarge it."
-
 
 @dataclass(frozen=True)
 class _BrokerDisk:
@@ -37,22 +35,22 @@ class _BrokerDisk:
 
     @property
     def room_bytes(self) -> int:
-        """The bytes that the topics can still add, including those that a tiered topic frees by itself."""
-        return self.free_bytes - self.reserved_bytes + sum(usage.uploaded_bytes for usage in self.usages)
+        """The bytes that the topics can still add, including those that the replicas will free by themselves."""
+        return self.free_bytes - self.reserved_bytes + sum(usage.freeable_bytes for usage in self.usages)
 
     @property
     def is_filling_up(self) -> bool:
-        kept_bytes = sum(usage.stored_bytes - usage.uploaded_bytes for usage in self.usages)
+        kept_bytes = sum(usage.kept_bytes for usage in self.usages)
         return self.room_bytes < max(MIN_GROWTH_SHARE * kept_bytes, self.reserved_bytes)
 
     def largest_topics(self, known: Mapping[bytes, TopicInfo]) -> list[TopicUsage]:
         parts: defaultdict[bytes, list[TopicUsage]] = defaultdict(list)
         for usage in self.usages:
             for topic in usage.largest_topics:
-                if topic.topic_id in known and topic.stored_bytes:
+                if topic.topic_id in known:
                     parts[topic.topic_id].append(topic)
         totals = map(TopicUsage.total, parts.values())
-        return sorted(totals, key=attrgetter("stored_bytes"), reverse=True)[:NAMED_TOPICS]
+        return sorted(totals, key=attrgetter("kept_bytes"), reverse=True)[:NAMED_TOPICS]
 
 
 def space_findings(
@@ -74,11 +72,13 @@ def space_findings(
         else:
             room = size_text(max(0, filling[owner].room_bytes))
             description = f"The disk of {owner} is filling up. It rejects writes after another {room}."
-        advice = f"If it is full, {_OTHER_FILES_ADVICE}"
+        advice = "If it is full, enlarge it or remove other files from it."
         if disk is not None and (largest := disk.largest_topics(topics)):
-            sizes = ", ".join(f"{topics[one.topic_id].name} ({size_text(one.stored_bytes)})" for one in largest)
+            sizes = ", ".join(f"{topics[one.topic_id].name} ({size_text(one.kept_bytes)})" for one in largest)
             description += f" Its largest topics are {sizes}."
-            advice = f"{_shrinking_advice(topics[largest[0].topic_id], largest[0])} Otherwise, {_OTHER_FILES_ADVICE}"
+            advice = (
+                f"Enlarge the disk, or free space on it. {_shrinking_advice(topics[largest[0].topic_id], largest[0])}"
+            )
         findings.append(Finding("disks", description, advice))
     return findings
 
@@ -105,10 +105,10 @@ def _shrinking_advice(topic: TopicInfo, usage: TopicUsage) -> str:
     if not config.deleted:
         return f"No retention applies to {name}. If you do not need it, run {advised('topic delete', name)}."
     sentences = []
-    half_bytes = usage.plain_bytes // usage.partitions // 2
+    half_bytes = usage.partition_bytes // 2
     if not 0 <= config.retention_bytes <= half_bytes:
         limit = advised("topic alter-config", name, f"retention.bytes={half_bytes}")
-        sentences.append(f"To delete the older half of {name} and keep it at that size, run {limit}.")
+        sentences.append(f"To delete the older half of {name}, read or not, and keep it at that size, run {limit}.")
     if stage := usage.holding_stage:
         sentences.append(
             f"The records of {name} that the stage {stage!r} has not processed stay, until it has caught up or you "

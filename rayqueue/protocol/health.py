@@ -98,8 +98,8 @@ class QueueReport(FrozenApiMessage, frozen=True):
 
 # The errors of a full disk end with this advice.
 FULL_DISK_ADVICE = (
-    "Add disk space, or run 'rayqueue status' for the largest topics and the command that frees space. Writes then "
-    "resume automatically"
+    "Add disk space, or run 'rayqueue status' for the largest topics and the command that frees space. New writes "
+    "then succeed"
 )
 
 
@@ -107,28 +107,23 @@ class TopicUsage(FrozenApiMessage, frozen=True):
     """The space that the replicas of one topic take in a replica actor.
 
     Attributes:
-        stored_bytes: Their size on the disk.
-        plain_bytes: Their size as `retention.bytes` counts it.
-        partitions: The number of those that have records.
+        kept_bytes: Their size on the disk, without the part that a disk that is almost full frees by itself.
+        partition_bytes: The size of a partition as `retention.bytes` counts it. It is the mean that is weighted by
+            `kept_bytes`, so half of it is a limit that deletes about half of the topic, even if one key dominates.
         holding_stage: A stage that keeps retention from deleting half of a partition, or "".
     """
 
     topic_id: bytes
-    stored_bytes: int
-    plain_bytes: int
-    partitions: int
+    kept_bytes: int
+    partition_bytes: int
     holding_stage: str
 
     @staticmethod
     def total(parts: Sequence[TopicUsage]) -> TopicUsage:
-        """Adds up the usages of one topic."""
-        return TopicUsage(
-            parts[0].topic_id,
-            sum(part.stored_bytes for part in parts),
-            sum(part.plain_bytes for part in parts),
-            sum(part.partitions for part in parts),
-            max(part.holding_stage for part in parts),
-        )
+        """Adds up the usages of one topic. Each must have some `kept_bytes`."""
+        kept_bytes = sum(part.kept_bytes for part in parts)
+        partition_bytes = sum(part.partition_bytes * part.kept_bytes for part in parts) // kept_bytes
+        return TopicUsage(parts[0].topic_id, kept_bytes, partition_bytes, max(part.holding_stage for part in parts))
 
 
 class DiskUsage(FrozenApiMessage, frozen=True):
@@ -136,14 +131,15 @@ class DiskUsage(FrozenApiMessage, frozen=True):
 
     Attributes:
         reserved_bytes: The free space that the topics may not use.
-        stored_bytes: The size of all logs on the disk.
-        uploaded_bytes: The part that an object store has too, which a disk that is almost full deletes.
-        largest_topics: The topics with the most bytes that are only on the disks, and without the internal ones.
+        kept_bytes: The size of all logs on the disk, without `freeable_bytes`.
+        freeable_bytes: The size of the records that are uploaded, deleted or beyond `retention.bytes`. A disk that is
+            almost full frees it by itself.
+        largest_topics: The topics with the most `kept_bytes`, without the internal ones.
     """
 
     reserved_bytes: int
-    stored_bytes: int
-    uploaded_bytes: int
+    kept_bytes: int
+    freeable_bytes: int
     largest_topics: tuple[TopicUsage, ...]
 
 

@@ -165,7 +165,7 @@ class ConsumerCore:
         self.commits = CommitManager(metadata, config, self.subscriptions, self.membership, lambda: self.closing)
         self.has_callbacks = False
         self.deferred_subscription: Subscription | None = None
-        self.block_has_failed = False  # Whether the consumer's `with` block has ended with an exception.
+        self._block_has_failed: bool | None = None  # It is None until the consumer's `with` block has ended.
         self._subscribing: Future[None] | None = None
         self._notify = notify
         self._recipient = options.recipient
@@ -637,12 +637,21 @@ class ConsumerCore:
         """Runs `rewind_unprocessed` as an operation."""
         self.rewind_unprocessed()
 
+    def end_block(self, has_raised: bool, exception_at_entry: BaseException | None) -> None:
+        """Notes how the consumer's `with` block has ended. The thread or the task of that block must call it.
+
+        An exception that was being handled when the block began, as in a retry, is no failure of the block. A newer one
+        is, because an `ExitStack` that is closed in an `except` block passes no exception.
+        """
+        active = sys.exception()
+        self._block_has_failed = has_raised or (active is not None and active is not exception_at_entry)
+
     def is_closed_by_exception(self) -> bool:
         """Returns whether an exception has caused the calling thread's `close`, so that the latest result has failed.
 
-        An exception is active in a `finally` or `except` block. An `ExitStack` can pass one that is not active.
+        An exception is active in a `finally` or `except` block.
         """
-        return self.block_has_failed or sys.exception() is not None
+        return sys.exception() is not None if self._block_has_failed is None else self._block_has_failed
 
     def rewind_unprocessed(self) -> None:
         """Moves the positions back to the records that the application may still be processing.

@@ -20,27 +20,30 @@ MAX_REPORTED_TOPICS = 10
 
 def measure_disk_usage(context: ReplicaContext, partitions: Iterable[Partition]) -> DiskUsage:
     """Returns `ProcessReport.disk_usage`. Any thread may call this function."""
-    stored_bytes = uploaded_bytes = 0
+    kept_bytes = freeable_bytes = 0
     by_topic: defaultdict[bytes, list[TopicUsage]] = defaultdict(list)
     for partition in partitions:
         if (log := partition.log) is None or not (plain := log.size_bytes):
             continue
+        topic_id, number = partition.key
+        holds = context.metadata.holds_on(topic_id)
+        held = {hold.name: size_between(log, hold.offset(number), log.end_offset) for hold in holds}
+        kept_plain = min(plain, _kept_plain_bytes(partition, log, max(held.values(), default=0)))
         stored = log.stored_bytes
-        remote = partition.remote
-        uploaded = 0 if remote is None else stored * size_between(log, 0, remote.pointer.end_offset) // plain
-        stored_bytes += stored
-        uploaded_bytes += uploaded
-        if partition.topic.name not in INTERNAL_TOPICS:
-            topic_id = partition.key[0]
-            stage = _holding_stage(context, partition, log)
-            by_topic[topic_id].append(TopicUsage(topic_id, stored - uploaded, plain, 1, stage))
-    largest = heapq.nlargest(MAX_REPORTED_TOPICS, map(TopicUsage.total, by_topic.values()), attrgetter("stored_bytes"))
-    return DiskUsage(context.disk_space.known_reserve, stored_bytes, uploaded_bytes, tuple(largest))
+        kept = stored * kept_plain // plain
+        kept_bytes += kept
+        freeable_bytes += stored - kept
+        if kept and partition.topic.name not in INTERNAL_TOPICS:
+            stage = next((name for name, size in held.items() if 2 * size > kept_plain), "")
+            by_topic[topic_id].append(TopicUsage(topic_id, kept, kept_plain, stage))
+    largest = heapq.nlargest(MAX_REPORTED_TOPICS, map(TopicUsage.total, by_topic.values()), attrgetter("kept_bytes"))
+    return DiskUsage(context.disk_space.known_reserve, kept_bytes, freeable_bytes, tuple(largest))
 
 
-def _holding_stage(context: ReplicaContext, partition: Partition, log: Log) -> str:
-    topic_id, number = partition.key
-    for hold in context.metadata.holds_on(topic_id):
-        if 2 * size_between(log, hold.offset(number), log.end_offset) > log.size_bytes:
-            return hold.name
-    return ""
+def _kept_plain_bytes(partition: Partition, log: Log, held_bytes: int) -> int:
+    """Estimates the plain bytes of a log that stay when its disk is almost full."""
+    if (remote := partition.remote) is not None:
+        return size_between(log, max(log.start_offset, remote.pointer.end_offset), log.end_offset)
+    size = size_between(log, log.start_offset, log.end_offset)
+    limit = partition.config.total_retention.bytes
+    return size if limit < 0 else min(size, max(limit, held_bytes))

@@ -53,6 +53,16 @@ def test_job_that_fails_after_reading_is_repeated(env: Env, topic, group, on_con
             assert read(consumer) == expected
 
 
+@pytest.mark.blocking_only
+def test_retry_in_an_except_block_commits(env: Env, topic, group):
+    try:
+        raise LoadFailed
+    except LoadFailed:
+        with env.consumer(topic, group_id=group, stop_at="latest") as consumer:
+            assert read(consumer) == 20
+    assert env.read(topic, group_id=group) == []
+
+
 def test_failed_job_keeps_what_it_has_committed(env: Env, topic, group):
     with pytest.raises(LoadFailed), env.consumer(topic, group_id=group, stop_at="latest", **IMPATIENT) as consumer:
         for number, _ in enumerate(consumer.iter_batches(batch_size=4)):

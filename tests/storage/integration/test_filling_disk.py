@@ -71,6 +71,23 @@ def test_status_warns_before_writes_fail_and_its_command_lets_them_continue(env:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shares", [[0.6, 0.1, 0.1], [0.04] * 20], ids=["hot key", "one segment in each partition"])
+def test_advised_limit_is_half_of_the_topic_and_ends_the_warning(env: Env, shares):
+    topic = env.topic(len(shares))
+    for partition, share in enumerate(shares):
+        write(env, topic, share, partition=partition)
+    sizes = [partition.size for partition in env.admin.describe_topic(topic).partitions]
+
+    def advice_that_halves_the_topic() -> str:
+        advice = "".join(finding.advice for finding in disk_findings(env))
+        limit = int(advised(advice)["alter-config"][3].removeprefix("retention.bytes=")) if advice else 0
+        return advice if 0.45 < sum(min(size, limit) for size in sizes) / sum(sizes) < 0.6 else ""
+
+    Cli(env.servers).follow(wait_until(advice_that_halves_the_topic, TIMEOUT), "alter-config")
+    wait_until(lambda: not disk_findings(env), TIMEOUT)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "verb"), [("compacted", "delete"), ("queue", "purge")])
 def test_advice_for_a_topic_without_retention_frees_the_space(env: Env, kind, verb):
     if kind == "queue":
