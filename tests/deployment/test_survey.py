@@ -63,8 +63,8 @@ def test_shared_file_system_does_not_stand_in_for_the_selected_nodes():
     assert list(survey_of(head, *selected).place_coordinators().values()) == selected
 
 
-@pytest.mark.parametrize(("version", "is_usable"), [("0.6.0", False), ("0.7.0", True), ("0.10.0.dev0", True)])
-def test_node_with_a_release_before_the_previous_one_is_not_usable(monkeypatch, version, is_usable):
+@pytest.mark.parametrize(("version", "is_usable"), [("0.8.0", False), ("0.9.0", True), ("0.10.0.dev0", True)])
+def test_node_with_an_outdated_release_is_not_usable(monkeypatch, version, is_usable):
     monkeypatch.setattr(nodes.ray, "get", lambda task, timeout: task)
     probe = {"version": version, "levels": (THIS_RELEASE.min_level, THIS_RELEASE.max_level)}
     assert nodes.probe_result(probe, replace(node("a", 0), is_usable=False), "data").is_usable is is_usable

@@ -22,7 +22,7 @@ from rayqueue.client.consumer.subscription_state import (
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import RayQueueError
+from rayqueue.errors import RayQueueError, UnknownTopicOrPartition
 from rayqueue.protocol.replica import LATEST_TIMESTAMP
 
 log = logging.getLogger("rayqueue.consumer")
@@ -75,8 +75,9 @@ class GroupStart:
         return self._membership is not None and self._membership.subscribed
 
     def _waiting(self, states: Iterable[TopicPartitionState]) -> list[TopicPartitionState]:
-        """Leaves out the partitions that have been removed, or that a seek or another lookup has moved."""
-        return [state for state in states if state.reset == COMMITTED and self._subscriptions.is_assigned(state)]
+        """Leaves out the partitions that are removed or have failed, or that a seek or another lookup has moved."""
+        assigned = filter(self._subscriptions.is_assigned, states)
+        return [state for state in assigned if state.reset == COMMITTED and state.error is None]
 
     async def _start_at_committed_offsets(self, states: list[TopicPartitionState]) -> None:
         try:
@@ -114,6 +115,9 @@ class GroupStart:
         """Starts partitions at an offset that depends on the time, after the group has stored it."""
         try:
             await self._choose_starts([state for state in states if state.chosen_start is None])
+        except UnknownTopicOrPartition:  # The consumer removes or fails the partitions of a deleted topic meanwhile.
+            await self._look_up_later(states)
+            return
         except RayQueueError as error:  # The leaders were asked until the error was permanent.
             for state in self._waiting(states):
                 self._fetcher.fail(state, error)
@@ -145,5 +149,8 @@ class GroupStart:
 
     async def _retry(self, states: list[TopicPartitionState], action: str, error: RayQueueError) -> None:
         log.warning("Failed to %s of %s. Retrying: %s", action, partition_names(states), error)
+        await self._look_up_later(states)
+
+    async def _look_up_later(self, states: list[TopicPartitionState]) -> None:
         await self._scheduler.sleep(self._config.retry_backoff_max_ms / 1000)
         self.look_up(states)
