@@ -15,6 +15,8 @@ from playwright.sync_api import expect, sync_playwright
 import rayqueue
 from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import stages
+from rayqueue.operations.replay import recount_letters
+from rayqueue.operations.runner import OperationRunner
 from rayqueue.protocol.health import OUT_OF_MEMORY, Restart
 from rayqueue.protocol.ledger import FileEntry
 from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, join_targets
@@ -656,6 +658,10 @@ def test_stage_page_shows_the_reason_the_workers_and_the_dead_letters(env, page)
         {"bootstrap_servers": env.servers}, unique_name("group"), source, env.topic(), name, env.topic()
     )
     stage.give_up(2)
+    with closing(
+        OperationRunner({"bootstrap_servers": env.servers})
+    ) as runner:  # A supervisor does this before it starts workers.
+        runner.run(recount_letters, stage.group_id)
     take(env.consumer(source, group_id=stage.group_id, client_id="worker-0", enable_auto_commit=False), 1)
     page.goto(f"/stages?search={name}")
     page.get_by_role("row").get_by_role("link", name=name).click()

@@ -97,7 +97,8 @@ def test_failing_compression_is_reported_once_for_each_broker(env: Monitored, mo
 
     with rayqueue.Producer(env.servers) as producer, env.cluster.full_disk(0):
         assert producer.produce("clicks", b"x").exception()
-        wait_until(lambda: reported() == [[]])  # Only the full disk is a finding.
+        # Only the full disk is a finding.
+        wait_until(lambda: ["accept writes" in one for one in env.admin.describe_health().problems] == [True])
 
     cli("topic", "alter-config", "orders", "segment.compression=none")
     wait_until(lambda: reported() == [["clicks", "views"]])

@@ -91,6 +91,7 @@ def test_metadata_of_offsets_and_timestamps_of_records(env: Monitored) -> None:
         producer.produce("clicks", b"x", timestamp=0)
     groups = [f"metadata-{number}" for number in range(len(METADATA))]
     for number, (group, metadata) in enumerate(zip(groups, METADATA, strict=True)):
+        StoredStage(env.servers, group, "clicks", "")
         commit(env, group, "clicks", LARGEST * (number % 2), metadata)
     commit(env, TEXT, "clicks", 0, progress(error=TEXT, name=TEXT))
     assert_views_work(env, [*groups, TEXT])
@@ -133,6 +134,7 @@ def test_dead_letters_and_ledgers(env: Monitored) -> None:
         producer.produce("files.ledger", b'{"state":"failed"}', FILE_PREFIX + b"intact")
         producer.produce("files.ledger", NESTED.encode(), RETRY_PREFIX + b"intact")
     StoredStage(env.servers, "failing", "input", "", dead_letter_topic="letters").commit(0, dead_letters=len(contents))
+    StoredStage(env.servers, "files", "files.ledger", "")
     commit(env, "files", "files.ledger", 0, progress(origin="/data"))
     env.sample_when(lambda sample: sample.groups.keys() >= {"failing", "files"})
     api, cli = Api(env.cluster.console_url), Cli(env.cluster.bootstrap_servers)

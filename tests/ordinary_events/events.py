@@ -133,7 +133,7 @@ def _let_a_month_pass(world: World) -> None:
     """Advances the wall clock of this process, and makes the group coordinators look for expired offsets at once."""
 
     def shortened(*arguments: Any, original: Any = group_coordinator.coordinator_config) -> Any:
-        return dataclasses.replace(original(*arguments), retention_check_interval_ms=100)
+        return dataclasses.replace(original(*arguments), retention_check_interval_ms=100, unknown_topic_grace_ms=100)
 
     world.patch.setattr(group_coordinator, "coordinator_config", shortened)
     world.patch.setattr(time, "time_ns", lambda real=time.time_ns: real() + MONTH_S * 10**9)

@@ -99,6 +99,7 @@ def test_clients_continue_after_a_clean_end(env: Generations) -> None:
     producer = env.producer()
     transactional = env.transactional()
     with rayqueue.ShareConsumer(TOPIC, group_id="sharers", bootstrap_servers=env.servers) as sharer:
+        sharer.acknowledge(sharer.poll(TIMEOUT))  # This is the saved record.
         producer.produce(TOPIC, b"1").result()
         held = sharer.poll(TIMEOUT)
         with transactional.transaction():

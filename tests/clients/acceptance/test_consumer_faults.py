@@ -83,7 +83,7 @@ def test_offset_outside_the_log_is_reset_by_the_policy(env: Env, mapped_reads):
     topic = env.topic()
     env.fill(topic, 20)
     env.admin.delete_records({(topic, 0): 12})
-    consumer = env.consumer(mapped_reads=mapped_reads)
+    consumer = env.consumer(mapped_reads=mapped_reads, auto_offset_reset="earliest")
     consumer.assign([TopicPartition(topic, 0, 5)])
     assert numbers(take(consumer, 8)) == list(range(12, 20))
     consumer.seek((topic, 0), 10_000)

@@ -40,7 +40,8 @@ def test_member_that_joins_later_reads_added_partitions_from_their_beginning(env
     second = Member(env, group, topic, **LATEST)
     poll_until([second], lambda: second.messages)
     poll_until([first, second], lambda: set(consumed(first, second)) == set(range(6)))
-    assert all(offset.committed is None for offset in env.admin.describe_group(group).offsets)
+    committed = {offset.partition: offset.committed for offset in env.admin.describe_group(group).offsets}
+    assert committed == {0: 5, 1: None, 2: None, 3: None}  # The group has stored only its start at the end.
 
 
 def test_partitions_added_while_the_group_is_empty_survive_a_coordinator_restart(single: Env, group):

@@ -83,7 +83,6 @@ def test_start_cannot_shorten_retention_or_remove_a_protection(tmp_path):
         before = changed(env.admin)
     for weaker in (
         {"retention.ms": "89d"},
-        {"retention.ms": None},
         {"log.retention.ms": "1d"},
         {"retention.bytes": "1TiB"},
         {"retention.records": 10},
@@ -257,9 +256,9 @@ def test_preview_lists_the_topics_that_would_lose_records(start_cluster):
     def preview(config, name=None):
         return [(one.topic, one.records, one.expired_records) for one in env.admin.preview_config_change(config, name)]
 
-    assert preview({"retention.ms": "1d"}) == preview({"retention.ms": None}) == [(topic, 10, 4)]
+    assert preview({"retention.ms": "1d"}) == [(topic, 10, 4)]
     assert preview({"retention.ms": "60d"}) == [(topic, 10, 0)]
-    assert preview({"retention.ms": "91d"}) == preview({"num.partitions": 2}) == []
+    assert preview({"retention.ms": "91d"}) == preview({"retention.ms": None}) == preview({"num.partitions": 2}) == []
     assert preview({"retention.ms": None}, overriding) == [(overriding, 10, 0)]
     assert preview({"retention.records": 3}, overriding) == [(overriding, 10, 7)]
     assert preview({"cleanup.policy": "compact"}, topic) == [(topic, 10, None)]
@@ -275,10 +274,11 @@ def test_command_line_asks_before_it_deletes_records(single, whole_cluster):
     def retention_days() -> int:
         return int(single.admin.describe_topic_config(topic)["retention.ms"].value) // DAY_MS
 
-    cli(*command, "retention.ms=30d")
+    cli(*command, "retention.ms=30d", "--yes")
+    cli(*command, "retention.ms=40d")
     assert topic in cli(*command, "retention.ms=1d", input="n\n", status=FAILURE).stderr
     cli(*command, "retention.ms=1d", status=USAGE_ERROR)
-    assert retention_days() == 30
+    assert retention_days() == 40
     cli(*command, "retention.ms=20d", input="y\n")
     assert retention_days() == 20
     cli(*command, "retention.ms=10d", "--yes")
