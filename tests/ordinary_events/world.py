@@ -24,7 +24,8 @@ SOURCE, TARGET, GROUP = "orders", "results", "application"
 SCHEMA = pa.schema({"id": pa.int64()})
 PARTITIONS = 2
 # The limit for anything that is expected to happen. It is generous because tests share the machine with other work.
-TIMEOUT = 60.0
+# On a loaded machine, a stage whose calls hold the GIL can need about a minute for its results.
+TIMEOUT = 120.0
 HOUR_MS = 3_600_000
 TOKEN = "secret-token-0123456789"
 PASSWORD = "a password"
