@@ -107,7 +107,7 @@ class TopicUsage(FrozenApiMessage, frozen=True):
     """The space that the replicas of one topic take in a replica actor.
 
     Attributes:
-        kept_bytes: Their size on the disk, without the part that a disk that is almost full frees by itself.
+        kept_bytes: Their size on the disk, without the part that the replicas delete when the disk is almost full.
         partition_bytes: The size of a partition as `retention.bytes` counts it. It is the mean that is weighted by
             `kept_bytes`, so half of it is a limit that deletes about half of the topic, even if one key dominates.
         holding_stage: A stage that keeps retention from deleting half of a partition, or "".
@@ -132,8 +132,8 @@ class DiskUsage(FrozenApiMessage, frozen=True):
     Attributes:
         reserved_bytes: The free space that the topics may not use.
         kept_bytes: The size of all logs on the disk, without `freeable_bytes`.
-        freeable_bytes: The size of the records that are uploaded, deleted or beyond `retention.bytes`. A disk that is
-            almost full frees it by itself.
+        freeable_bytes: The size of the records that are uploaded, deleted or beyond `retention.bytes`. The replicas
+            free that space when the disk is almost full.
         largest_topics: The topics with the most `kept_bytes`, without the internal ones.
     """
 

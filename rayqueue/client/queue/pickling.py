@@ -133,7 +133,7 @@ def unpickle(data: bytes | None) -> Any:
         raise IncompatibleItem(error_text(error)) from error
 
 
-# Stored items name these public objects by modules that no longer have them. Each value is the present module.
+# Stored items name these public objects by other modules. Each value is the module that defines the object.
 _MOVED = {
     ("rayqueue.client.share.async_queue", "Queue"): "rayqueue.aio.queue",
     ("rayqueue.client.share.queue_handle", "QueueHandle"): "rayqueue.client.queue.handle",

@@ -303,7 +303,7 @@ def overrides_for(state: ClusterState, descriptor: TopicDescriptor) -> dict[str,
     """Returns the settings of the restored topic. It keeps its retention even if this cluster has other defaults."""
     defaults = effective_configs({}, state.topic_defaults, descriptor.replication_factor)
     inherited = {name: value for name, value in descriptor.retention.items() if value != defaults[name]}
-    # Some descriptors have a week although nobody had set a retention. It must not become a limit here.
+    # An inherited week can be a built-in default that no operator has chosen, so it must not become a limit here.
     if inherited.get("retention.ms") == str(WEEK_MS) and defaults["retention.ms"] == "-1":
         del inherited["retention.ms"]
     return inherited | descriptor.overrides

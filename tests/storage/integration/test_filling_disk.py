@@ -23,7 +23,7 @@ RECORD_BYTES = 128 << 10
 
 @pytest.fixture
 def env(start_cluster, monkeypatch) -> Env:
-    """A cluster with one broker, whose directory has a small disk of its own."""
+    """A cluster with one broker, whose directory is alone on a small disk."""
 
     def space(_, directory: str) -> Space:
         used = 0
