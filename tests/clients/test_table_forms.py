@@ -149,7 +149,7 @@ def test_list_that_takes_the_path_of_produce_follows_the_rules_of_a_table(
         ]
 
     for topic in topics:
-        if (encoded := topic.encode_list(data, key_column)) is not None:
+        if (encoded := topic.encode_rows(data, key_column)) is not None:
             assert records(encoded.rows) == records(topic.convert_table(data, key_column))
 
 
@@ -414,6 +414,15 @@ def test_batch_takes_no_step_for_each_column(env: Env, form: Callable[[pa.Table]
     narrow, wide = (calls_of_second_batch(env, columns, form, **options) for columns in (4, 100))
     limit = 500 if codec.NAME == "plain" else 300 if form is pa.Table.to_pylist else 120
     assert wide < narrow + 10 and narrow < limit
+
+
+@needs_extension
+def test_arrays_with_the_types_of_the_topic_need_no_arrow_array(env: Env) -> None:
+    topic = env.topic(schema={"id": int, "reward": float, "embedding": pa.list_(pa.float32(), 8)})
+    producer = env.producer(linger_ms=60_000)
+    arrays = {"id": np.arange(32), "reward": np.ones(32), "embedding": np.ones((32, 8), np.float32)}
+    producer.produce_batch(topic, arrays)
+    assert count_calls(lambda: producer.produce_batch(topic, arrays)) < 85
 
 
 def test_small_tables_with_keys_are_partitioned_together(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:

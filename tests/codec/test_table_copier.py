@@ -22,6 +22,24 @@ def test_every_stored_type_is_copied(codec):
     check_table_copier(codec, stored_rows(table)[1], seeded_random(0))
 
 
+def test_buffers_of_values_become_columns(codec):
+    columns = {
+        "flag": pa.array([True, False, True]),
+        "number": pa.array([1, 2, 3], pa.int16()),
+        "pair": pa.array([[1, 2], [3, 4], [5, 6]], pa.list_(pa.float32(), 2)),
+        "time": pa.array([7, 7, 7]),
+    }
+    expected = pa.record_batch(columns)
+    copier = codec.table_copier(expected.schema)
+    buffers = [b"\xfd", np.arange(1, 4, dtype=np.int16), np.arange(1, 7, dtype=np.float32)]
+    message = copier.snapshot_values(buffers, 3, 2**20, 7)
+    assert pa.ipc.read_record_batch(message, expected.schema) == expected
+    assert copier.snapshot_values(buffers, 3, message.size - 1, 7) is None
+    for short in range(3):
+        with pytest.raises(InvalidRecord):
+            copier.snapshot_values([one[:-1] if at == short else one for at, one in enumerate(buffers)], 3, 2**20, 7)
+
+
 def test_random_tables_keep_their_values(codec, soak):
     for seed in range(6 * soak):
         random = seeded_random(seed)

@@ -1,4 +1,4 @@
-"""Wraps a dict of NumPy arrays that already have the dtypes and the shapes of a topic's columns.
+"""Recognizes a dict of NumPy arrays that already have the dtypes and the shapes of a topic's columns.
 
 Such arrays need neither a cast nor a check of their values. This module rejects nothing. `TableConverter` converts or
 rejects every other dict, and its result for these arrays would be the same.
@@ -22,7 +22,6 @@ class _ArrayForm(NamedTuple):
     name: str
     dtype: np.dtype[Any]
     row_shape: tuple[int, ...]
-    storage: pa.DataType
     nan_is_null: bool
 
 
@@ -32,23 +31,25 @@ class ExactArrays:
     def __init__(self, schema: LogSchema) -> None:
         forms = [_form_of(name, column) for name, column in schema.declared.items()]
         self._forms = [] if None in forms else [form for form in forms if form is not None]
-        self._schema = pa.schema(list(schema.stored())[: len(forms)])
 
-    def wrap(self, columns: dict[Any, Any]) -> pa.RecordBatch | None:
-        """Returns a batch with the topic's own columns that shares the memory of the arrays, or None."""
+    def buffers(self, columns: dict[Any, Any], max_size: int) -> tuple[list[np.ndarray], int] | None:
+        """Returns the arguments for `TableCopier.snapshot_values`, or None. No array may exceed `max_size` bytes."""
         if not self._forms or len(columns) != len(self._forms):
             return None
-        arrays: list[pa.Array] = []
-        for name, dtype, row_shape, storage, nan_is_null in self._forms:
+        buffers = []
+        rows = 0
+        for name, dtype, row_shape, nan_is_null in self._forms:
             array = columns.get(name)
             if type(array) is not np.ndarray or array.dtype != dtype or not array.ndim or array.shape[1:] != row_shape:
                 return None
-            has_other_length = bool(arrays) and len(array) != len(arrays[0])
-            if has_other_length or not len(array) or (nan_is_null and np.isnan(array).any()):
+            rows = rows or len(array)
+            if not rows or len(array) != rows or array.nbytes > max_size:
                 return None
-            values = pa.array(array.reshape(-1))
-            arrays.append(pa.FixedSizeListArray.from_arrays(values, type=storage) if row_shape else values)
-        return pa.RecordBatch.from_arrays(arrays, schema=self._schema)
+            if nan_is_null and np.count_nonzero(np.isnan(array)):
+                return None
+            values = array.ravel()
+            buffers.append(np.packbits(values, bitorder="little") if dtype.kind == "b" else values)
+        return buffers, rows
 
 
 def _form_of(name: str, column: ColumnType) -> _ArrayForm | None:
@@ -69,4 +70,4 @@ def _form_of(name: str, column: ColumnType) -> _ArrayForm | None:
     if item.extension or dtype.kind not in "biuf" or (column.tensor is not None and column.tensor.dtype != dtype):
         return None
     nan_is_null = dtype.kind == "f" and not row_shape and column.field.nullable
-    return _ArrayForm(name, dtype, row_shape, storage, nan_is_null)
+    return _ArrayForm(name, dtype, row_shape, nan_is_null)

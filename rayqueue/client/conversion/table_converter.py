@@ -129,6 +129,7 @@ class _Plan(NamedTuple):
         copied: The positions of the topic's own columns and of any timestamps, if no column of the table needs a
             conversion. Otherwise it is empty.
         not_copied: The positions of the other columns then, such as those that a reader has added.
+        is_in_order: Whether `copied` has all columns of the table, in their order.
     """
 
     source: tuple[pa.Schema, str | None]
@@ -141,6 +142,7 @@ class _Plan(NamedTuple):
     zoned: list[str]
     copied: list[int]
     not_copied: list[int]
+    is_in_order: bool
 
 
 class TableConverter:
@@ -209,7 +211,7 @@ class TableConverter:
             raise SchemaMismatch(f"key_column must be the name of a column, not {quoted(key_column)}.")
         if isinstance(data, (list, tuple)):
             table = self._from_dicts(data, key_column)
-        elif inherited is None and (converted := self._from_exact_arrays(data, now_ms)) is not None:
+        elif inherited is None and (converted := self.copy_arrays(data, now_ms)) is not None:
             return converted
         else:
             table = self._from_columns(data, key_column, origin)
@@ -253,42 +255,30 @@ class TableConverter:
                 return None
             if any(batch.column(plan.positions[name]).null_count < batch.num_rows for name in plan.system):
                 return None  # A row has a key or headers.
-        own = batch if plan.copied == [*range(batch.num_columns)] else batch.select(plan.copied)
-        return self._copy_own_columns(own, now_ms, may_have_nulls=bool(plan.required))
-
-    def _copy_own_columns(self, batch: pa.RecordBatch, now_ms: int, may_have_nulls: bool) -> ConvertedTable | None:
-        """Copies a batch with the topic's own columns, and optionally the timestamps after them.
-
-        Args:
-            batch: The columns with their stored types.
-            now_ms: The timestamp for a batch that has none.
-            may_have_nulls: Whether one of the topic's own columns allows no nulls, and may have some.
-
-        Returns:
-            None if the batch is large or corrupt, or has a null where the stored schema allows none.
-        """
         schema = self.schema
         copier = copier_of(schema, 0)
-        has_timestamps = batch.num_columns > len(schema.declared)
-        message = copier.snapshot_unchecked(batch, _MAX_COPIED_BYTES, None if has_timestamps else now_ms)
+        has_timestamps = len(plan.copied) > len(schema.declared)
+        own = batch if plan.is_in_order else batch.select(plan.copied)
+        message = copier.snapshot_unchecked(own, _MAX_COPIED_BYTES, None if has_timestamps else now_ms)
         if message is None:
-            return None
-        if (may_have_nulls or has_timestamps) and any(compress(copier.null_counts(message), self._is_required)):
+            return None  # The table is large or corrupt.
+        if (plan.required or has_timestamps) and any(compress(copier.null_counts(message), self._is_required)):
             return None
         if has_timestamps and batch.num_rows:
             for timestamp in copier.time_range(message, len(schema.declared)):
                 check_timestamp(timestamp)
         return ConvertedTable(message, schema, 0, batch.num_rows, message.size, has_timestamps)
 
-    def _from_exact_arrays(self, data: Any, now_ms: int) -> ConvertedTable | None:
+    def copy_arrays(self, data: Any, now_ms: int) -> ConvertedTable | None:
+        """Works like `copy_unchanged` for a dict of NumPy arrays that have the dtypes and shapes of the columns."""
         schema = self.schema
-        batch = schema.conversion(ExactArrays).wrap(data) if type(data) is dict and schema.typed else None
-        if batch is None:
+        if type(data) is not dict or not schema.typed:
             return None
-        if (copy := self._copy_own_columns(batch, now_ms, may_have_nulls=False)) is not None:
-            return copy
-        timestamps = {batch.num_columns: self._timestamps(None, batch.num_rows, now_ms)}
-        return _assemble(batch, timestamps, schema, 0, has_timestamps=False)
+        if (found := schema.conversion(ExactArrays).buffers(data, _MAX_COPIED_BYTES)) is None:
+            return None
+        buffers, rows = found
+        message = copier_of(schema, 0).snapshot_values(buffers, rows, _MAX_COPIED_BYTES, now_ms)
+        return None if message is None else ConvertedTable(message, schema, 0, rows, message.size, False)
 
     def _apply(self, plan: _Plan, table: pa.Table, now_ms: int, allow_pickle: bool) -> ConvertedTable:
         """Converts the columns that need it, and checks the values. The other columns cost no step in Python."""
@@ -635,7 +625,10 @@ class TableConverter:
             copied = [positions[name] for name in (*declared, self._timestamp_column) if name in positions]
             not_copied = sorted({*range(len(schema))}.difference(copied))
         source = schema, key_column
-        return _Plan(source, positions, unchanged, order, required, others, system, zoned, copied, not_copied)
+        is_in_order = copied == [*range(len(schema))]
+        return _Plan(
+            source, positions, unchanged, order, required, others, system, zoned, copied, not_copied, is_in_order
+        )
 
     def _check_given_names(self, names: Iterable[Any], key_column: str | None) -> None:
         """Rejects unknown names before any column is built. Rows that each have their own key would fill a square."""

@@ -439,8 +439,6 @@ class ProducerCore:
         Raises:
             WouldBlock: The data does not match the schema, which may be outdated.
         """
-        if (encoded := topic.encode_list(data, key_column)) is not None:
-            return self._route(_part_of_converted(topic, encoded), partition, default_partition)
         rules = topic.rules
         try:
             tables = _convert_parts(topic, data, key_column)
@@ -716,6 +714,8 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
     tables: list[ConvertedTable] = []
     try:
         copy = topic.copy_unchanged(data, key_column)
+        if copy is None and (encoded := topic.encode_rows(data, key_column)) is not None:
+            return [encoded]
         for table in [copy] if copy else (topic.convert_data(part, key_column) for part in divide(as_columns(data))):
             # The rules accept the current time, and otherwise concern only keys and optional columns.
             if topic.checks_records and (table.has_timestamps or table.attributes or topic.requires_key):

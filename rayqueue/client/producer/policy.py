@@ -262,7 +262,7 @@ class SendPolicy:
         if last_round is None or not topic.pending or not part.is_small or isinstance(part.destination, int):
             return
         follows_pause = is_first and last_round.last_batch.is_done(ALL_ROWS)
-        if not follows_pause and now < self._topic_deadline(topic.pending[0]):
+        if not follows_pause and (now < last_round.burst_end or now < self._topic_deadline(topic.pending[0])):
             slices = min(part.count, topic.partition_count)
             duration_s = min(slices / BURST_SLICES_PER_S, part.size / BURST_BYTES_PER_S)
             last_round.burst_end = min(max(last_round.burst_end, now) + duration_s, now + MAX_GATHER_S)

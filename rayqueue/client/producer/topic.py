@@ -76,6 +76,7 @@ FIELD_OVERHEAD = 640  # An Arrow batch has this for each column and each nested 
 IPC_HEADER_BYTES = 96
 IPC_ENTRY_BYTES = 16
 
+_ARROW_TABLES = (pa.Table, pa.RecordBatch)
 _is_tombstone = attrgetter("is_tombstone")
 
 
@@ -222,6 +223,7 @@ class ProducerTopic:
         position = next((at for at, column in enumerate(columns) if column.name == self.partition_column), None)
         self.partition_position: int | None = position
         self.partition_field_id: int | None = None if position is None else columns[position].id
+        self._key_positions: dict[BatchLayout, int] = {}  # They depend on the fields above.
         is_compacted = "compact" in settings.get("cleanup.policy", "")
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
@@ -247,7 +249,7 @@ class ProducerTopic:
         """Returns the size up to which a topic batch accepts a single record."""
         return self.max_table_batch_size if self.is_large(record_size) else self.max_batch_size
 
-    def encode_list(self, data: Any, key_column: Any) -> ConvertedTable | None:
+    def encode_rows(self, data: Any, key_column: Any) -> ConvertedTable | None:
         """Returns a message with the rows of a list or of a short dict of lists. None means `convert_data` is needed.
 
         The result has passed all checks. This method does not need the lock.
@@ -295,10 +297,14 @@ class ProducerTopic:
         return table
 
     def copy_unchanged(self, data: Any, key_column: str | None) -> ConvertedTable | None:
-        """Returns the result of `convert_data` for a small Arrow table that needs no conversion, and otherwise None."""
-        if not isinstance(data, (pa.Table, pa.RecordBatch)) or key_column is not None:
+        """Returns the result of `convert_data` for a small table that needs no conversion, and otherwise None."""
+        if key_column is not None:
             return None
-        table = self._converter.copy_unchanged(data, None, time.time_ns() // 1_000_000)
+        now_ms = time.time_ns() // 1_000_000
+        if isinstance(data, _ARROW_TABLES):
+            table = self._converter.copy_unchanged(data, None, now_ms)
+        else:
+            table = self._converter.copy_arrays(data, now_ms)
         return table if table is not None and table.message_size <= self.max_record_size else None
 
     def convert_table(
@@ -408,7 +414,7 @@ class ProducerTopic:
         """Returns whether `keys_of` would return a column, without decoding a message."""
         if self.typed and self.partition_column is None:
             return bool(layout.attributes & HAS_KEYS)
-        if self._has_record_keys(layout):
+        if layout.attributes and self._has_record_keys(layout):
             return True
         if (position := self._key_position(layout)) < 0:
             return False
@@ -428,9 +434,13 @@ class ProducerTopic:
 
     def _key_position(self, layout: BatchLayout) -> int:
         """Returns the position of the column that determines the partitions, or -1."""
-        schema = self.schemas.version(layout.schema_version)
-        name = self._key_name(schema)
-        return -1 if name is None else int(schema.stored(layout.attributes).get_field_index(name))
+        positions = self._key_positions
+        if (position := positions.get(layout)) is None:
+            schema = self.schemas.version(layout.schema_version)
+            name = self._key_name(schema)
+            position = -1 if name is None else int(schema.stored(layout.attributes).get_field_index(name))
+            positions[layout] = position
+        return position
 
     def size_of(self, table: Table) -> int:
         """Returns the approximate size of a table's values in bytes. It is several times as fast as `nbytes`."""

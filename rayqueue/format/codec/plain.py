@@ -523,6 +523,29 @@ class TableCopier:
         """
         return None
 
+    def snapshot_values(self, buffers: list[Any], rows: int, max_size: int, timestamp: int) -> pa.Buffer | None:
+        """Works like `snapshot` for columns without nulls, which have numbers, booleans or fixed-size lists of those.
+
+        Args:
+            buffers: For each column but the last, a contiguous buffer with its values as Arrow stores them.
+            rows: The number of rows.
+            max_size: The largest size of the result, in bytes.
+            timestamp: The value of the last column in each row.
+        """
+        if rows > max_size // 8:
+            return None
+        columns = []
+        for kind, data in zip(self._schema.types, [*buffers, np.full(rows, timestamp, np.int64)], strict=True):
+            is_list = isinstance(kind, pa.FixedSizeListType)
+            item, length = (kind.value_type, rows * kind.list_size) if is_list else (kind, rows)
+            values = pa.py_buffer(data)
+            if 8 * values.size < item.bit_width * length:
+                raise InvalidRecord("A column of the table is too short.")
+            array = pa.Array.from_buffers(item, length, [None, values])
+            columns.append(pa.Array.from_buffers(kind, rows, [None], children=[array]) if is_list else array)
+        batch = pa.RecordBatch.from_arrays(columns, schema=self._schema)
+        return self.snapshot(batch, max_size)
+
     def distribute(self, table: Table, assignment: Iterable[tuple[int, Rows]]) -> dict[int, pa.Buffer]:
         """Returns a message for each partition of an assignment, with the selected rows in the given order."""
         selections = {partition: row_array(rows) for partition, rows in assignment}

@@ -329,10 +329,11 @@ cdef class CopySource:
     # These have an entry for each field of `table`. They describe the columns that Arrow has not exported.
     cdef MessageArray* arrays
     cdef const ExportedArray** children
-    cdef object memory
+    cdef list memory  # The objects that have the values of `arrays`.
 
     def __cinit__(self, FieldTable table not None):
         self.table = table
+        self.memory = []
         self.offset_limits = <int64_t*>calloc(table.node_count + 1, sizeof(int64_t))
         self.arrays = <MessageArray*>calloc(table.field_count, sizeof(MessageArray))
         self.children = <const ExportedArray**>calloc(table.field_count, sizeof(ExportedArray*))
@@ -357,26 +358,57 @@ cdef class CopySource:
 
     cdef int add_timestamps(self, int64_t timestamp) except -1:
         """Adds the last column to an exported batch that lacks it."""
-        cdef int position, last = self.exported.child_count
-        cdef int64_t row, rows = self.exported.offset + self.exported.length
-        if self.table.fields[0].children[last].value_width != 8:
-            raise ValueError("The last column of the copier has no timestamps.")
-        self.memory = PyBytes_FromStringAndSize(NULL, 8 * rows)
-        cdef uint8_t* values = <uint8_t*>PyBytes_AS_STRING(self.memory)
-        for row in range(rows):
-            store_int64(values + 8 * row, timestamp)
-        self._describe(&self.table.fields[0].children[last], rows).buffers[1] = values
-        for position in range(last):
+        cdef int position
+        self._describe_timestamps(self.exported.offset + self.exported.length, timestamp)
+        for position in range(self.exported.child_count):
             self.children[1 + position] = self.exported.children[position]
         self.root = &self._describe(self.table.fields, self.exported.length).array
         self.arrays[0].array.offset = self.exported.offset
         return 0
 
+    cdef int open_values(self, list buffers, int64_t rows, int64_t timestamp) except -1:
+        """Describes columns without nulls and offsets. Each one has a buffer, apart from the last one."""
+        cdef const Field* row = self.table.fields
+        cdef const Field* field
+        cdef int128 length
+        cdef Input values
+        cdef int position
+        if len(buffers) != row.child_count - 1 or rows < 0:
+            raise ValueError("The table has another schema than the copier.")
+        for position in range(row.child_count - 1):
+            field, length, values = &row.children[position], rows, Input(buffers[position])
+            self.memory.append(values)
+            if field.kind == KIND_LIST and not field.offset_width:
+                self._describe(field, rows)
+                field, length = field.children, min_child_length(field, rows)
+            if field.offset_width or not has_values(field):
+                raise ValueError("The table has another schema than the copier.")
+            if length > MAX_NODE_LENGTH or 8 * <int128>values.span.size < value_bits(field) * length:
+                fail_short_buffer()
+            self._describe(field, <int64_t>length).buffers[1] = values.span.data
+        self.root = &self._describe(row, rows).array
+        return self._describe_timestamps(rows, timestamp)
+
+    cdef int _describe_timestamps(self, int64_t rows, int64_t timestamp) except -1:
+        """Describes a last column that has one timestamp in all rows."""
+        cdef const Field* field = &self.table.fields[0].children[self.table.fields[0].child_count - 1]
+        cdef int64_t row
+        if field.value_width != 8:
+            raise ValueError("The last column of the copier has no timestamps.")
+        memory = PyBytes_FromStringAndSize(NULL, 8 * rows)
+        self.memory.append(memory)
+        cdef uint8_t* values = <uint8_t*>PyBytes_AS_STRING(memory)
+        for row in range(rows):
+            store_int64(values + 8 * row, timestamp)
+        self._describe(field, rows).buffers[1] = values
+        return 0
+
     cdef int open_stored(self, data) except -1:
         """Locates the columns of a message that the extension has written."""
         cdef Message message
-        self.memory = Input(data)
-        open_message(&message, (<Input>self.memory).span, self.table.node_count, self.table.buffer_count)
+        cdef Input stored = Input(data)
+        self.memory.append(stored)
+        open_message(&message, stored.span, self.table.node_count, self.table.buffer_count)
         self.root = &self._describe(self.table.fields, message.rows).array
         return self._open_children(&message, self.table.fields, message.rows)
 
@@ -560,11 +592,21 @@ cdef class CompiledTableCopier:
     cdef object _snapshot(self, batch, int64_t max_size, timestamp):
         if batch.num_rows > max_size // 8:  # Each row has a timestamp.
             return None
-        cdef CopyOperation operation = CopyOperation(self)
         cdef CopySource source = CopySource(self.table)
         source.open_batch(batch, self.table.fields[0].child_count - (timestamp is not None))
         if timestamp is not None:
             source.add_timestamps(timestamp)
+        return self._copy(source, max_size)
+
+    def snapshot_values(self, list buffers, int64_t rows, int64_t max_size, int64_t timestamp):
+        if rows > max_size // 8:
+            return None
+        cdef CopySource source = CopySource(self.table)
+        source.open_values(buffers, rows, timestamp)
+        return self._copy(source, max_size)
+
+    cdef object _copy(self, CopySource source, int64_t max_size):
+        cdef CopyOperation operation = CopyOperation(self)
         operation.select(source, 0, None)
         try:
             return operation.finish(max_size).get(0)
