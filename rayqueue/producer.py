@@ -400,19 +400,19 @@ class Producer(BaseProducer[BlockingDriver]):
                 stream were not delivered.
         """
         self._reopen_after_fork()
-        state, partition = self._call(partial(self._core.find_topic, topic, partition))
+        state, partition = self._call(self._core.find_topic, topic, partition)
         reader = open_stream(data)
         if reader is not None:
             with reader:
                 return self._append_stream(TableStream(self._core, state, reader, key_column, partition))
-        parts = self._call(partial(self._core.prepare_table, state, data, key_column, partition))
+        parts = self._call(self._core.prepare_table, state, data, key_column, partition)
         return BatchFuture(topic, self._append_parts(parts))
 
     def _append_stream(self, stream: TableStream) -> BatchFuture:
         """Queues all batches of a stream. After an error, it waits until the number of written rows is known."""
         try:
             while (table := stream.read()) is not None:
-                stream.add(self._append_parts(self._call(partial(stream.prepare, table)), stream.accepted_rows))
+                stream.add(self._append_parts(self._call(stream.prepare, table), stream.accepted_rows))
         except RayQueueError as error:
             if is_pending(error):
                 raise
@@ -431,19 +431,20 @@ class Producer(BaseProducer[BlockingDriver]):
                 # Once a part has been accepted, `BufferFull` would be misleading. Only an outage ends the wait.
                 with core.failing_in_future(batch, accepted_rows) if accepted_rows else nullcontext():
                     batch.partition_if_large()
-                    self._call(partial(core.append, batch), bounded=not accepted_rows)
+                    self._call(core.append, batch, bounded=not accepted_rows)
             queued.append((batch, part))
             accepted_rows += part.count
         return queued
 
-    def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
+    def _call(self, call: Callable[..., Any], *arguments: Any, bounded: bool = True) -> Any:
         """Makes a call of the core. If it would block, waits for at most `max.block.ms` in total, and resumes it."""
-        deadline = monotonic_s() + self._config.max_block_ms / 1000
+        deadline = None
         while True:
             try:
-                return call()
+                return call(*arguments)
             except WouldBlock as blocked:
                 wait = blocked.wait
+            deadline = deadline or monotonic_s() + self._config.max_block_ms / 1000
             self._driver.run(wait(max(0.0, deadline - monotonic_s()) if bounded else None))
 
     def init_transactions(self, timeout: Duration | None = None) -> None:

@@ -114,9 +114,11 @@ def open_stream(data: Any) -> InputStream | None:
         SchemaMismatch: The export of a column does not contain its values.
         RayQueueError: The source has failed.
     """
+    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__"):
+        return None
     if isinstance(data, pa.RecordBatchReader):
         return InputStream(data)
-    if isinstance(data, (pa.Table, pa.RecordBatch)) or not hasattr(data, "__arrow_c_stream__") or is_frame(data):
+    if is_frame(data):
         return None
     try:
         stream = InputStream(pa.RecordBatchReader.from_stream(data))

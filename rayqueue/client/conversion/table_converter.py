@@ -173,6 +173,7 @@ class TableConverter:
         self._types = {name: declared_type(field) for name, field in self._fields.items()}
         self._is_required = [not field.nullable for field in schema.stored()]
         self._former_names = schema.former_names
+        self._copier = copier_of(schema, 0)
         self._topic = topic
         self._last_plan: _Plan | None = None
         self._last_current_schema: pa.Schema | None = None
@@ -243,9 +244,12 @@ class TableConverter:
             The result of `convert_data`, or None if that method must convert or reject the table.
         """
         plan, given = self._last_plan, table.schema
-        if plan is None or not plan.copied or plan.source != (given, key_column) or self._may_translate(given):
+        if plan is None or not plan.copied or plan.source != (given, key_column):
             return None
-        self._check_pandas_index(table, given)
+        if self._former_names is not None and self._may_translate(given):
+            return None
+        if given.metadata:
+            self._check_pandas_index(table, given)
         batches = table.to_batches() if isinstance(table, pa.Table) else [table]
         if len(batches) != 1:
             return None
@@ -255,9 +259,8 @@ class TableConverter:
                 return None
             if any(batch.column(plan.positions[name]).null_count < batch.num_rows for name in plan.system):
                 return None  # A row has a key or headers.
-        schema = self.schema
-        copier = copier_of(schema, 0)
-        has_timestamps = len(plan.copied) > len(schema.declared)
+        schema, copier = self.schema, self._copier
+        has_timestamps = self._timestamp_column in plan.positions
         own = batch if plan.is_in_order else batch.select(plan.copied)
         message = copier.snapshot_unchecked(own, _MAX_COPIED_BYTES, None if has_timestamps else now_ms)
         if message is None:
@@ -277,7 +280,7 @@ class TableConverter:
         if (found := schema.conversion(ExactArrays).buffers(data, _MAX_COPIED_BYTES)) is None:
             return None
         buffers, rows = found
-        message = copier_of(schema, 0).snapshot_values(buffers, rows, _MAX_COPIED_BYTES, now_ms)
+        message = self._copier.snapshot_values(buffers, rows, _MAX_COPIED_BYTES, now_ms)
         return None if message is None else ConvertedTable(message, schema, 0, rows, message.size, False)
 
     def _apply(self, plan: _Plan, table: pa.Table, now_ms: int, allow_pickle: bool) -> ConvertedTable:
@@ -332,9 +335,9 @@ class TableConverter:
         return _combine_chunks(cast_column(column, given, kind, self._topic, allow_pickle))
 
     def _may_translate(self, schema: pa.Schema) -> bool:
-        """Returns False if a schema is known to have no former name."""
+        """Returns False if a schema is known to have none of the topic's former names."""
         known = self._last_current_schema
-        return self._former_names is not None and (known is None or not known.equals(schema))
+        return known is None or not known.equals(schema)
 
     def _with_current_names(self, table: pa.Table) -> pa.Table:
         """Translates the former names of columns and of nested fields."""

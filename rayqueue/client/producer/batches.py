@@ -142,7 +142,8 @@ class TablePart(msgspec.Struct, eq=False):
         if isinstance(self.destination, int):
             limit = min(limit, topic.max_joined_size(topic.max_request_size))
         if 2 * self.size <= limit:
-            self.source = join_tables(topic, [self.source], self.layout)
+            if isinstance(self.source, pa.RecordBatch):
+                self.source = topic.copier(self.layout).write([self.source])
             self.is_small = True
 
     def partitions(self) -> int | Int64Array | None:

@@ -47,6 +47,7 @@ class Partitioner:
 
     def __init__(self, start: int = 0) -> None:
         self.strategy = "default"
+        self.uses_keys = True  # Whether the key of a record determines its partition.
         self.partition_count = 1
         self.available: Sequence[int] = (0,)
         self._position = start
@@ -54,13 +55,9 @@ class Partitioner:
     def configure(self, strategy: str, partition_count: int, with_leader: Sequence[int] = ()) -> None:
         """Applies the topic's metadata. If no partition has a leader, round robin uses all of them."""
         self.strategy = strategy
+        self.uses_keys = strategy != "round_robin"
         self.partition_count = partition_count
         self.available = with_leader or range(partition_count)
-
-    @property
-    def uses_keys(self) -> bool:
-        """Whether the key of a record determines its partition."""
-        return self.strategy != "round_robin"
 
     def next_partition(self) -> int:
         """Returns the partition for records without keys that stay together."""

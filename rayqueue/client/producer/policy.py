@@ -248,11 +248,15 @@ class SendPolicy:
             # The wait must outlast the next pause. Otherwise it is futile, and a fast loop sends each table separately.
             self._tight_loop_ends[topic] = batch.created + min(TIGHT_LOOP_FACTOR * longest_pause_s, MAX_GATHER_S)
 
-    def on_table(self, batch: TopicBatch, part: TablePart, now: float) -> None:
-        """Notes a further table in an open batch. A table takes too long for many to arrive during a few sends."""
+    def on_table(self, batch: TopicBatch, part: TablePart, now: float) -> bool:
+        """Notes a further table in an open batch, and returns `fills_next_round`."""
+        # A table takes too long for many to arrive during a few sends.
         if (end := self._tight_loop_ends.get(batch.topic)) is not None:
             self._tight_loop_ends[batch.topic] = max(end, min(2 * now - batch.created, batch.created + MAX_GATHER_S))
+        if batch.topic not in self._rounds:
+            return False
         self._extend_burst(part, now, is_first=False)
+        return self.fills_next_round(batch.topic)
 
     def _extend_burst(self, part: TablePart, now: float, is_first: bool) -> None:
         """Lets the pending tables wait for further ones. `is_first` means that no other records are pending."""

@@ -332,8 +332,7 @@ class Sender:
 
     def on_table(self, batch: TopicBatch, part: TablePart) -> None:
         """Works like `on_append` for a table that was added to an open batch."""
-        self.policy.on_table(batch, part, self._scheduler.now())
-        if self.policy.fills_next_round(batch.topic):
+        if self.policy.on_table(batch, part, self._scheduler.now()):
             batch.topic.open_batch = None
             self.request_run()
 

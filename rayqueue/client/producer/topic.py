@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from functools import lru_cache
 from operator import attrgetter
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -80,6 +80,13 @@ _ARROW_TABLES = (pa.Table, pa.RecordBatch)
 _is_tombstone = attrgetter("is_tombstone")
 
 
+class _KeyColumn(NamedTuple):
+    """The position of the column that determines the partitions in a layout, or -1, and the layout's copier."""
+
+    position: int
+    copier: TableCopier
+
+
 class ProducerTopic:
     """A topic's schema, settings and buffered records.
 
@@ -92,6 +99,8 @@ class ProducerTopic:
 
     Attributes:
         schemas: The versions of the topic's schema that the producer knows.
+        schema: The version against which new records are validated.
+        rules: All that decides whether the topic accepts a record. An update replaces the tuple and its items.
         announced_version: The latest version that a leader has announced. The metadata may not have it yet.
         notifier: The open connection on which a leader announces new versions, or None.
         schema_checked_at: The time at which the producer last asked for the schema because it may be outdated.
@@ -167,6 +176,7 @@ class ProducerTopic:
         self.table_overhead = TABLE_OVERHEAD + FIELD_OVERHEAD * nodes
         self.metadata_size = IPC_HEADER_BYTES + IPC_ENTRY_BYTES * (nodes + buffers)
         self._converter = self._create_converter(schema)
+        self.schema = schema
 
     def _create_converter(self, schema: LogSchema) -> TableConverter:
         return TableConverter(
@@ -176,16 +186,6 @@ class ProducerTopic:
             value_serializer=make_serializer(self.config.value_serializer, "value"),
             translated_names=self._translated_names[schema.version],
         )
-
-    @property
-    def schema(self) -> LogSchema:
-        """The version against which new records are validated."""
-        return self._converter.schema
-
-    @property
-    def rules(self) -> Rules:
-        """The current rules. An update replaces the limits, so it does not change an earlier result."""
-        return self.schema.version, self.server_limits, self.record_settings
 
     def update(self, info: TopicInfo) -> None:
         """Applies new metadata of the topic. Records that were already accepted keep their schema version."""
@@ -208,6 +208,7 @@ class ProducerTopic:
         self.keeps_dicts = self.typed and self.row_writer is None
         self.age_limit_ms = age_limit_ms(settings)
         self.record_settings = _parse_settings(tuple(item for item in settings.items() if item[0] in _RECORD_SETTINGS))
+        self.rules: Rules = self.schema.version, self.server_limits, self.record_settings
         self.requires_key = self.checks_records and self.record_settings.compacted
         if (open_batch := self.open_batch) is not None:
             open_batch.copy_rules()
@@ -223,7 +224,7 @@ class ProducerTopic:
         position = next((at for at, column in enumerate(columns) if column.name == self.partition_column), None)
         self.partition_position: int | None = position
         self.partition_field_id: int | None = None if position is None else columns[position].id
-        self._key_positions: dict[BatchLayout, int] = {}  # They depend on the fields above.
+        self._key_columns: dict[BatchLayout, _KeyColumn] = {}  # They depend on the fields above.
         is_compacted = "compact" in settings.get("cleanup.policy", "")
         self._needs_tombstone_partition = is_compacted and self.partition_column not in (None, info.key_column)
         self.info = info
@@ -406,7 +407,7 @@ class ProducerTopic:
         layout = self.layout_of(table)
         if self._has_record_keys(layout):
             return self.schemas.version(layout.schema_version).record_keys(table)
-        position = self._key_position(layout)
+        position = self._key_column(layout).position
         keys = None if position < 0 else table.column(position)
         return keys if keys is not None and keys.null_count < len(keys) else None
 
@@ -416,11 +417,12 @@ class ProducerTopic:
             return bool(layout.attributes & HAS_KEYS)
         if layout.attributes and self._has_record_keys(layout):
             return True
-        if (position := self._key_position(layout)) < 0:
+        position, copier = self._key_column(layout)
+        if position < 0:
             return False
         if isinstance(table, pa.RecordBatch):
             return bool(table.column(position).null_count < row_count)
-        return self.copier(layout).null_counts(table)[position] < row_count
+        return copier.null_counts(table)[position] < row_count
 
     def _key_name(self, schema: LogSchema) -> str | None:
         return schema.names.key if self.partition_column is None else self.partition_column_in(schema)
@@ -432,15 +434,14 @@ class ProducerTopic:
         schema = self.schemas.version(layout.schema_version)
         return self._key_name(schema) == schema.key_column
 
-    def _key_position(self, layout: BatchLayout) -> int:
-        """Returns the position of the column that determines the partitions, or -1."""
-        positions = self._key_positions
-        if (position := positions.get(layout)) is None:
+    def _key_column(self, layout: BatchLayout) -> _KeyColumn:
+        columns = self._key_columns
+        if (column := columns.get(layout)) is None:
             schema = self.schemas.version(layout.schema_version)
             name = self._key_name(schema)
-            position = -1 if name is None else int(schema.stored(layout.attributes).get_field_index(name))
-            positions[layout] = position
-        return position
+            position = -1 if name is None else schema.stored(layout.attributes).get_field_index(name)
+            column = columns[layout] = _KeyColumn(position, self.copier(layout))
+        return column
 
     def size_of(self, table: Table) -> int:
         """Returns the approximate size of a table's values in bytes. It is several times as fast as `nbytes`."""

@@ -55,7 +55,7 @@ def test_long_table_is_not_measured_row_by_row(monkeypatch: pytest.MonkeyPatch) 
 def test_list_keeps_its_schema_while_another_thread_adopts_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     _, topic = open_topic(NUMBERS)
     # The sender replaces the writer of rows and the topic's schema in two steps.
-    monkeypatch.setattr(ProducerTopic, "schema", typed_schema({"b": pa.int64(), "a": pa.int64()}))
+    monkeypatch.setattr(topic, "schema", typed_schema({"b": pa.int64(), "a": pa.int64()}))
     assert topic.encode_rows([{"a": 1, "b": 2}], None).rows.select(["a", "b"]).to_pylist() == [{"a": 1, "b": 2}]
 
 
