@@ -206,6 +206,20 @@ def test_caller_can_change_its_arrays_after_the_call(env: Env, rows: int, form: 
     assert read(env, topic, ["b"])["b"].to_pylist() == np.repeat(range(3), rows).tolist()
 
 
+@pytest.mark.parametrize("rows", [4, 1500, 3000])
+@pytest.mark.parametrize("compression", ["none", "lz4"])
+def test_caller_can_change_the_buffer_of_a_binary_column_after_the_call(env: Env, rows: int, compression: str) -> None:
+    topic = env.topic()
+    producer = env.producer(linger_ms=60_000, batch_size=8 << 20, compression_type=compression)
+    content = np.ones(rows * 1000, np.uint8)
+    offsets = np.arange(rows + 1, dtype=np.int32) * 1000
+    values = pa.Array.from_buffers(pa.binary(), rows, [None, pa.py_buffer(offsets), pa.py_buffer(content)])
+    producer.produce_batch(topic, pa.table({"value": values}))
+    content[:] = 0
+    producer.flush(TIMEOUT)
+    assert set(read(env, topic, ["value"])["value"].to_pylist()) == {b"\1" * 1000}
+
+
 @pytest.mark.parametrize("form", [list, pa.Table.from_pylist])
 def test_schema_change_between_two_calls_reaches_the_second_one(env: Env, form: Callable[..., Any]) -> None:
     topic = env.topic(schema={"a": int, "b": int})
@@ -423,6 +437,24 @@ def test_arrays_with_the_types_of_the_topic_need_no_arrow_array(env: Env) -> Non
     arrays = {"id": np.arange(32), "reward": np.ones(32), "embedding": np.ones((32, 8), np.float32)}
     producer.produce_batch(topic, arrays)
     assert count_calls(lambda: producer.produce_batch(topic, arrays)) < 85
+
+
+@needs_extension
+@pytest.mark.parametrize("options", [{}, {"schema": {"key": str, "value": bytes}, "key_column": "key"}])
+def test_short_list_with_keys_is_partitioned_like_a_table_without_becoming_one(
+    env: Env, monkeypatch: pytest.MonkeyPatch, options: Any
+) -> None:
+    topic = env.topic(partitions=4, **options)
+    rows = [{"key": f"key {number}", "value": b"%d" % number} for number in range(8)]
+    expected = env.default_producer.produce_batch(topic, pa.Table.from_pylist(rows)).result(TIMEOUT)
+    with monkeypatch.context() as patch:
+        patch.delattr(ProducerTopic, "keys_of")
+        runs = env.default_producer.produce_batch(topic, rows).result(TIMEOUT)
+    assert runs == [(partition, count, count) for partition, _, count in expected]
+    found = read(env, topic, ["value"]).sort_by("offset").to_pylist()
+    for partition, _, count in expected:
+        values = [row["value"] for row in found if row["partition"] == partition]
+        assert values[:count] == values[count:]
 
 
 def test_small_tables_with_keys_are_partitioned_together(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:

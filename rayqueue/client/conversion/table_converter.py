@@ -40,7 +40,7 @@ from rayqueue.client.conversion.serialization import Serializer, check_timestamp
 from rayqueue.client.conversion.time_zones import UNKNOWN_ORIGIN, TimeOrigin
 from rayqueue.errors import SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS
-from rayqueue.format.codec import table_copier
+from rayqueue.format.codec import RecordBuffer, table_copier
 from rayqueue.format.codec.plain import TableCopier
 from rayqueue.format.codec.types import Table, read_table
 from rayqueue.format.log.batches import int64_values
@@ -88,6 +88,7 @@ class ConvertedTable(msgspec.Struct):
         count: The number of rows.
         message_size: The size of the rows as an Arrow message, in bytes.
         has_timestamps: Whether the data had timestamps. Otherwise all rows have the current time.
+        records: The sealed buffer from which the message of a few rows was written, or None.
     """
 
     content: Table
@@ -96,6 +97,7 @@ class ConvertedTable(msgspec.Struct):
     count: int
     message_size: int
     has_timestamps: bool
+    records: RecordBuffer | None = None
 
     @property
     def rows(self) -> pa.RecordBatch:
@@ -564,6 +566,7 @@ class TableConverter:
                     "Use produce() for a single record."
                 )
             names.update(dict.fromkeys(row))
+        names = {name: None for name in names if name == key_column or not self._is_unnamed_index(str(name))}
         # A table without columns has no rows, and an untyped topic requires the column `value`.
         required = self.schema.stored().field(0 if self.schema.typed else "value")
         if not names or (not self.schema.typed and names.keys() <= {*self._fields, key_column}):
@@ -577,6 +580,10 @@ class TableConverter:
                 values = [None if value is None else convert(value) for value in values]
             columns.append((name, values, _from_list))
         return self._from_arrays(columns)
+
+    def _is_unnamed_index(self, name: str) -> bool:
+        """Returns whether a column has the labels of a DataFrame's rows, and the topic does not store those."""
+        return name.startswith(_UNNAMED_INDEX_PREFIX) and self._current_name(name) not in self._fields
 
     def _serializer_of(self, name: str, key_column: str | None) -> Serializer | None:
         if name == "value" and not self.schema.typed:

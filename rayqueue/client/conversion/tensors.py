@@ -97,11 +97,14 @@ def split_lists(array: pa.Array, ndim: int, empty_shape: tuple[int, ...] | None)
     shapes = np.zeros((len(array), ndim), np.int64) + (empty_shape or 0)
     counts = np.ones(len(array), np.int64)  # The number of lists that each row has at the current level.
     for level in range(ndim):
-        lengths = list_lengths(array)
         has_lists = counts > 0
-        shapes[has_lists, level] = lengths[(np.cumsum(counts) - counts)[has_lists]]
-        if (lengths != np.repeat(shapes[:, level], counts)).any():
-            raise ValueError("the nested lists of a row differ in length")
+        if pa.types.is_fixed_size_list(array.type):  # The lengths would have an entry for each pixel of an image.
+            shapes[has_lists, level] = array.type.list_size
+        else:
+            lengths = list_lengths(array)
+            shapes[has_lists, level] = lengths[(np.cumsum(counts) - counts)[has_lists]]
+            if (lengths != np.repeat(shapes[:, level], counts)).any():
+                raise ValueError("the nested lists of a row differ in length")
         array = array.flatten()
         counts = counts * shapes[:, level]
         if array.null_count:

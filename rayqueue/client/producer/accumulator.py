@@ -167,7 +167,7 @@ class RecordAccumulator:
         has_room = batch.size + part.size <= topic.max_table_batch_size and table_count < MAX_TABLES_PER_BATCH
         if not (topic.open_batch is batch and has_same_form and has_memory and has_room):
             return None
-        part.position = position
+        part.position, part.records = position, None
         batch.tables += (part,)
         batch.table_rows += part.count
         batch.size += part.size

@@ -24,7 +24,6 @@ from rayqueue.client.producer.encoding import (
     encode_buffers,
     encode_tables,
     join_tables,
-    snapshot,
     with_optional_columns,
 )
 from rayqueue.client.producer.idempotence import ProducerBatch
@@ -107,10 +106,10 @@ class TablePart(msgspec.Struct, eq=False):
     """The rows of one call of `produce_batch`, or a part of them.
 
     Attributes:
-        source: The rows. It is None once the slices have them.
+        source: The rows, or None once the slices have them. A record batch may share memory with the caller's data.
         size: The size of the values, in bytes.
-        shares_memory: Whether `source` may share memory with the caller's data.
         destination: The partition of all rows, the partition of each row, or None to use the keys.
+        records: The same rows in a sealed buffer, if they come from a list. Only the first table of a batch keeps it.
         any_partition: Whether the partitioner chose `destination`, so that another partition would do as well.
         is_small: Whether the rows are collected in an open batch. `source` is then a message.
         is_convertible: Whether the producer may convert the rows again by name after a schema change.
@@ -125,8 +124,8 @@ class TablePart(msgspec.Struct, eq=False):
     source: Table
     size: int
     count: int
-    shares_memory: bool = False
     destination: int | Int64Array | None = None
+    records: RecordBuffer | None = None
     any_partition: bool = False
     is_small: bool = False
     is_convertible: bool = True
@@ -295,20 +294,18 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
         self.release_sources()
 
     def partition_if_large(self) -> None:
-        """Partitions a result of `of_table` that cannot grow, before it is appended. This does not need the lock."""
-        if self.records is not None:
-            return
-        (part,) = self.tables
-        # Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
-        if part.shares_memory:
-            part.source = snapshot(part.source, part.size)
-        self.partition()
+        """Partitions a result of `of_table` that cannot grow, which copies its rows. This does not need the lock.
+
+        Each part of a large table is copied just before it is appended, so `buffer.memory` also bounds the copies.
+        """
+        if self.records is None:
+            self.partition()
 
     def release_sources(self) -> None:
         """Frees the records in the form in which the calls have left them."""
         self.source = None
         for part in self.tables:
-            part.source = None
+            part.source = part.records = None
 
     def _slice_records(self, records: RecordBuffer) -> list[BatchSlice]:
         """Returns the slices of a batch with single records, which may also have tables."""
@@ -319,6 +316,11 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
             return self._slice_table(table, topic.layout_of(table))
         if not topic.stays_in_buffer(records, self.size):
             return self._slice_table(*topic.table_of(records, self.schema_version))
+        return self._slice_buffer(records, chosen)
+
+    def _slice_buffer(self, records: RecordBuffer, chosen: list[int | None] | None) -> list[BatchSlice]:
+        """Returns the slices of a buffer with all records, for which `ProducerTopic.stays_in_buffer` holds."""
+        topic = self.topic
         assigned: list[tuple[int, Rows]] = [(0, range(self.count))]
         if topic.partition_count > 1 or chosen is not None:
             keys = records.keys(topic.partition_position)
@@ -342,7 +344,12 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
 
     def _slice_tables(self) -> list[BatchSlice]:
         """Returns the slices of a batch that has only tables. Tables with one destination are copied as a whole."""
-        layout = self.tables[0].layout
+        first = self.tables[0]
+        # For one short list with keys, Arrow and NumPy would double the cost of a call whose result is awaited.
+        is_one_keyed_call = first.count == self.count and first.partitions() is None
+        if is_one_keyed_call and first.records is not None and self.topic.stays_in_buffer(first.records, self.size):
+            return self._slice_buffer(first.records, None)
+        layout = first.layout
         groups: defaultdict[int, list[TablePart]] = defaultdict(list)
         for part in self.tables:
             if not isinstance(partition := part.partitions(), int):
@@ -420,8 +427,9 @@ class TopicBatch(msgspec.Struct, eq=False, weakref=True):
             if topic.codec != "none" and 2 * size > max_joined_size:
                 piece.encoded = encode_tables(topic, [], [part], layout, count)
             else:
-                piece.table = part
-                is_message = not isinstance(part, pa.RecordBatch)
+                # Any column can wrap the caller's memory. A message is a copy, which is sent without a further one.
+                piece.table = join_tables(topic, [part], layout) if self.tables else part
+                is_message = not isinstance(piece.table, pa.RecordBatch)
                 piece.overhead = topic.metadata_size + BUFFER_OVERHEAD if is_message else topic.table_overhead
             slices.append(piece)
             start += count

@@ -503,8 +503,7 @@ class ProducerCore:
         start = 0
         for rows in split_by_size(topic.read(whole.source, layout), memory // 4):
             end = start + rows.num_rows
-            # A part that referred to the whole table would keep all of its memory.
-            part = TablePart(topic, layout, rows, min(topic.size_of(rows), memory), rows.num_rows, shares_memory=True)
+            part = TablePart(topic, layout, rows, min(topic.size_of(rows), memory), rows.num_rows)
             part.destination = destination[start:end] if isinstance(destination, np.ndarray) else destination
             part.any_partition = whole.any_partition
             parts.append(part)
@@ -702,7 +701,7 @@ class ProducerCore:
 def _part_of_converted(topic: ProducerTopic, table: ConvertedTable) -> TablePart:
     layout = BatchLayout(table.schema.version, table.attributes)
     size = max(1, table.message_size - topic.metadata_size)
-    return TablePart(topic, layout, table.content, size, table.count, isinstance(table.content, pa.RecordBatch))
+    return TablePart(topic, layout, table.content, size, table.count, records=table.records)
 
 
 def _part_of_table(topic: ProducerTopic, table: pa.RecordBatch) -> TablePart:

@@ -21,7 +21,7 @@ from rayqueue.format.codec import (
 from rayqueue.format.codec.types import Table
 from rayqueue.format.ipc import declared_decompressed_size
 from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
-from rayqueue.format.schema.column_types import boolean_array, is_text_or_bytes
+from rayqueue.format.schema.column_types import boolean_array
 from rayqueue.format.schema.log_schema import timestamp_position
 from rayqueue.format.schema.schemas import nulls
 
@@ -81,19 +81,3 @@ def with_optional_columns(table: pa.RecordBatch, stored: pa.Schema) -> pa.Record
             flags = np.zeros(table.num_rows, np.bool_)
             columns[field.name] = nulls(table.num_rows, field.type) if field.nullable else boolean_array(flags)
     return pa.RecordBatch.from_arrays([columns[name] for name in stored.names], schema=stored)
-
-
-def snapshot(table: pa.RecordBatch, size: int) -> pa.RecordBatch:
-    """Returns a table of `size` bytes that outlasts changes to the caller's arrays, and keeps no larger table alive."""
-    # The buffers of a slice exceed its size. The margin is for bitmaps without nulls, which `size` omits.
-    if table.get_total_buffer_size() > size + size // 8:
-        return pa.concat_batches([table])
-    columns = [column if _can_be_shared(column) else pa.concat_arrays([column]) for column in table.columns]
-    return pa.RecordBatch.from_arrays(columns, schema=table.schema)
-
-
-def _can_be_shared(column: pa.Array) -> bool:
-    # Other columns can wrap a NumPy array. Arrow has copied strings and bytes when it converted them.
-    is_immutable = column.null_count == len(column) or is_text_or_bytes(column.type)
-    # The buffers of a decoded batch have the whole file or response as their parent.
-    return is_immutable and all(buffer is None or buffer.parent is None for buffer in column.buffers())

@@ -275,7 +275,8 @@ class ProducerTopic:
             return None
         records.seal()
         message, *_, attributes = write_buffers([records])
-        return ConvertedTable(pa.py_buffer(message), schema, attributes, records.count, len(message), True)
+        kept = records if self.stays_in_buffer(records, len(message)) else None
+        return ConvertedTable(pa.py_buffer(message), schema, attributes, records.count, len(message), True, kept)
 
     def convert_data(
         self,

@@ -511,8 +511,7 @@ class TableCopier:
         # The size of the buffers is known at once, but those of a slice belong to a larger table.
         if batch.get_total_buffer_size() > max_size and pa.ipc.get_record_batch_size(batch) > max_size:
             return None
-        # The writer alone would pad a slice with the bytes of the next rows.
-        message = self.write([pa.concat_batches([batch])])
+        message = self.write([batch])
         return message if message.size <= max_size else None
 
     def snapshot_unchecked(self, batch: pa.RecordBatch, max_size: int, timestamp: int | None) -> pa.Buffer | None:
@@ -551,19 +550,19 @@ class TableCopier:
         selections = {partition: row_array(rows) for partition, rows in assignment}
         batch = copy_unsafe_slices(read_table(table, self._schema))
         if batch.get_total_buffer_size() > len(selections) * self.MIN_TAKE_BYTES:
-            return {partition: self.write([_take(batch, rows)]) for partition, rows in selections.items()}
+            return {partition: _serialize(_take(batch, rows)) for partition, rows in selections.items()}
         ordered = _take(batch, np.concatenate(list(selections.values())))
         copies = {}
         start = 0
         for partition, rows in selections.items():
-            copies[partition] = self.write([pa.concat_batches([ordered.slice(start, len(rows))])])
+            copies[partition] = self.write([ordered.slice(start, len(rows))])
             start += len(rows)
         return copies
 
     def write(self, tables: Sequence[Table]) -> pa.Buffer:
         """Returns one message with all rows of at least one table."""
-        batches = [read_table(table, self._schema) for table in tables]
-        return with_zero_based_lists(batches[0] if len(batches) == 1 else pa.concat_batches(batches)).serialize()
+        # The writer alone would pad a slice with the bytes of the next rows, so a single table is also joined.
+        return _serialize(pa.concat_batches([read_table(table, self._schema) for table in tables]))
 
     def null_counts(self, message: pa.Buffer) -> list[int]:
         """Returns the number of nulls in each column of a message."""
@@ -579,6 +578,10 @@ class TableCopier:
 def table_copier(schema: pa.Schema) -> TableCopier:
     """Returns the copier for a stored schema."""
     return TableCopier(schema)
+
+
+def _serialize(batch: pa.RecordBatch) -> pa.Buffer:
+    return with_zero_based_lists(batch).serialize()
 
 
 def _take(table: pa.RecordBatch, rows: Int64Array) -> pa.RecordBatch:

@@ -100,3 +100,12 @@ def test_rows_with_their_own_keys_are_refused_without_a_column_for_each(env: Env
     data = rows if column is None else {column: rows}
     assert peak_bytes_until(SchemaMismatch, lambda: producer.produce_batch(topic, data)) < 5 << 20
     assert pa.default_memory_pool().total_bytes_allocated() - allocated < 5 << 20
+
+
+def test_rows_with_their_own_unnamed_index_are_written_without_a_column_for_each(env: Env) -> None:
+    topic, producer = env.topic(schema={"x": int}), env.producer()
+    producer.produce_batch(topic, {"x": [1]}).result()
+    rows = [{"x": number, f"__index_level_{number}__": number} for number in range(2000)]
+    allocated = pa.default_memory_pool().total_bytes_allocated()
+    assert producer.produce_batch(topic, rows).result() == [(0, 1, 2000)]
+    assert pa.default_memory_pool().total_bytes_allocated() - allocated < 5 << 20

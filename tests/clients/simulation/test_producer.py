@@ -9,7 +9,6 @@ import math
 from collections import Counter
 from typing import Any
 
-import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -479,19 +478,6 @@ def test_part_of_a_large_table_does_not_keep_the_rest(rows: int, is_decoded: boo
 
     assert kept.num_rows == rows
     assert pa.total_allocated_bytes() - before < 1_000_000 + 1000 * rows
-
-
-@pytest.mark.parametrize(("rows", "shares_values"), [(2, False), (1500, True)])
-def test_only_large_binary_columns_are_shared_with_the_caller(rows: int, shares_values: bool) -> None:
-    _, producer = connected()
-    times = np.full(rows, 2**40)
-    table = pa.record_batch({"value": [b"x" * 1000] * rows, "timestamp": pa.array(times, pa.timestamp("ms", "UTC"))})
-
-    kept = partitioned(producer, table)
-    times[:] = 0
-
-    assert kept["timestamp"][0].value == 2**40
-    assert (kept["value"].buffers()[2].address == table["value"].buffers()[2].address) == shares_values
 
 
 def test_waiting_tables_are_partitioned_again_for_a_topic_that_was_created_again() -> None:
